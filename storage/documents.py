@@ -40,8 +40,8 @@ def encode_with_checksum(document: Mapping[str, Any]) -> bytes:
     """Encode `document` as canonical JSON (ASCII, sorted keys, no spaces), with an added `checksum` field
     that is the hash of the other fields.
     """
-    rest = {key: value for key, value in document.items() if key != "checksum"}
-    return canonical({**rest, "checksum": blake3(canonical(rest)).hexdigest()})
+    other_fields = {key: value for key, value in document.items() if key != "checksum"}
+    return canonical({**other_fields, "checksum": blake3(canonical(other_fields)).hexdigest()})
 
 
 def verify_checksum(document: Mapping[str, Any], data: bytes) -> None:

@@ -61,8 +61,8 @@ def quarantine_packs(repository: Repository, problems: Iterable[CwError]) -> Non
         and (digest := layout.digest_of(problem.fields["name"])) is not None
     }
     backend = repository.backend
-    known = trash.MarkedPacks(backend, repository.cipher)
-    new = sorted(digest for digest in damaged if digest not in known)
+    marked_packs = trash.MarkedPacks(backend, repository.cipher)
+    to_mark = sorted(digest for digest in damaged if digest not in marked_packs)
     trash.mark_for_deletion(
-        backend, repository.cipher, trash.SHORTEST_GRACE, new, (), large=repository.config.large
+        backend, repository.cipher, trash.SHORTEST_GRACE, to_mark, (), large=repository.config.large
     )

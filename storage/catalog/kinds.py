@@ -58,16 +58,16 @@ def kind_of(commit: Commit) -> EntryKind:
     """Return the kind of an entry. One of a newer release counts as a snapshot: it can be listed and deleted,
     and whatever opens its manifests reports the newer format.
     """
-    named = commit.summary.get("kind")
-    return next((kind for kind in EntryKind if kind == named), EntryKind.SNAPSHOT)
+    stored_kind = commit.summary.get("kind")
+    return next((kind for kind in EntryKind if kind == stored_kind), EntryKind.SNAPSHOT)
 
 
 def require_kind(commit: Commit, *kinds: EntryKind) -> None:
     """Raise :class:`WrongKindError` unless the entry is of one of `kinds`."""
-    found = kind_of(commit)
-    if found not in kinds:
+    actual_kind = kind_of(commit)
+    if actual_kind not in kinds:
         raise WrongKindError(
             entry=f"{commit.job}/{commit.snapshot}",
-            found=found.phrase,
+            found=actual_kind.phrase,
             wanted=" or ".join(kind.phrase for kind in kinds),
         )

@@ -79,7 +79,7 @@ class ChunkSearch:
         """The positions in the manifest of the chunks that none of `packs` has, sorted by the first word of
         their ids.
         """
-        self._heads = manifest.chunks[self.missing, 0]
+        self._missing_first_words = manifest.chunks[self.missing, 0]
         self._index: ChunkIndex | None = None
         """The index of `packs`, if the search has happened to build it."""
 
@@ -93,18 +93,18 @@ class ChunkSearch:
         """
         digests = [digest for digest in dict.fromkeys((self._manifest.locations, *ref.peers)) if digest]
         folders: set[str] = set()
-        read = 0
+        read_count = 0
         for digest in digests:
             if len(self.missing):
                 with suppress(IntegrityError):
                     packs = read_locations(self._repository, digest)
-                    read += 1
+                    read_count += 1
                     folders.update(layout.folder_of_pack(pack.digest) for pack in packs)
                     self._add(self._useful(packs))
         config = self._repository.config
         # Before an upgrade, a prune may have moved a chunk into any folder.
         stays_in_folders = config.large and not (config.upgraded and ref.folders is None)
-        if 0 < read == len(digests) and stays_in_folders and self._repository.folders is None:
+        if 0 < read_count == len(digests) and stays_in_folders and self._repository.folders is None:
             self.repository = self._repository.in_folders(folders)
 
     def in_index(self) -> None:
@@ -120,8 +120,13 @@ class ChunkSearch:
         """
         useful = []
         for pack in packs:
-            heads = pack.entries["id"][:, 0]
-            has_missing = (self._heads.take(self._heads.searchsorted(heads), mode="clip") == heads).any()
+            first_words = pack.entries["id"][:, 0]
+            has_missing = (
+                self._missing_first_words.take(
+                    self._missing_first_words.searchsorted(first_words), mode="clip"
+                )
+                == first_words
+            ).any()
             # `avoid` is asked last, because it may have to read the trash of the pack's folder.
             if has_missing and pack.digest not in self.packs and pack.digest not in self._avoid:
                 useful.append(replace(pack, entries=pack.entries.copy()))
@@ -133,5 +138,8 @@ class ChunkSearch:
             index = ChunkIndex(packs)
             self._index = None if self.packs else index
             self.packs.update((pack.digest, pack) for pack in packs)
-            left = index.find(self._manifest.chunks[self.missing]) < 0
-            self.missing, self._heads = self.missing[left], self._heads[left]
+            still_missing = index.find(self._manifest.chunks[self.missing]) < 0
+            self.missing, self._missing_first_words = (
+                self.missing[still_missing],
+                self._missing_first_words[still_missing],
+            )

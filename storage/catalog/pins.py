@@ -35,8 +35,8 @@ def list_pins(repository: Repository) -> set[SnapshotRef]:
     result may include snapshots that no longer exist.
     """
     refs = set()
-    for found in repository.backend.list(layout.PINS):
-        _, job, *rest = found.name.split("/")
+    for listed in repository.backend.list(layout.PINS):
+        _, job, *rest = listed.name.split("/")
         if len(rest) == 1 and is_snapshot_id(rest[0]):
             refs.add(SnapshotRef(job=job, snapshot=rest[0]))
     return refs
@@ -56,7 +56,7 @@ def pin(repository: Repository, ref: SnapshotRef) -> None:
     repository.backend.put(pin_name(ref), b"")
     for _ in range(_LOOKS):
         has_intent = any(
-            intent.name.startswith(_intents_of(ref)) for intent in repository.backend.list(layout.DELETING)
+            intent.name.startswith(_intent_prefix(ref)) for intent in repository.backend.list(layout.DELETING)
         )
         # Second, since a deleter removes its intent after the commit.
         if not _is_readable(repository, ref):
@@ -84,7 +84,7 @@ def holding_off_pins(repository: Repository, ref: SnapshotRef) -> Iterator[bool]
     if is_pinned(repository, ref):
         yield False
         return
-    intent = _intents_of(ref) + secrets.token_hex(8)
+    intent = _intent_prefix(ref) + secrets.token_hex(8)
     # To delete is the only way out of a full store, so there a pin of this very moment may lose. Append-only
     # keys could never remove their intent, and will be refused the commit too.
     with suppress(StoreFullError, StoreNotPermittedError):
@@ -104,8 +104,10 @@ def stray_pins(repository: Repository, before: float, *, alone: bool) -> list[st
     :param alone: no deleter runs, so all intents are stray.
     """
     backend = repository.backend
-    old = (stored.name for stored in backend.list(layout.PINS) if alone or stored.modified <= before)
-    strays = [name for name in old if backend.head(layout.SNAPSHOTS + name.removeprefix(layout.PINS)) is None]
+    old_pins = (stored.name for stored in backend.list(layout.PINS) if alone or stored.modified <= before)
+    strays = [
+        name for name in old_pins if backend.head(layout.SNAPSHOTS + name.removeprefix(layout.PINS)) is None
+    ]
     for intent in backend.list(layout.DELETING):
         job, *rest = intent.name.removeprefix(layout.DELETING).rsplit(".", 2)
         is_intent = len(rest) == 2 and is_snapshot_id(rest[0])
@@ -114,7 +116,7 @@ def stray_pins(repository: Repository, before: float, *, alone: bool) -> list[st
     return strays
 
 
-def _intents_of(ref: SnapshotRef) -> str:
+def _intent_prefix(ref: SnapshotRef) -> str:
     return f"{layout.DELETING}{ref.job}.{ref.snapshot}."
 
 

@@ -101,9 +101,9 @@ class Repository(PackCatalog):
         if backend.head(layout.CONFIG) is not None:
             raise RepositoryExistsError(store=backend.location, what="it has a config")
         for prefix in (layout.PACKS, layout.SNAPSHOTS):
-            for found in backend.list(prefix):
+            for listed in backend.list(prefix):
                 raise RepositoryExistsError(
-                    store=backend.location, what=f"the object `config` is missing, but {found.name} exists"
+                    store=backend.location, what=f"the object `config` is missing, but {listed.name} exists"
                 )
         backend.check_writable()
         conditional = supports_conditional_writes(backend)
@@ -136,17 +136,17 @@ class Repository(PackCatalog):
         """
         backend = where if isinstance(where, Backend) else open_backend(where)
         data = cls.read_config(backend)
-        opened = UnlockedKey(b"", None)
+        unlocked_key = UnlockedKey(b"", None)
 
         def unlock(repository_id: str) -> bytes:
-            nonlocal opened
-            opened = Keyring(backend, repository_id).unlock(keys)
-            return opened.master
+            nonlocal unlocked_key
+            unlocked_key = Keyring(backend, repository_id).unlock(keys)
+            return unlocked_key.master
 
         config = decode_config(data, layout.CONFIG, unlock)
         if keys and config.master is None:
             raise NotEncryptedError(store=backend.location)
-        return cls(backend, config, opened.key_id)
+        return cls(backend, config, unlocked_key.key_id)
 
     @staticmethod
     def read_config(backend: Backend) -> bytes:
@@ -220,9 +220,9 @@ class Repository(PackCatalog):
             return False
         # A training waits for its commits. The next prune writes their notes, and any that fails here.
         if self.config.large and kind_of(commit) is EntryKind.SNAPSHOT:
-            impatient = Repository(self.backend.with_cancellation(lambda: True), self.config)
+            without_retries = Repository(self.backend.with_cancellation(lambda: True), self.config)
             with suppress(StoreError, IntegrityError, SnapshotNotFoundError, KeyError):
-                impatient.note_folders(commit.ref, impatient.list_commits(commit.job)[commit.ref])
+                without_retries.note_folders(commit.ref, without_retries.list_commits(commit.job)[commit.ref])
         return True
 
     def note_folders(self, ref: SnapshotRef, listed: StoredObject) -> None:
@@ -242,18 +242,18 @@ class Repository(PackCatalog):
             check_identity("job id", job)
             prefix += f"{job}/"
         commits = {}
-        for found in self.backend.list(prefix):
-            parts = found.name.split("/")
+        for listed in self.backend.list(prefix):
+            parts = listed.name.split("/")
             if len(parts) == 3 and is_snapshot_id(parts[2]):
-                commits[SnapshotRef(job=parts[1], snapshot=parts[2])] = found
+                commits[SnapshotRef(job=parts[1], snapshot=parts[2])] = listed
         return commits
 
     def history(self, job: str) -> list[SnapshotRef]:
         """List the snapshots under a job id, including damaged ones, in the order of their takes, regardless
         of clocks.
         """
-        known, damaged = self._commits_of(job)
-        return _ordered([*known, *damaged])
+        readable, damaged = self._commits_of(job)
+        return _ordered([*readable, *damaged])
 
     def history_for(self, token: str) -> list[SnapshotRef]:
         """Return the snapshots of the job that `latest:JOB[@OWNER]` names, in the order of their takes. Those
@@ -262,25 +262,25 @@ class Repository(PackCatalog):
         :raises SeveralOwnersError: several owners have used the job id, and the token names none.
         """
         job, owner = parse_latest(token)
-        known, damaged = self._commits_of(job)
-        if owner is None and len(owners := sorted(set(map(owner_of_commit, known)))) > 1:
+        readable, damaged = self._commits_of(job)
+        if owner is None and len(owners := sorted(set(map(owner_of_commit, readable)))) > 1:
             raise SeveralOwnersError(job=job, owners=", ".join(owners), example=owners[-1])
-        own = [commit for commit in known if owner in (None, owner_of_commit(commit))]
-        return _ordered([*own, *damaged]) if own or not known else []
+        own = [commit for commit in readable if owner in (None, owner_of_commit(commit))]
+        return _ordered([*own, *damaged]) if own or not readable else []
 
     def _commits_of(self, job: str) -> tuple[list[Commit], list[Commit]]:
         """Return the commits of all snapshots with this job id: the readable ones, and for each damaged one a
         substitute that lets its snapshot be ordered among the others.
         """
         refs = self.list_snapshots(job)
-        found = self._read_each(refs)
-        known = [commit for commit in found if isinstance(commit, Commit)]
+        outcomes = self._read_each(refs)
+        readable = [commit for commit in outcomes if isinstance(commit, Commit)]
         damaged = [
-            placeholder_commit(ref, known)
-            for ref, what in zip(refs, found, strict=True)
-            if isinstance(what, IntegrityError)
+            placeholder_commit(ref, readable)
+            for ref, outcome in zip(refs, outcomes, strict=True)
+            if isinstance(outcome, IntegrityError)
         ]
-        return known, damaged
+        return readable, damaged
 
     def read_commit(self, ref: SnapshotRef) -> Commit:
         """Read and verify the commit of `ref`.
@@ -298,9 +298,9 @@ class Repository(PackCatalog):
 
     def read_commits(self, refs: Iterable[SnapshotRef]) -> tuple[list[Commit], list[IntegrityError]]:
         """Return the commits of `refs` that still exist, in order, and the errors of damaged ones."""
-        found = self._read_each(refs)
-        commits = [commit for commit in found if isinstance(commit, Commit)]
-        return commits, [error for error in found if isinstance(error, IntegrityError)]
+        outcomes = self._read_each(refs)
+        commits = [commit for commit in outcomes if isinstance(commit, Commit)]
+        return commits, [error for error in outcomes if isinstance(error, IntegrityError)]
 
     def _read_each(self, refs: Iterable[SnapshotRef]) -> list[Commit | IntegrityError | None]:
         """Read commits in parallel. Return for each ref its commit, its error, or None if it was deleted."""
@@ -339,17 +339,17 @@ class Repository(PackCatalog):
             return self._in_job(token, *token.split("/", 1))
         refs = self.list_snapshots()
         damaged: list[IntegrityError] = []
-        found = [ref for ref in refs if ref.snapshot == token]
-        if not found:
+        matches = [ref for ref in refs if ref.snapshot == token]
+        if not matches:
             commits, damaged = self.read_commits(refs)
-            found = [commit.ref for commit in commits if commit.name == token]
-        if not found and token:
-            found = [ref for ref in refs if ref.snapshot.startswith(token)]
-        if not found and by_job and any(ref.job == token.partition("@")[0] for ref in refs):
+            matches = [commit.ref for commit in commits if commit.name == token]
+        if not matches and token:
+            matches = [ref for ref in refs if ref.snapshot.startswith(token)]
+        if not matches and by_job and any(ref.job == token.partition("@")[0] for ref in refs):
             return self._latest(LATEST + token)
-        if not found:
+        if not matches:
             raise SnapshotNotFoundError(token=token, evidence=[error.message for error in damaged])
-        return _only(token, found)
+        return _only(token, matches)
 
     def check_name_free(self, name: str) -> None:
         """Raise :class:`NameTakenError` unless a new snapshot can have this name."""
@@ -375,8 +375,8 @@ class Repository(PackCatalog):
         refs = self.history_for(token)
         if not refs:
             raise SnapshotNotFoundError(token=token)
-        bad = {found.name for found in self.backend.list(f"{layout.BAD}{refs[0].job}/")}
-        latest = ([ref for ref in refs if layout.mark_name(ref.job, ref.snapshot) not in bad] or refs)[-1]
+        marks = {mark.name for mark in self.backend.list(f"{layout.BAD}{refs[0].job}/")}
+        latest = ([ref for ref in refs if layout.mark_name(ref.job, ref.snapshot) not in marks] or refs)[-1]
         return _only(token, sorted({latest, refs[-1]})) if unless_unclear else latest
 
     def _refs_under(self, job: str) -> list[SnapshotRef]:
@@ -398,21 +398,21 @@ class Repository(PackCatalog):
         refs = self._refs_under(name)
         if SnapshotRef(name, label) in refs:
             return SnapshotRef(name, label)
-        read = dict(zip(refs, self._read_each(refs), strict=True))
-        found = [
-            r for r, one in read.items() if isinstance(one, Commit) and one.summary.get("label") == label
+        outcomes = dict(zip(refs, self._read_each(refs), strict=True))
+        matches = [
+            r for r, one in outcomes.items() if isinstance(one, Commit) and one.summary.get("label") == label
         ]
-        damaged = {ref: one for ref, one in read.items() if isinstance(one, IntegrityError)}
-        if not found and label == "latest":
+        damaged = {ref: one for ref, one in outcomes.items() if isinstance(one, IntegrityError)}
+        if not matches and label == "latest":
             return self._latest(LATEST + name, unless_unclear=not newest)
-        if not found:
+        if not matches:
             raise SnapshotNotFoundError(token=token, evidence=[error.message for error in damaged.values()])
         # A damaged commit may have the label too. Once it is marked as bad, nobody means it.
         for ref, error in damaged.items():
-            could_be_meant = ref > found[-1] or not newest
+            could_be_meant = ref > matches[-1] or not newest
             if could_be_meant and self.backend.head(layout.mark_name(ref.job, ref.snapshot)) is None:
                 raise error
-        return found[-1] if newest else _only(token, found)
+        return matches[-1] if newest else _only(token, matches)
 
     def _create(self, name: str, data: Bytes, probe: bool) -> bool:
         # The store may have changed since the repository was created.

@@ -93,8 +93,8 @@ def apply_retention(
 
 def _own_reasons(found: RetentionCandidate, policy: RetentionPolicy) -> list[str]:
     """Return the reasons to keep a snapshot that don't depend on the job's others."""
-    holds = {"pinned": found.pinned, "no rule": policy.empty, "newest by its time": found.rival}
-    return [reason for reason in holds if holds[reason]]
+    conditions = {"pinned": found.pinned, "no rule": policy.empty, "newest by its time": found.rival}
+    return [reason for reason in conditions if conditions[reason]]
 
 
 def _newest_of_each_period(

@@ -29,23 +29,27 @@ def snapshots_of(repository: Repository, job: str, owner: str = "") -> list[Rete
         newest, so the others can't be judged without it.
     :raises ObjectUnreadableError: the read of a commit has failed that may be the newest good one.
     """
-    unread = []
+    failed_reads = []
 
-    def damaged(error: IntegrityError) -> None:
+    def on_damage(error: IntegrityError) -> None:
         if isinstance(error, UnsupportedFormatError):
             raise error
         if isinstance(error, ObjectUnreadableError):
-            unread.append(error)
+            failed_reads.append(error)
 
-    found = load_candidates(repository, repository.list_snapshots(job), damaged)
-    if unread:
-        good, _ = repository.read_commits(candidate.ref for candidate in found if candidate.good)
-        older = {SnapshotRef(job, snapshot) for commit in good for snapshot in commit.before}
+    candidates = load_candidates(repository, repository.list_snapshots(job), on_damage)
+    if failed_reads:
+        good_commits, _ = repository.read_commits(candidate.ref for candidate in candidates if candidate.good)
+        older = {SnapshotRef(job, snapshot) for commit in good_commits for snapshot in commit.before}
         harmless = {ref.name for ref in (*older, *bad_snapshots(repository, job))}
-        for error in unread:
+        for error in failed_reads:
             if error.fields["name"] not in harmless:
                 raise error
-    return [one for one in found if owner in ("", one.owner) and one.kind is EntryKind.SNAPSHOT]
+    return [
+        candidate
+        for candidate in candidates
+        if owner in ("", candidate.owner) and candidate.kind is EntryKind.SNAPSHOT
+    ]
 
 
 def load_candidates(
@@ -61,15 +65,15 @@ def load_candidates(
     commits, problems = repository.read_commits(refs)
     for problem in problems:
         damaged(problem)
-    jobs: dict[tuple[str, str, EntryKind], list[Commit]] = {}
+    groups: dict[tuple[str, str, EntryKind], list[Commit]] = {}
     for commit in commits:
-        jobs.setdefault((commit.job, owner_of_commit(commit), kind_of(commit)), []).append(commit)
+        groups.setdefault((commit.job, owner_of_commit(commit), kind_of(commit)), []).append(commit)
     now = datetime.now(timezone.utc)
-    found = list[RetentionCandidate]()
-    for (_, owner, kind), own in sorted(jobs.items()):
-        ordered = in_order(own, now)
+    candidates = list[RetentionCandidate]()
+    for (_, owner, kind), group_commits in sorted(groups.items()):
+        ordered = in_order(group_commits, now)
         may_be_newest = possibly_newer([commit for commit in ordered if commit.ref not in bad], now)
-        found += [
+        candidates += [
             RetentionCandidate(
                 commit.ref,
                 commit.created,
@@ -81,4 +85,4 @@ def load_candidates(
             )
             for commit in ordered
         ]
-    return found
+    return candidates

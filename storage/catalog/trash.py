@@ -82,12 +82,12 @@ class Stopwatch:
     """Says whether so much time has passed that a prune may have deleted data which no commit names."""
 
     def __init__(self) -> None:
-        self._begun = self._clocks()
+        self._start_times = self._clocks()
 
     @property
     def late(self) -> bool:
-        clocks = zip(self._clocks(), self._begun, strict=True)
-        return any(abs(now - begun) > trusted_seconds() for now, begun in clocks)
+        clocks = zip(self._clocks(), self._start_times, strict=True)
+        return any(abs(now - start) > trusted_seconds() for now, start in clocks)
 
     @staticmethod
     def _clocks() -> tuple[float, float]:
@@ -111,9 +111,9 @@ def store_clock(backend: Backend) -> float:
             raise
         return now
     try:
-        for found in backend.list(layout.PROBES):
-            if found.name == name:
-                return found.modified
+        for probe in backend.list(layout.PROBES):
+            if probe.name == name:
+                return probe.modified
     finally:
         with suppress(StoreNotPermittedError):
             backend.delete(name)
@@ -173,9 +173,9 @@ def read_trash(
 
     :param folders: read only the entries in these folders, and those in no folder.
     """
-    listed = [found for found in backend.list(layout.TRASH) if found.name not in known]
+    listed = [stored for stored in backend.list(layout.TRASH) if stored.name not in known]
     if folders is not None:
-        listed = [found for found in listed if layout.folder_in(found.name) in ("", *folders)]
+        listed = [stored for stored in listed if layout.folder_in(stored.name) in ("", *folders)]
     return _read_entries(backend, cipher, listed)
 
 
@@ -183,15 +183,17 @@ def _read_entries(
     backend: Backend, cipher: RepositoryCipher, listed: Iterable[StoredObject]
 ) -> list[TrashEntry]:
     entries = []
-    for found in listed:
+    for stored in listed:
         with suppress(ObjectMissingError):  # a prune has just finished it
             try:
-                data = layout.read_whole(backend, found.name, limit=MAX_TRASH_SIZE, damaged=TrashDamagedError)
-                entries.append(decode_trash(data, found.name, found.modified, cipher))
+                data = layout.read_whole(
+                    backend, stored.name, limit=MAX_TRASH_SIZE, damaged=TrashDamagedError
+                )
+                entries.append(decode_trash(data, stored.name, stored.modified, cipher))
             except ObjectMissingError:
                 raise
             except IntegrityError as error:
-                entries.append(TrashEntry(found.name, found.modified, math.inf, damage=error))
+                entries.append(TrashEntry(stored.name, stored.modified, math.inf, damage=error))
     return entries
 
 
@@ -215,8 +217,8 @@ class MarkedPacks:
         self._cipher = cipher
         self._counts = counts
         self._listed: dict[str, list[StoredObject]] = {}
-        for found in backend.list(layout.TRASH):
-            self._listed.setdefault(layout.folder_in(found.name), []).append(found)
+        for stored in backend.list(layout.TRASH):
+            self._listed.setdefault(layout.folder_in(stored.name), []).append(stored)
         self._read: dict[str, list[TrashEntry]] = {}
         self._entries_in("")
 
@@ -281,8 +283,8 @@ def retire(
     :param large: whether the repository is large, and so has its entries in folders.
     """
     for folder, names in _by_folder(packs, (), large=large).items():
-        for at in range(0, len(names), MAX_NAMES):
-            retired = [digest for _, digest in names[at : at + MAX_NAMES]]
+        for start in range(0, len(names), MAX_NAMES):
+            retired = [digest for _, digest in names[start : start + MAX_NAMES]]
             _write_entry(backend, cipher, grace, folder, [], retired=retired)
 
 
@@ -308,14 +310,14 @@ def _write_entry(
     names: Sequence[_Name],
     **other_lists: list[str],
 ) -> str:
-    head = {
+    header = {
         "schema": SCHEMA,
         "repository": cipher.repository_id,
         "grace_ms": int(grace.total_seconds() * 1000),
     }
     lists = {key: [digest for kind, digest in names if kind == key] for key in ("packs", "manifests")}
     name = layout.in_folder(layout.TRASH, folder) + secrets.token_hex(16)
-    backend.put(name, cipher.encrypt(encode_with_checksum(head | lists | other_lists), name))
+    backend.put(name, cipher.encrypt(encode_with_checksum(header | lists | other_lists), name))
     return name
 
 
@@ -362,16 +364,16 @@ def mark_for_deletion(
     :param large: as for `retire`.
     :raises StoreFullError: not even a short list fits.
     """
-    done = 0
+    marked_count = 0
     for folder, names in _by_folder(packs, manifests, large=large).items():
-        for at in range(0, len(names), MAX_NAMES):
+        for start in range(0, len(names), MAX_NAMES):
             try:
-                _write_entry(backend, cipher, grace, folder, names[at : at + MAX_NAMES])
+                _write_entry(backend, cipher, grace, folder, names[start : start + MAX_NAMES])
             except StoreFullError:
-                _write_entry(backend, cipher, grace, folder, names[at : at + FEW_NAMES])
-                return done + at + FEW_NAMES
-        done += len(names)
-    return done
+                _write_entry(backend, cipher, grace, folder, names[start : start + FEW_NAMES])
+                return marked_count + start + FEW_NAMES
+        marked_count += len(names)
+    return marked_count
 
 
 def decode_trash(data: Bytes, name: str, modified: float, cipher: RepositoryCipher) -> TrashEntry:
@@ -389,9 +391,9 @@ def decode_trash(data: Bytes, name: str, modified: float, cipher: RepositoryCiph
         if schema != SCHEMA:
             raise UnsupportedFormatError(name=name, found=schema[:80], supported=SCHEMA)
         verify_checksum(document, data)
-        owner = fields.text("repository")
-        if owner != cipher.repository_id:
-            raise ForeignObjectError(name=name, found=owner[:80], expected=cipher.repository_id)
+        repository_id = fields.text("repository")
+        if repository_id != cipher.repository_id:
+            raise ForeignObjectError(name=name, found=repository_id[:80], expected=cipher.repository_id)
         return TrashEntry(
             name=name,
             marked=modified,
@@ -405,7 +407,7 @@ def decode_trash(data: Bytes, name: str, modified: float, cipher: RepositoryCiph
 
 
 def _digests(fields: JsonFields, key: str) -> frozenset[str]:
-    found = fields.sequence(key)
-    if not all(isinstance(digest, str) and layout.is_digest(digest) for digest in found):
+    digests = fields.sequence(key)
+    if not all(isinstance(digest, str) and layout.is_digest(digest) for digest in digests):
         raise ValueError(f'"{key}" names invalid objects')
-    return frozenset(found)
+    return frozenset(digests)

@@ -57,7 +57,7 @@ class Keyring:
 
     def list(self) -> tuple[list[StoredKey], list[IntegrityError]]:
         """Return all keys, oldest first, and the errors of unreadable ones."""
-        found = []
+        keys = []
         problems = []
         for entry in list(self._backend.list(layout.KEYS)):
             try:
@@ -71,8 +71,8 @@ class Keyring:
                 problems.append(error)
                 continue
             if key.repository_id == self._repository_id:  # skip leftovers of an interrupted init
-                found.append(key)
-        return sorted(found, key=lambda key: (key.created, key.id)), problems
+                keys.append(key)
+        return sorted(keys, key=lambda key: (key.created, key.id)), problems
 
     def unlock(self, secrets: Sequence[Secret]) -> UnlockedKey:
         """Return the master key, unwrapped with the first of `secrets` that fits any key.
@@ -85,18 +85,18 @@ class Keyring:
         for secret in secrets:
             if isinstance(secret, MasterKey):
                 return UnlockedKey(secret.key, None)
-        wrapping = [secret for secret in secrets if not isinstance(secret, MasterKey)]
+        wrapping_secrets = [secret for secret in secrets if not isinstance(secret, MasterKey)]
         keys, problems = self.list()
-        for secret in wrapping:
+        for secret in wrapping_secrets:
             for key in keys:
                 master = key.unwrap(secret)
                 if master is not None:
                     return UnlockedKey(master, key.id)
-        there = [f"{key.id}: {key.kind} {key.label}".rstrip() for key in keys]
+        key_descriptions = [f"{key.id}: {key.kind} {key.label}".rstrip() for key in keys]
         raise WrongKeyError(
             store=self._backend.location,
-            tried=" and ".join(f"the {secret.kind} of {secret.origin}" for secret in wrapping),
-            evidence=[*there, *(f"{problem.message} {problem.fix}" for problem in problems)],
+            tried=" and ".join(f"the {secret.kind} of {secret.origin}" for secret in wrapping_secrets),
+            evidence=[*key_descriptions, *(f"{problem.message} {problem.fix}" for problem in problems)],
         )
 
     def find_key_id(self, secret: WrappingSecret) -> str | None:

@@ -183,8 +183,8 @@ def _secret_kind(name: str, kdf: JsonFields) -> str:
     if algorithm == _KEY_FILE:
         return KeyFile.kind
     if algorithm != _PASSPHRASE:
-        known = f"{_PASSPHRASE} and {_KEY_FILE}"
-        raise UnsupportedFormatError(name=name, found=algorithm[:80], supported=known)
+        supported = f"{_PASSPHRASE} and {_KEY_FILE}"
+        raise UnsupportedFormatError(name=name, found=algorithm[:80], supported=supported)
     lanes = kdf.number("lanes", below=_MOST_LANES + 1)
     passes = kdf.number("passes", below=_MOST_PASSES + 1)
     if not passes or not lanes or kdf.number("memory_kib", below=_MOST_MEMORY + 1) < 8 * lanes:
@@ -213,4 +213,4 @@ def _associated_data(document: dict[str, Any]) -> bytes:
     """Return AES-GCM's associated data for a stored key: all fields of its JSON `document` except the
     encrypted master key and the checksum. If one of them is changed, the master key fails to decrypt.
     """
-    return canonical({k: v for k, v in document.items() if k not in ("wrapped", "checksum")})
+    return canonical({name: value for name, value in document.items() if name not in ("wrapped", "checksum")})

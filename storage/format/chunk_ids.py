@@ -54,13 +54,13 @@ def unique_ids(ids: Ids) -> tuple[Ids, NDArray[np.int64]]:
         return ids, np.zeros(0, dtype=np.int64)
     order = np.lexsort(ids.T)
     ordered = ids[order]
-    is_new = np.ones(len(ids), dtype=np.bool_)
-    is_new[1:] = (ordered[1:] != ordered[:-1]).any(axis=1)
+    starts_group = np.ones(len(ids), dtype=np.bool_)
+    starts_group[1:] = (ordered[1:] != ordered[:-1]).any(axis=1)
     # lexsort is stable: the first row of a group of equals is the one that appeared first.
-    firsts = order[is_new]
-    by_appearance = np.argsort(firsts)
-    place = np.empty(len(firsts), dtype=np.int64)
-    place[by_appearance] = np.arange(len(firsts))
+    first_rows = order[starts_group]
+    by_appearance = np.argsort(first_rows)
+    position_of_group = np.empty(len(first_rows), dtype=np.int64)
+    position_of_group[by_appearance] = np.arange(len(first_rows))
     inverse = np.empty(len(ids), dtype=np.int64)
-    inverse[order] = place[np.cumsum(is_new) - 1]
-    return ids[firsts[by_appearance]], inverse
+    inverse[order] = position_of_group[np.cumsum(starts_group) - 1]
+    return ids[first_rows[by_appearance]], inverse

@@ -169,11 +169,11 @@ def snapshot_time(snapshot: str) -> datetime:
 
     :raises ValueError: the id or its date is invalid.
     """
-    found = _ID_FIELDS.fullmatch(snapshot.partition("-")[0])
-    if found is None:
+    match = _ID_FIELDS.fullmatch(snapshot.partition("-")[0])
+    if match is None:
         raise ValueError(f"{snapshot!r} is no snapshot id")
     # Python 3.10 reads only this spelling, and `strptime` is too slow for long listings.
-    return datetime.fromisoformat("{}-{}-{}T{}:{}:{}+00:00".format(*found.groups()))
+    return datetime.fromisoformat("{}-{}-{}T{}:{}:{}+00:00".format(*match.groups()))
 
 
 def encode_commit(commit: Commit, cipher: RepositoryCipher) -> Bytes:
@@ -187,8 +187,8 @@ def encode_commit(commit: Commit, cipher: RepositoryCipher) -> Bytes:
         check_identity("snapshot name", commit.name)
     for entry in commit.nodes:
         check_identity("node name", entry.node, MAX_NODE_LENGTH)
-    distinct = dict.fromkeys(entry.peers for entry in commit.nodes if entry.peers)
-    groups = {peers: number for number, peers in enumerate(distinct)}
+    distinct_peers = dict.fromkeys(entry.peers for entry in commit.nodes if entry.peers)
+    groups = {peers: number for number, peers in enumerate(distinct_peers)}
     document: dict[str, Any] = {
         "schema": SCHEMA,
         "repository": cipher.repository_id,
@@ -230,9 +230,9 @@ def decode_commit(data: bytes, ref: SnapshotRef, cipher: RepositoryCipher) -> Co
         if schema != SCHEMA:
             raise UnsupportedFormatError(name=ref.name, found=schema[:80], supported=SCHEMA)
         verify_checksum(document, data)
-        owner = fields.text("repository")
-        if owner != cipher.repository_id:
-            raise ForeignObjectError(name=ref.name, found=owner[:80], expected=cipher.repository_id)
+        repository_id = fields.text("repository")
+        if repository_id != cipher.repository_id:
+            raise ForeignObjectError(name=ref.name, found=repository_id[:80], expected=cipher.repository_id)
         commit = _parse_commit(fields)
         if commit.ref != ref:
             raise ValueError(f"it holds the commit {commit.ref.name} instead")
@@ -244,9 +244,9 @@ def decode_commit(data: bytes, ref: SnapshotRef, cipher: RepositoryCipher) -> Co
 
 
 def _parse_commit(fields: JsonFields) -> Commit:
-    label = fields.optional_text("name")
-    if label is not None:
-        check_identity("snapshot name", label)
+    name = fields.optional_text("name")
+    if name is not None:
+        check_identity("snapshot name", name)
     groups = [_parse_group(row) for row in fields.optional_sequence("groups")]
     return Commit(
         job=fields.text("job"),
@@ -255,7 +255,7 @@ def _parse_commit(fields: JsonFields) -> Commit:
         created=datetime.strptime(fields.text("created"), _CREATED).replace(tzinfo=timezone.utc),
         nodes=tuple(_parse_node(JsonFields(row, "a node"), groups) for row in fields.sequence("nodes")),
         indexes=tuple(_digest(row) for row in fields.sequence("indexes")),
-        name=label,
+        name=name,
         before=tuple(_snapshot_id(row) for row in fields.optional_sequence("before")),
         summary=fields.mapping("summary"),
     )

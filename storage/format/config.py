@@ -84,8 +84,8 @@ def new_config(
 
 
 def encode_config(config: RepositoryConfig) -> bytes:
-    outside = {"format": FORMAT, "id": config.repository_id}
-    inside: dict[str, Any] = {
+    public_fields = {"format": FORMAT, "id": config.repository_id}
+    parameters: dict[str, Any] = {
         "chunker": {
             "algorithm": CHUNKER,
             "average": config.chunker.average,
@@ -96,14 +96,16 @@ def encode_config(config: RepositoryConfig) -> bytes:
         "capabilities": {"conditional_writes": config.conditional_writes},
     }
     if config.chunker.large_average is not None:
-        inside["chunker"]["large_average"] = config.chunker.large_average
+        parameters["chunker"]["large_average"] = config.chunker.large_average
     if config.large:
-        inside["upgraded" if config.upgraded else "large"] = True
+        parameters["upgraded" if config.upgraded else "large"] = True
     if config.master is None:
-        return encode_with_checksum({**outside, "version": VERSION, **inside})
-    encrypted = bytes(RepositoryCipher(config.repository_id, config.master).encrypt(canonical(inside), _KIND))
+        return encode_with_checksum({**public_fields, "version": VERSION, **parameters})
+    encrypted = bytes(
+        RepositoryCipher(config.repository_id, config.master).encrypt(canonical(parameters), _KIND)
+    )
     encryption = {"algorithm": ENCRYPTION, "sealed": encrypted.hex()}
-    return encode_with_checksum({**outside, "version": ENCRYPTED_VERSION, "encryption": encryption})
+    return encode_with_checksum({**public_fields, "version": ENCRYPTED_VERSION, "encryption": encryption})
 
 
 def decode_config(data: bytes, name: str, unlock: Unlock) -> RepositoryConfig:
@@ -142,9 +144,9 @@ def _decrypt(encrypted: str, cipher: RepositoryCipher) -> dict[str, Any]:
 
 
 def _parse_config(
-    name: str, inside: Mapping[str, Any], repository_id: str, master: bytes | None
+    name: str, parameters: Mapping[str, Any], repository_id: str, master: bytes | None
 ) -> RepositoryConfig:
-    fields = JsonFields(inside)
+    fields = JsonFields(parameters)
     chunker = fields.fields("chunker")
     hashing = fields.fields("hash")
     _require_supported(name, f"chunker {chunker.text('algorithm')[:40]}", f"chunker {CHUNKER}")

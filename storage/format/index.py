@@ -108,8 +108,8 @@ def encode_index(packs: Sequence[IndexedPack], cipher: RepositoryCipher, *, uniq
             row["salt"] = np.frombuffer(pack.salt, dtype=np.uint8)
     if unique:
         table["mark"][:1] = secrets.randbelow(_INTERIM)
-    total = int(table["count"].sum(dtype=np.uint64))
-    header = _HEADER.pack(_MAGIC, version, len(packs), total, bytes.fromhex(cipher.repository_id))
+    entry_count = int(table["count"].sum(dtype=np.uint64))
+    header = _HEADER.pack(_MAGIC, version, len(packs), entry_count, bytes.fromhex(cipher.repository_id))
     data = b"".join([header, table.tobytes(), *(pack.entries.tobytes() for pack in packs)])
     return cipher.encrypt(data, _KIND)
 
@@ -133,34 +133,34 @@ def decode_index(data: Bytes, name: str, cipher: RepositoryCipher) -> list[Index
         raise IndexDamagedError(name=name, what=str(error)) from error
     if len(data) < _HEADER.size:
         raise IndexDamagedError(name=name, what="it is too short")
-    magic, version, pack_count, total, owner = _HEADER.unpack_from(data)
+    magic, version, pack_count, entry_count, repository_id = _HEADER.unpack_from(data)
     if magic != _MAGIC:
         raise IndexDamagedError(name=name, what="it does not begin like an index")
     supported, record = _version_and_record(cipher)
     is_fence = version in (FENCE_VERSION, UPGRADE_FENCE_VERSION) and pack_count == 0
     if version != supported and not is_fence:
         raise UnsupportedFormatError(name=name, found=f"version {version}", supported=f"version {supported}")
-    if owner.hex() != cipher.repository_id:
-        raise ForeignObjectError(name=name, found=owner.hex(), expected=cipher.repository_id)
-    entries_at = _HEADER.size + pack_count * record.itemsize
-    if len(data) != entries_at + total * ENTRY_SIZE:
+    if repository_id.hex() != cipher.repository_id:
+        raise ForeignObjectError(name=name, found=repository_id.hex(), expected=cipher.repository_id)
+    entries_offset = _HEADER.size + pack_count * record.itemsize
+    if len(data) != entries_offset + entry_count * ENTRY_SIZE:
         raise IndexDamagedError(name=name, what="its size does not match its header")
     table = np.frombuffer(data, dtype=record, count=pack_count, offset=_HEADER.size)
-    if int(table["count"].sum(dtype=np.uint64)) != total:
+    if int(table["count"].sum(dtype=np.uint64)) != entry_count:
         raise IndexDamagedError(name=name, what="its packs do not add up to its entries")
-    entries = np.frombuffer(data, dtype=ENTRY, count=total, offset=entries_at)
+    entries = np.frombuffer(data, dtype=ENTRY, count=entry_count, offset=entries_offset)
     packs = []
     begin = 0
     for row in table:
         size = int(row["size"])
         count = int(row["count"])
-        part = entries[begin : begin + count]
+        pack_entries = entries[begin : begin + count]
         if not HEADER_SIZE + TRAILER_SIZE <= size <= MAX_PACK_SIZE:
             raise IndexDamagedError(name=name, what="a pack has an invalid size")
         salt = row["salt"].tobytes() if cipher.encrypts else b""
-        Footer(part, salt).check(size, name, IndexDamagedError)
+        Footer(pack_entries, salt).check(size, name, IndexDamagedError)
         packs.append(
-            IndexedPack(row["digest"].tobytes().hex(), size, part, salt, int(row["mark"]) == _INTERIM)
+            IndexedPack(row["digest"].tobytes().hex(), size, pack_entries, salt, int(row["mark"]) == _INTERIM)
         )
         begin += count
     return packs
@@ -236,13 +236,15 @@ class ChunkIndex:
         self._first_not_live = sum(digest not in lost and digest not in marked for digest in self.packs)
 
         counts = np.array([len(pack.entries) for pack in ordered], dtype=np.int64)
-        words = [pack.entries["id"] for pack in ordered]
-        head = _concatenate([part[:, 0] for part in words], np.uint64)
+        ids_by_pack = [pack.entries["id"] for pack in ordered]
+        head = _concatenate([ids[:, 0] for ids in ids_by_pack], np.uint64)
         order = np.argsort(head, kind="stable")
         self._head = head[order]
         self._tail = np.empty((len(order), 3), dtype=np.uint64)
         for column in range(3):
-            self._tail[:, column] = _concatenate([part[:, column + 1] for part in words], np.uint64)[order]
+            self._tail[:, column] = _concatenate([ids[:, column + 1] for ids in ids_by_pack], np.uint64)[
+                order
+            ]
         _check_collisions(self._head, self._tail)
         self._pack = np.repeat(np.arange(len(ordered), dtype=np.uint32), counts)[order]
         self._offset = _concatenate([pack.entries["offset"] for pack in ordered], np.uint32)[order]
@@ -263,22 +265,22 @@ class ChunkIndex:
 
     def find(self, ids: Ids) -> NDArray[np.int64]:
         """Return the row of each id in this index, or -1 for an id that is not in it."""
-        found = np.full(len(ids), -1, dtype=np.int64)
+        rows = np.full(len(ids), -1, dtype=np.int64)
         if not len(self._head):
-            return found
+            return rows
         head = np.ascontiguousarray(ids[:, 0])
         tail = ids[:, 1:]
-        asking = np.argsort(head)  # in the table's order memory is read from front to back
-        at = np.empty(len(ids), dtype=np.int64)
-        at[asking] = np.searchsorted(self._head, head[asking])
-        while len(asking):  # again only for ids whose first word is also that of another
-            asking = asking[at[asking] < len(self._head)]
-            asking = asking[self._head[at[asking]] == head[asking]]
-            same = (self._tail[at[asking]] == tail[asking]).all(axis=1)
-            found[asking[same]] = at[asking[same]]
-            asking = asking[~same]
-            at[asking] += 1
-        return found
+        pending = np.argsort(head)  # in the table's order memory is read from front to back
+        candidates = np.empty(len(ids), dtype=np.int64)
+        candidates[pending] = np.searchsorted(self._head, head[pending])
+        while len(pending):  # again only for ids whose first word is also that of another
+            pending = pending[candidates[pending] < len(self._head)]
+            pending = pending[self._head[candidates[pending]] == head[pending]]
+            is_match = (self._tail[candidates[pending]] == tail[pending]).all(axis=1)
+            rows[pending[is_match]] = candidates[pending[is_match]]
+            pending = pending[~is_match]
+            candidates[pending] += 1
+        return rows
 
     def copies(self, chunk: Ids) -> NDArray[np.int64]:
         """Return the index's rows for all stored copies of one chunk: first those in ordinary packs, then in
@@ -325,11 +327,14 @@ class ChunkIndex:
         rows = np.flatnonzero(np.isin(self._pack, packs))
         rows = rows[np.lexsort((self._offset[rows], self._pack[rows]))]
         entries = np.zeros(len(rows), ENTRY)
-        at = self.locations(rows)
+        locations = self.locations(rows)
         entries["id"] = self.ids(rows)
         for column in ("offset", "stored", "raw", "codec"):
-            entries[column] = getattr(at, column)
-        bounds = np.searchsorted(at.pack, packs, "left"), np.searchsorted(at.pack, packs, "right")
+            entries[column] = getattr(locations, column)
+        bounds = (
+            np.searchsorted(locations.pack, packs, "left"),
+            np.searchsorted(locations.pack, packs, "right"),
+        )
         return [
             IndexedPack(self.packs[pack], self.pack_sizes[pack], entries[begin:end], self.pack_salts[pack])
             for pack, begin, end in zip(packs, *bounds, strict=True)

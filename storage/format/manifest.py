@@ -168,16 +168,16 @@ def join_zero_extents(extents: Extents) -> Extents:
         return extents
     pages = extents["pages"].astype(np.uint64)
     ends = extents["start"] + pages * np.uint64(PAGE_SIZE)
-    zero = extents["chunk"] == ZERO
-    begins = np.ones(len(extents), dtype=np.bool_)
-    begins[1:] = ~(zero[1:] & zero[:-1] & (extents["start"][1:] == ends[:-1]))
-    first = np.flatnonzero(begins)
-    joined = np.add.reduceat(pages, first)
-    if (joined >= 1 << 32).any():  # 16 TiB of zeros in one run
+    is_zero = extents["chunk"] == ZERO
+    begins_run = np.ones(len(extents), dtype=np.bool_)
+    begins_run[1:] = ~(is_zero[1:] & is_zero[:-1] & (extents["start"][1:] == ends[:-1]))
+    first = np.flatnonzero(begins_run)
+    joined_pages = np.add.reduceat(pages, first)
+    if (joined_pages >= 1 << 32).any():  # 16 TiB of zeros in one run
         return extents
-    result = extents[first]
-    result["pages"] = joined
-    return result
+    joined_extents = extents[first]
+    joined_extents["pages"] = joined_pages
+    return joined_extents
 
 
 def encode_manifest(manifest: Manifest, cipher: RepositoryCipher) -> Bytes:
@@ -186,10 +186,12 @@ def encode_manifest(manifest: Manifest, cipher: RepositoryCipher) -> Bytes:
     :raises ValueError: the metadata is not JSON, or the manifest is larger than a reader accepts.
     """
     table = []
-    at = 0
+    extent_count = 0
     for stream in manifest.streams.values():
-        table.append({"name": stream.name, "size": stream.size, "first": at, "count": len(stream.extents)})
-        at += len(stream.extents)
+        table.append(
+            {"name": stream.name, "size": stream.size, "first": extent_count, "count": len(stream.extents)}
+        )
+        extent_count += len(stream.extents)
     header = canonical(
         {
             "schema": SCHEMA,
@@ -202,24 +204,24 @@ def encode_manifest(manifest: Manifest, cipher: RepositoryCipher) -> Bytes:
     header += b" " * (-len(header) % 8)  # so that the tables after it are aligned
     payload = b"".join(
         [
-            _COUNTS.pack(len(header), len(manifest.chunks), at),
+            _COUNTS.pack(len(header), len(manifest.chunks), extent_count),
             header,
             manifest.chunks.tobytes(),
             *(stream.extents.tobytes() for stream in manifest.streams.values()),
         ]
     )
-    packed = zstandard.ZstdCompressor(level=ZSTD_LEVEL).compress(payload)
-    if len(payload) > _max_payload(len(packed)):
-        packed = zstandard.ZstdCompressor(compression_params=_SHORTEST_WINDOW).compress(payload)
+    frame = zstandard.ZstdCompressor(level=ZSTD_LEVEL).compress(payload)
+    if len(payload) > _max_payload(len(frame)):
+        frame = zstandard.ZstdCompressor(compression_params=_SHORTEST_WINDOW).compress(payload)
     for size, limit in (
         (len(header), MAX_HEADER_SIZE),
         (len(payload), MAX_PAYLOAD_SIZE),
-        (_HEADER.size + len(packed), MAX_MANIFEST_SIZE),
+        (_HEADER.size + len(frame), MAX_MANIFEST_SIZE),
     ):
         if size > limit:
             raise ValueError(f"the manifest, or a part of it, would have {size} bytes; {limit} are allowed")
     # The random bits make the name unique, as for a pack.
-    return cipher.encrypt(_HEADER.pack(_MAGIC, VERSION, secrets.randbits(32), len(payload)) + packed, _KIND)
+    return cipher.encrypt(_HEADER.pack(_MAGIC, VERSION, secrets.randbits(32), len(payload)) + frame, _KIND)
 
 
 def decode_manifest(data: Bytes, name: str, cipher: RepositoryCipher) -> Manifest:
@@ -266,15 +268,15 @@ def _open(data: Bytes, name: str, cipher: RepositoryCipher) -> tuple[JsonFields,
     schema = fields.text("schema")
     if schema != SCHEMA:
         raise UnsupportedFormatError(name=name, found=schema[:80], supported=SCHEMA)
-    owner = fields.text("repository")
-    if owner != cipher.repository_id:
-        raise ForeignObjectError(name=name, found=owner[:80], expected=cipher.repository_id)
+    repository_id = fields.text("repository")
+    if repository_id != cipher.repository_id:
+        raise ForeignObjectError(name=name, found=repository_id[:80], expected=cipher.repository_id)
     return fields, chunks, extents
 
 
-def _max_payload(packed: int) -> int:
-    """Return the most bytes that a zstd frame of `packed` bytes may decompress to."""
-    return PAYLOAD_ALLOWANCE + MAX_RATIO * packed
+def _max_payload(frame_size: int) -> int:
+    """Return the most bytes that a zstd frame of `frame_size` bytes may decompress to."""
+    return PAYLOAD_ALLOWANCE + MAX_RATIO * frame_size
 
 
 def _decompress(data: memoryview, name: str) -> bytes:
@@ -285,23 +287,23 @@ def _decompress(data: memoryview, name: str) -> bytes:
         raise ValueError("it does not begin like a manifest")
     if version != VERSION:
         raise UnsupportedFormatError(name=name, found=f"version {version}", supported=f"version {VERSION}")
-    most = min(MAX_PAYLOAD_SIZE, _max_payload(len(data) - _HEADER.size))
-    if not _COUNTS.size <= size <= most:
-        raise ValueError(f"it claims to decompress to {size} bytes; {most} are allowed")
+    limit = min(MAX_PAYLOAD_SIZE, _max_payload(len(data) - _HEADER.size))
+    if not _COUNTS.size <= size <= limit:
+        raise ValueError(f"it claims to decompress to {size} bytes; {limit} are allowed")
     return decompress_exact(zstandard.ZstdDecompressor(), data[_HEADER.size :], size)
 
 
 def _split(payload: bytes) -> tuple[dict[str, Any], memoryview, memoryview]:
     header_size, chunk_count, extent_count = _COUNTS.unpack_from(payload)
-    ids_at = _COUNTS.size + header_size
-    extents_at = ids_at + chunk_count * ID_BYTES
-    if extents_at + extent_count * _EXTENT_BYTES != len(payload):
+    ids_offset = _COUNTS.size + header_size
+    extents_offset = ids_offset + chunk_count * ID_BYTES
+    if extents_offset + extent_count * _EXTENT_BYTES != len(payload):
         raise ValueError("its tables do not fit its size")
     view = memoryview(payload)
     if header_size > MAX_HEADER_SIZE:
         raise ValueError(f"its header has {header_size} bytes; {MAX_HEADER_SIZE} are allowed")
-    header = parse_object(bytes(view[_COUNTS.size : ids_at]))
-    return header, view[ids_at:extents_at], view[extents_at:]
+    header = parse_object(bytes(view[_COUNTS.size : ids_offset]))
+    return header, view[ids_offset:extents_offset], view[extents_offset:]
 
 
 def _check_extents(extents: Extents, chunk_count: int) -> None:
@@ -317,9 +319,9 @@ def _check_extents(extents: Extents, chunk_count: int) -> None:
         raise ValueError("a listed address range is not made of whole pages")
     if (start // PAGE_SIZE + pages > ADDRESS_LIMIT // PAGE_SIZE).any():
         raise ValueError("an extent reaches beyond the last address")
-    data = chunk != ZERO
-    chunk = chunk[data]
-    pages = pages[data]
+    has_chunk = chunk != ZERO
+    chunk = chunk[has_chunk]
+    pages = pages[has_chunk]
     if (chunk >= chunk_count).any():
         raise ValueError("an extent names a chunk that is not listed")
     if (pages > MAX_CHUNK_SIZE // PAGE_SIZE).any():
@@ -332,7 +334,7 @@ def _check_extents(extents: Extents, chunk_count: int) -> None:
 
 def _parse_streams(table: Sequence[Any], extents: Extents) -> dict[str, ManifestStream]:
     streams: dict[str, ManifestStream] = {}
-    at = 0
+    next_extent = 0
     for row in table:
         fields = JsonFields(row, "a stream")
         name = fields.text("name")
@@ -342,13 +344,13 @@ def _parse_streams(table: Sequence[Any], extents: Extents) -> dict[str, Manifest
         check_stream_name(name)
         if name in streams:
             raise ValueError(f'stream "{name}" is listed twice')
-        if first != at or first + count > len(extents):
+        if first != next_extent or first + count > len(extents):
             raise ValueError(f'stream "{name}" does not own its extents')
-        own = extents[first : first + count]
-        at += count
-        _check_order(own, name, size)
-        streams[name] = ManifestStream(name=name, size=size, extents=own)
-    if at != len(extents):
+        stream_extents = extents[first : first + count]
+        next_extent += count
+        _check_order(stream_extents, name, size)
+        streams[name] = ManifestStream(name=name, size=size, extents=stream_extents)
+    if next_extent != len(extents):
         raise ValueError("some extents belong to no stream")
     return streams
 

@@ -58,7 +58,9 @@ def pack_secret(cipher: PackCipher) -> bytes | None:
         LIBRARY.cw_load_libcrypto.restype = ctypes.c_bool
         with _libcrypto_lock:
             files = _libcrypto_files()
-            if not _libcrypto_loaded and not any(LIBRARY.cw_load_libcrypto(os.fsencode(f)) for f in files):
+            if not _libcrypto_loaded and not any(
+                LIBRARY.cw_load_libcrypto(os.fsencode(file)) for file in files
+            ):
                 raise LibcryptoMissingError(tried=", ".join(files))
             _libcrypto_loaded = True
     return cipher.secret

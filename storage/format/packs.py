@@ -96,13 +96,13 @@ class Footer:
         data area of a pack of `size` bytes, without gap or overlap.
         """
         overhead = TAG_SIZE if self.salt else 0
-        first = HEADER_SIZE + len(self.salt)
+        frames_start = HEADER_SIZE + len(self.salt)
         frames_end = size - TRAILER_SIZE - len(self.entries) * ENTRY_SIZE - overhead
         offset = self.entries["offset"]
         raw = self.entries["raw"]
         stored = self.entries["stored"].astype(np.uint64)
-        begins = first + np.cumsum(stored) - stored
-        if first + int(stored.sum()) != frames_end or not np.array_equal(offset, begins):
+        expected_offsets = frames_start + np.cumsum(stored) - stored
+        if frames_start + int(stored.sum()) != frames_end or not np.array_equal(offset, expected_offsets):
             raise damaged(name=name, what="its entries do not cover its frames")
         if (raw % PAGE_SIZE != 0).any() or (raw == 0).any() or (raw > MAX_CHUNK_SIZE).any():
             raise damaged(name=name, what="an entry has an invalid chunk size")
@@ -141,8 +141,8 @@ class Frames:
 
     def split(self, count: int) -> tuple[Frames, Frames]:
         """Return the first `count` chunks, and the others."""
-        at = count * ENTRY_SIZE
-        return Frames(self.data, self.entries[:at]), Frames(self.data, self.entries[at:])
+        boundary = count * ENTRY_SIZE
+        return Frames(self.data, self.entries[:boundary]), Frames(self.data, self.entries[boundary:])
 
     def select(self, wanted: Iterable[bool]) -> Frames:
         """Return the chunks for which `wanted` is true."""
@@ -173,19 +173,20 @@ class PackBuilder:
         # The random bits make the name, which is a hash, unique: a prune may be about to delete a pack with
         # the same chunks.
         _HEADER.pack_into(buffer, 0, _MAGIC, version, secrets.randbits(32))
-        self._fill = HEADER_SIZE + len(cipher.salt)
-        buffer[HEADER_SIZE : self._fill] = cipher.salt
+        self._frames_end = HEADER_SIZE + len(cipher.salt)
+        buffer[HEADER_SIZE : self._frames_end] = cipher.salt
 
     @property
     def size(self) -> int:
         """The pack's size so far in bytes, without the list of chunks that will end it."""
-        return self._fill
+        return self._frames_end
 
     @property
     def full(self) -> bool:
         """Whether the pack has reached its target size or its limit of chunks."""
         return (
-            self._fill - HEADER_SIZE >= self._target or len(self._footer) // ENTRY_SIZE >= self._max_entries
+            self._frames_end - HEADER_SIZE >= self._target
+            or len(self._footer) // ENTRY_SIZE >= self._max_entries
         )
 
     @property
@@ -198,7 +199,7 @@ class PackBuilder:
         offset to pass to `fill`, and their number.
         """
         stored = array("I", map(self._cipher.overhead.__add__, frames.sizes("stored")))
-        offsets = array("Q", accumulate(stored, initial=self._fill))
+        offsets = array("Q", accumulate(stored, initial=self._frames_end))
         count = bisect_left(offsets, HEADER_SIZE + self._target)
         count = min(count, len(frames), self._max_entries - len(self._footer) // ENTRY_SIZE)
         if offsets[count] > len(self._buffer):
@@ -207,7 +208,7 @@ class PackBuilder:
         _column(entries, "offset", "Q")[:] = offsets[:count]
         _column(entries, "stored", "I")[:] = stored[:count]
         self._footer += entries
-        self._fill = offsets[count]
+        self._frames_end = offsets[count]
         return offsets[0], count
 
     def fill(self, at: int, frames: Frames) -> None:
@@ -239,19 +240,19 @@ class PackBuilder:
         :param folder: two digits with which the digest is to begin. The trailer's reserved word is counted up
             until it does, which takes 256 short hashes on average. So the name stays a true hash.
         """
-        end = self._fill + len(self._footer) + self._cipher.overhead
-        footer = self._buffer[self._fill : end]
-        self._cipher.encrypt(self._footer, self._fill, footer)
+        end = self._frames_end + len(self._footer) + self._cipher.overhead
+        footer = self._buffer[self._frames_end : end]
+        self._cipher.encrypt(self._footer, self._frames_end, footer)
         count = len(self._footer) // ENTRY_SIZE
         checksum = blake3(footer).digest()
-        _TRAILER.pack_into(self._buffer, end, self._fill, count, 0, checksum, _END_MAGIC)
+        _TRAILER.pack_into(self._buffer, end, self._frames_end, count, 0, checksum, _END_MAGIC)
         pack = self._buffer[: end + TRAILER_SIZE]
         head = pack[: HEADER_SIZE + len(self._cipher.salt)]
-        fixed = blake3(head).update(pack[self._fill : -_TRAILER_END.size])
+        hash_before_ending = blake3(head).update(pack[self._frames_end : -_TRAILER_END.size])
         reserved = 0
         while True:
             ending = _TRAILER_END.pack(reserved, checksum, _END_MAGIC)
-            digest = fixed.copy().update(ending).hexdigest()
+            digest = hash_before_ending.copy().update(ending).hexdigest()
             if digest.startswith(folder):
                 pack[-_TRAILER_END.size :] = ending
                 return digest, pack
@@ -269,16 +270,16 @@ def read_footer(
     if not HEADER_SIZE + TRAILER_SIZE <= size <= MAX_PACK_SIZE:
         raise PackDamagedError(name=name, what=f"{size} bytes can't be a pack")
     try:
-        own = _read_header(backend, name, cipher)
+        pack_cipher = _read_header(backend, name, cipher)
         tail_size = min(size, tail_guess)
         tail = memoryview(backend.get_range(name, size - tail_size, tail_size))
-        footer_size = parse_trailer(tail[-TRAILER_SIZE:], name, size, own)
+        footer_size = parse_trailer(tail[-TRAILER_SIZE:], name, size, pack_cipher)
         if footer_size + TRAILER_SIZE > tail_size:
             begin = size - TRAILER_SIZE - footer_size
             tail = memoryview(backend.get_range(name, begin, footer_size + TRAILER_SIZE))
     except ObjectTooShortError as error:
         raise PackDamagedError(name=name, what="it was truncated") from error
-    return parse_footer(tail[-TRAILER_SIZE - footer_size :], name, own)
+    return parse_footer(tail[-TRAILER_SIZE - footer_size :], name, pack_cipher)
 
 
 def _read_header(backend: Backend, name: str, cipher: RepositoryCipher) -> PackCipher:
@@ -296,11 +297,11 @@ def parse_trailer(data: Bytes, name: str, size: int, cipher: PackCipher) -> int:
     """Return the size in bytes of a pack's footer (its list of chunks), given the last `TRAILER_SIZE` bytes
     of a pack of `size` bytes.
     """
-    footer_at, count, _, _, magic = _TRAILER.unpack(data)
+    footer_offset, count, _, _, magic = _TRAILER.unpack(data)
     if magic != _END_MAGIC:
         raise PackDamagedError(name=name, what="it does not end like a pack; it may be truncated")
     footer_size = int(count) * ENTRY_SIZE + cipher.overhead
-    if footer_at < HEADER_SIZE + len(cipher.salt) or footer_at + footer_size + TRAILER_SIZE != size:
+    if footer_offset < HEADER_SIZE + len(cipher.salt) or footer_offset + footer_size + TRAILER_SIZE != size:
         raise PackDamagedError(name=name, what="its trailer points outside of it")
     return footer_size
 
@@ -309,14 +310,14 @@ def parse_footer(data: memoryview, name: str, cipher: PackCipher) -> Footer:
     """Verify, decrypt and parse a pack's footer, its list of chunks. `data` is the pack from the footer to
     its end.
     """
-    footer_at, _, _, checksum, _ = _TRAILER.unpack(data[-TRAILER_SIZE:])
-    footer = data[:-TRAILER_SIZE]
-    if blake3(footer).digest() != checksum:
+    footer_offset, _, _, checksum, _ = _TRAILER.unpack(data[-TRAILER_SIZE:])
+    stored_footer = data[:-TRAILER_SIZE]
+    if blake3(stored_footer).digest() != checksum:
         raise PackDamagedError(name=name, what="its footer does not match its checksum")
     try:
-        entries = np.frombuffer(cipher.decrypt(footer, footer_at), dtype=ENTRY)
+        entries = np.frombuffer(cipher.decrypt(stored_footer, footer_offset), dtype=ENTRY)
     except ValueError as error:
         raise PackDamagedError(name=name, what=f"its footer can't be opened: {error}") from error
-    found = Footer(entries, cipher.salt)
-    found.check(footer_at + len(footer) + TRAILER_SIZE, name, PackDamagedError)
-    return found
+    parsed_footer = Footer(entries, cipher.salt)
+    parsed_footer.check(footer_offset + len(stored_footer) + TRAILER_SIZE, name, PackDamagedError)
+    return parsed_footer
