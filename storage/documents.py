@@ -84,9 +84,10 @@ class JsonFields:
     def number(self, key: str, *, below: int = 1 << 63) -> int:
         """Return a field that must be an integer from 0 to `below` - 1."""
         value = self._get(key)
-        if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value < below:
+        is_integer = isinstance(value, int) and not isinstance(value, bool)
+        if not is_integer or not 0 <= value < below:
             raise ValueError(f'field "{key}" is not a number from 0 to {below - 1}')
-        return value
+        return int(value)
 
     def optional_number(self, key: str) -> int | None:
         return None if self._document.get(key) is None else self.number(key)

@@ -41,10 +41,12 @@ def bad_snapshots(repository: Repository, job: str | None = None) -> set[Snapsho
     if job is not None:
         check_identity("job id", job)
         prefix += f"{job}/"
-    names = (found.name.split("/") for found in repository.backend.list(prefix))
-    return {
-        SnapshotRef(parts[1], parts[2]) for parts in names if len(parts) == 3 and is_snapshot_id(parts[2])
-    }
+    refs = set()
+    for mark in repository.backend.list(prefix):
+        parts = mark.name.split("/")  # bad/<job>/<snapshot id>
+        if len(parts) == 3 and is_snapshot_id(parts[2]):
+            refs.add(SnapshotRef(job=parts[1], snapshot=parts[2]))
+    return refs
 
 
 def quarantine_packs(repository: Repository, problems: Iterable[CwError]) -> None:
@@ -54,12 +56,12 @@ def quarantine_packs(repository: Repository, problems: Iterable[CwError]) -> Non
     A prune copies the intact chunks of such a pack to a new one. It deletes the pack once no snapshot needs
     the damaged chunks from it: either those snapshots are gone, or a later take stored the same chunks again.
     """
-    damaged = {
-        digest
-        for problem in problems
-        if isinstance(problem, ChunkDamagedError | PackDamagedError)
-        and (digest := layout.digest_of(problem.fields["name"])) is not None
-    }
+    damaged = set()
+    for problem in problems:
+        if isinstance(problem, ChunkDamagedError | PackDamagedError):
+            digest = layout.digest_of(problem.fields["name"])
+            if digest is not None:
+                damaged.add(digest)
     backend = repository.backend
     marked_packs = trash.MarkedPacks(backend, repository.cipher)
     to_mark = sorted(digest for digest in damaged if digest not in marked_packs)

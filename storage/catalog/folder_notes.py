@@ -1,7 +1,8 @@
 """Notes that tell, from one listing, in which folders of a large repository each commit has data.
 
 So a folder's prune reads only the commits that concern it. A note is only a shortcut: a commit without a
-valid one is read. The name of the empty object is `folders/<job>/<snapshot id>.<256 bits>.<tag>`.
+valid one is read. A note is an empty object named `folders/<job>/<snapshot id>.<256 bits>.<tag>`. Bit N is
+set if the commit has data in the folder whose name is N in hexadecimal.
 
 Invariant: a note counts only for the very commit object that its writer has listed and then read. The tag is
 a keyed hash that covers that object's size and time. So neither a forged note, nor one of an earlier commit
@@ -23,7 +24,10 @@ _NOTE = re.compile(rf"{layout.FOLDER_NOTES}([^/]+)/([^.]+)\.([0-9a-f]{{64}})\.[0
 
 
 def note_name(key: bytes, commit: StoredObject, folders: Collection[str]) -> str:
-    """:param key: the repository's key for hashes."""
+    """Return the name of the note which says that `commit` has data in `folders`.
+
+    :param key: the repository's key for hashes.
+    """
     return _name(key, commit, sum(1 << int(folder, 16) for folder in set(folders)))
 
 
@@ -32,17 +36,24 @@ def valid_notes(
 ) -> dict[str, tuple[SnapshotRef, int]]:
     """Return the commit and the folders' bits of each note that counts, by its name."""
     valid = {}
-    for note in filter(None, map(_NOTE.fullmatch, names)):
-        ref = SnapshotRef(note[1], note[2])
-        bits = int(note[3], 16)
-        if ref in commits and note[0] == _name(key, commits[ref], bits):
-            valid[note[0]] = (ref, bits)
+    for name in names:
+        match = _NOTE.fullmatch(name)
+        if match is None:
+            continue
+        job, snapshot, hex_bits = match.groups()
+        ref = SnapshotRef(job, snapshot)
+        bits = int(hex_bits, 16)
+        # Building the name again checks its tag.
+        if ref in commits and name == _name(key, commits[ref], bits):
+            valid[name] = (ref, bits)
     return valid
 
 
 def without_data_in(folder: str, notes: Collection[tuple[SnapshotRef, int]]) -> set[SnapshotRef]:
     """Return the commits that have a note, and none that names the folder."""
-    return {ref for ref, _ in notes} - {ref for ref, bits in notes if bits >> int(folder, 16) & 1}
+    with_note = {ref for ref, _ in notes}
+    with_data = {ref for ref, bits in notes if bits & (1 << int(folder, 16))}
+    return with_note - with_data
 
 
 def _name(key: bytes, commit: StoredObject, bits: int) -> str:

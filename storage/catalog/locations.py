@@ -101,10 +101,13 @@ class ChunkSearch:
                     read_count += 1
                     folders.update(layout.folder_of_pack(pack.digest) for pack in packs)
                     self._add(self._useful(packs))
+
         config = self._repository.config
         # Before an upgrade, a prune may have moved a chunk into any folder.
         stays_in_folders = config.large and not (config.upgraded and ref.folders is None)
-        if 0 < read_count == len(digests) and stays_in_folders and self._repository.folders is None:
+        has_read_all = 0 < read_count == len(digests)
+        knows_all_folders = has_read_all and stays_in_folders
+        if knows_all_folders and self._repository.folders is None:
             self.repository = self._repository.in_folders(folders)
 
     def in_index(self) -> None:
@@ -121,14 +124,12 @@ class ChunkSearch:
         useful = []
         for pack in packs:
             first_words = pack.entries["id"][:, 0]
-            has_missing = (
-                self._missing_first_words.take(
-                    self._missing_first_words.searchsorted(first_words), mode="clip"
-                )
-                == first_words
-            ).any()
+            positions = self._missing_first_words.searchsorted(first_words)
+            has_missing = (self._missing_first_words.take(positions, mode="clip") == first_words).any()
+            if not has_missing or pack.digest in self.packs:
+                continue
             # `avoid` is asked last, because it may have to read the trash of the pack's folder.
-            if has_missing and pack.digest not in self.packs and pack.digest not in self._avoid:
+            if pack.digest not in self._avoid:
                 useful.append(replace(pack, entries=pack.entries.copy()))
         return useful
 
@@ -136,10 +137,9 @@ class ChunkSearch:
         packs = existing_packs(self._repository.backend, packs)
         if packs:
             index = ChunkIndex(packs)
+            # This index covers all of `self.packs` only if these packs are the first.
             self._index = None if self.packs else index
             self.packs.update((pack.digest, pack) for pack in packs)
             still_missing = index.find(self._manifest.chunks[self.missing]) < 0
-            self.missing, self._missing_first_words = (
-                self.missing[still_missing],
-                self._missing_first_words[still_missing],
-            )
+            self.missing = self.missing[still_missing]
+            self._missing_first_words = self._missing_first_words[still_missing]

@@ -31,34 +31,41 @@ def in_order(commits: Iterable[Commit], now: datetime) -> list[Commit]:
         decides, it would stay the newest until that date.
     """
     ordered: list[Commit] = []
-    for _, own in groupby(sorted(commits, key=lambda commit: commit.job), key=lambda commit: commit.job):
-        ordered += _order_job({commit.snapshot: commit for commit in own}, now)
+    for _, job_commits in groupby(
+        sorted(commits, key=lambda commit: commit.job), key=lambda commit: commit.job
+    ):
+        ordered += _order_job({commit.snapshot: commit for commit in job_commits}, now)
     return ordered
 
 
 def _order_job(commits: dict[str, Commit], now: datetime) -> Iterator[Commit]:
-    def key(commit: Commit) -> _Key:
-        return commit.incarnation, commit.created <= now + _MAX_CLOCK_SKEW, commit.created, commit.snapshot
+    """Sort one job's commits topologically by `Commit.before`. Where that leaves a choice, `key` decides."""
 
-    later: dict[str, list[str]] = {name: [] for name in commits}
-    waits_for = dict.fromkeys(commits, 0)
+    def key(commit: Commit) -> _Key:
+        has_plausible_time = commit.created <= now + _MAX_CLOCK_SKEW
+        return commit.incarnation, has_plausible_time, commit.created, commit.snapshot
+
+    successors: dict[str, list[str]] = {name: [] for name in commits}
+    predecessor_counts = dict.fromkeys(commits, 0)
     for name, commit in commits.items():
-        for earlier in set(commit.before) & commits.keys() - {name}:
-            later[earlier].append(name)
-            waits_for[name] += 1
+        for earlier in set(commit.before) & (commits.keys() - {name}):
+            successors[earlier].append(name)
+            predecessor_counts[name] += 1
+
     ready: list[_Key] = []
     for name, commit in commits.items():
-        if not waits_for[name]:
+        if not predecessor_counts[name]:
             heappush(ready, key(commit))
-    left = dict(commits)
-    while left:
+
+    remaining = dict(commits)
+    while remaining:
         # Valid takes never form a cycle. If there is one, break it anywhere.
-        *_, name = heappop(ready) if ready else min(map(key, left.values()))
-        yield left.pop(name)
-        for following in later[name]:
-            waits_for[following] -= 1
-            if not waits_for[following] and following in left:
-                heappush(ready, key(left[following]))
+        *_, name = heappop(ready) if ready else min(map(key, remaining.values()))
+        yield remaining.pop(name)
+        for successor in successors[name]:
+            predecessor_counts[successor] -= 1
+            if not predecessor_counts[successor] and successor in remaining:
+                heappush(ready, key(remaining[successor]))
 
 
 def placeholder_commit(damaged: SnapshotRef, known: Sequence[Commit]) -> Commit:
@@ -68,7 +75,8 @@ def placeholder_commit(damaged: SnapshotRef, known: Sequence[Commit]) -> Commit:
     A commit lists the job's snapshots that already existed. So `damaged` counts as newer than every known
     commit whose list is not empty and lacks it.
     """
-    # An id has whole seconds. Its end is the safe guess: a damaged newest snapshot must not go unnoticed.
+    # An id's time has whole seconds. The end of that second is the safe guess: a damaged newest snapshot must
+    # not go unnoticed.
     time = snapshot_time(damaged.snapshot).replace(microsecond=999_999)
     incarnation = max((commit.incarnation for commit in known if commit.created <= time), default=0)
     before = (other.snapshot for other in known if other.before and damaged.snapshot not in other.before)
@@ -86,7 +94,7 @@ def possibly_newer(ordered: Sequence[Commit], now: datetime) -> Commit | None:
     if not ordered:
         return None
     last = ordered[-1]
-    later = (c for c in ordered if last.created < c.created <= now + _MAX_CLOCK_SKEW)
+    later = (commit for commit in ordered if last.created < commit.created <= now + _MAX_CLOCK_SKEW)
     return max(
         (commit for commit in later if commit.snapshot not in last.before),
         key=lambda commit: commit.created,
@@ -96,11 +104,13 @@ def possibly_newer(ordered: Sequence[Commit], now: datetime) -> Commit | None:
 
 def timeline(ordered: Iterable[Commit]) -> list[Commit]:
     """Merge all snapshots into one sequence: in take order within a job, and by time across jobs."""
-    rows = []
-    for _, own in groupby(ordered, key=lambda commit: commit.job):
-        commits = list(own)
-        rows.append([*zip(accumulate((commit.created for commit in commits), max), commits, strict=True)])
-    return [commit for _, commit in merge(*rows, key=lambda row: row[0])]
+    job_timelines = []
+    for _, job_commits in groupby(ordered, key=lambda commit: commit.job):
+        commits = list(job_commits)
+        # `merge` needs ascending times, so a commit counts with the latest time of its job so far.
+        times = accumulate((commit.created for commit in commits), max)
+        job_timelines.append(list(zip(times, commits, strict=True)))
+    return [commit for _, commit in merge(*job_timelines, key=lambda row: row[0])]
 
 
 def clock_notes(ordered: Iterable[Commit], now: datetime) -> list[str]:
@@ -109,17 +119,20 @@ def clock_notes(ordered: Iterable[Commit], now: datetime) -> list[str]:
     """
     commits = list(ordered)
     notes = []
-    for before, commit in pairwise([None, *commits]):
+    for previous, commit in pairwise([None, *commits]):
         assert commit is not None
         name = f"{commit.job}/{commit.snapshot}"
-        at = f"{commit.created:%Y-%m-%d %H:%M:%S} UTC"
+        time = f"{commit.created:%Y-%m-%d %H:%M:%S} UTC"
         if commit.created > now + _REPORTED_SKEW:
             notes.append(
-                f"{name}: its time is {at}, in the future: a clock is wrong, or was wrong during the take"
+                f"{name}: its time is {time}, in the future: a clock is wrong, or was wrong during the take"
             )
-        elif before and before.job == commit.job and commit.created < before.created:
+            continue
+        if previous is None or previous.job != commit.job:
+            continue
+        if commit.created < previous.created:
             notes.append(
-                f"{name}: its time is {at}, earlier than that of the snapshot before it, {before.snapshot}: "
-                "clocks disagree"
+                f"{name}: its time is {time}, earlier than that of the snapshot before it, "
+                f"{previous.snapshot}: clocks disagree"
             )
     return notes

@@ -55,8 +55,9 @@ def of_uid(uid: int) -> str:
 
 def of_account(user: str) -> str | None:
     """Return the owner string `uid:N` for a user name or uid on this machine, or None for an unknown name."""
+    is_uid = user.isascii() and user.isdigit()
     try:
-        return of_uid(int(user) if user.isascii() and user.isdigit() else pwd.getpwnam(user).pw_uid)
+        return of_uid(int(user) if is_uid else pwd.getpwnam(user).pw_uid)
     except (KeyError, ValueError):
         return None
 
@@ -65,7 +66,9 @@ def of_user(user: str) -> str:
     """Return the owner string `uid:N` of a job that was started with `run --user USER`. It is root's if
     `user` is empty or unknown on this machine.
     """
-    return (user and of_account(user)) or ROOT
+    if not user:
+        return ROOT
+    return of_account(user) or ROOT
 
 
 def owner_of_commit(commit: Commit) -> str:
@@ -84,5 +87,7 @@ def latest(job: str, owner: str = "") -> str:
 
 def parse_latest(token: str) -> tuple[str, str | None]:
     """Return the job id and owner in `latest:JOB[@OWNER]`. OWNER may also be a user name or uid."""
-    job, at, owner = token.removeprefix(LATEST).partition("@")
-    return job, (of_account(owner) or owner) if at else None
+    job, separator, owner = token.removeprefix(LATEST).partition("@")
+    if not separator:
+        return job, None
+    return job, of_account(owner) or owner

@@ -71,7 +71,8 @@ class PackCatalog:
 
         :param prefix: `layout.PACKS` or `layout.INDEXES`.
         """
-        for folder in [""] if self.folders is None else sorted(self.folders):
+        folders = [""] if self.folders is None else sorted(self.folders)
+        for folder in folders:
             yield from self.backend.list(layout.in_folder(prefix, folder))
 
     def put_index(self, packs: Sequence[IndexedPack], *, unique: bool = False) -> list[str]:
@@ -87,8 +88,8 @@ class PackCatalog:
             folder = layout.folder_of_pack(pack.digest) if self.config.large else ""
             by_folder.setdefault(folder, []).append(pack)
         keys = []
-        for folder, own in by_folder.items():
-            data = encode_index(own, self.cipher, unique=unique)
+        for folder, folder_packs in by_folder.items():
+            data = encode_index(folder_packs, self.cipher, unique=unique)
             keys.append(layout.in_folder("", folder) + layout.content_digest(data))
             self.backend.put(layout.index_name(keys[-1]), data)
         return keys
@@ -125,18 +126,18 @@ class PackCatalog:
     def list_indexes(self) -> dict[str, int]:
         """Return the size in bytes of each index object, by its key (`layout.index_name`)."""
         return {
-            found.name.removeprefix(layout.INDEXES): found.size
-            for found in self.list_objects(layout.INDEXES)
-            if layout.digest_of(found.name) is not None
+            listed.name.removeprefix(layout.INDEXES): listed.size
+            for listed in self.list_objects(layout.INDEXES)
+            if layout.digest_of(listed.name) is not None
         }
 
     def list_packs(self) -> dict[str, int]:
         """Return the size in bytes of every pack, by digest."""
         packs = {}
-        for found in self.list_objects(layout.PACKS):
-            digest = layout.digest_of(found.name)
-            if digest is not None and found.name == layout.pack_name(digest):
-                packs[digest] = found.size
+        for listed in self.list_objects(layout.PACKS):
+            digest = layout.digest_of(listed.name)
+            if digest is not None and listed.name == layout.pack_name(digest):
+                packs[digest] = listed.size
         return packs
 
     def load_index(
@@ -157,15 +158,17 @@ class PackCatalog:
         """
         from cw_snapshot.storage.format.index import ChunkIndex
 
-        loaded = boot_clock()
+        loaded_at = boot_clock()
         damage: list[IntegrityError] = []
         packs = self.read_indexes(damage.append)
         for error in damage:
             if on_damage is None and isinstance(error, UnsupportedFormatError):
                 raise error
-            (on_damage or self.warn)(error)
-        # In this order: a prune deletes packs before their entry, so one that was marked is either
-        # in an entry or not listed any more.
+            report = on_damage or self.warn
+            report(error)
+
+        # The trash is read before the packs are listed. A prune deletes packs before their trash entry, so a
+        # marked pack is either in an entry that we read, or no longer listed.
         if trash is None:
             trash = read_trash(self.backend, self.cipher, folders=self.folders)
         # Listed after the indexes were read: a pack is durable before an index names it.
@@ -173,14 +176,15 @@ class PackCatalog:
         marked = marked_among(trash, packs.keys())
         if damage:
             unindexed = {digest: size for digest, size in sizes.items() if digest not in packs}
-            found, of_footers = self.read_footers(unindexed)
-            damage += of_footers
-            packs.update((pack.digest, pack) for pack in found)
-            # No index object that others can read names them, and perhaps none ever will.
+            unindexed_packs, footer_errors = self.read_footers(unindexed)
+            damage += footer_errors
+            packs.update((pack.digest, pack) for pack in unindexed_packs)
+            # Takes must not reuse these packs: no readable index object names them, and perhaps none will.
             marked = {*marked, *unindexed}
+
         lost = {digest for digest, pack in packs.items() if sizes.get(digest) != pack.size}
         complete = self.folders is None and sizes.keys() <= packs.keys()
-        index = ChunkIndex(packs.values(), lost, marked, loaded, complete=complete)
+        index = ChunkIndex(packs.values(), lost, marked, loaded_at, complete=complete)
         index.unread = next((error for error in damage if isinstance(error, ObjectUnreadableError)), None)
         return index
 
@@ -221,31 +225,33 @@ class PackCatalog:
             finally:
                 pool.shutdown(cancel_futures=True)
 
-        done: set[str] = set()
-        for turn in range(_LISTING_TRIES + 1):
+        read_keys: set[str] = set()
+        for attempt in range(_LISTING_TRIES + 1):
             # At least twice: a listing that runs during a replacement may miss both the old and the new.
-            again = turn == 0
-            for keys in self._index_batches(done, batch_bytes):
+            list_again = attempt == 0
+            for keys in self._index_batches(read_keys, batch_bytes):
                 packs: list[IndexedPack] = []
-                for key, found in zip(keys, read_all(keys), strict=True):
-                    if isinstance(found, ObjectMissingError) and turn < _LISTING_TRIES:
-                        again = True
+                for key, packs_or_error in zip(keys, read_all(keys), strict=True):
+                    # An object that was listed and is now missing has been replaced. That is damage only in
+                    # the last attempt.
+                    if isinstance(packs_or_error, ObjectMissingError) and attempt < _LISTING_TRIES:
+                        list_again = True
                         continue
-                    if isinstance(found, IntegrityError):
-                        on_damage(found)
+                    if isinstance(packs_or_error, IntegrityError):
+                        on_damage(packs_or_error)
                     else:
-                        packs += found
-                    done.add(key)
+                        packs += packs_or_error
+                    read_keys.add(key)
                 yield packs
-            if not again:
+            if not list_again:
                 break
 
-    def _index_batches(self, done: Set[str], batch_bytes: float) -> list[list[str]]:
-        """List the index objects that are not `done`, and return their keys in batches of limited size."""
+    def _index_batches(self, read_keys: Set[str], batch_bytes: float) -> list[list[str]]:
+        """List the index objects not in `read_keys`, and return their keys in batches of limited size."""
         batches: list[list[str]] = []
         filled = 0
         for key, size in self.list_indexes().items():
-            if key not in done:
+            if key not in read_keys:
                 filled += size
                 if not batches or filled > batch_bytes:
                     batches.append([])
@@ -270,16 +276,17 @@ class PackCatalog:
             return IndexedPack(digest, sizes[digest], footer.entries, footer.salt)
 
         with ThreadPoolExecutor(REQUEST_THREADS) as pool:
-            results = list(pool.map(read, sorted(sizes)))
-        packs = [found for found in results if isinstance(found, IndexedPack)]
-        return packs, [found for found in results if isinstance(found, IntegrityError)]
+            outcomes = list(pool.map(read, sorted(sizes)))
+        packs = [outcome for outcome in outcomes if isinstance(outcome, IndexedPack)]
+        errors = [outcome for outcome in outcomes if isinstance(outcome, IntegrityError)]
+        return packs, errors
 
     def lost_pack_error(self, digest: str, size: int) -> IntegrityError:
         """Return the error for a pack that is missing, or whose size is not the `size` that the chunk index
         records.
         """
         name = layout.pack_name(digest)
-        found = self.backend.head(name)
-        if found is None:
+        actual_size = self.backend.head(name)
+        if actual_size is None:
             return ObjectMissingError(name=name, store=self.backend.location)
-        return PackDamagedError(name=name, what=f"it has {found} bytes instead of {size}")
+        return PackDamagedError(name=name, what=f"it has {actual_size} bytes instead of {size}")

@@ -1,6 +1,7 @@
 """Pinned snapshots, which neither retention rules nor `rm` delete.
 
-A pin is an empty object `pins/<job>/<snapshot id>`.
+A pin is an empty object `pins/<job>/<snapshot id>`. An *intent* is an empty object
+`deleting/<job>.<snapshot id>.<random>`, which announces that the snapshot is about to be deleted.
 
 Invariant: once `pin` has returned, no `delete_unless_pinned` deletes the snapshot, whoever is killed or
 stopped. A deleter stores its intent, and then looks for the pin. `pin` stores the pin, and then looks for
@@ -58,7 +59,7 @@ def pin(repository: Repository, ref: SnapshotRef) -> None:
         has_intent = any(
             intent.name.startswith(_intent_prefix(ref)) for intent in repository.backend.list(layout.DELETING)
         )
-        # Second, since a deleter removes its intent after the commit.
+        # The commit is checked after the intents, since a deleter removes the commit before its intent.
         if not _is_readable(repository, ref):
             with suppress(StoreNotPermittedError):
                 unpin(repository, ref)
@@ -85,8 +86,10 @@ def holding_off_pins(repository: Repository, ref: SnapshotRef) -> Iterator[bool]
         yield False
         return
     intent = _intent_prefix(ref) + secrets.token_hex(8)
-    # To delete is the only way out of a full store, so there a pin of this very moment may lose. Append-only
-    # keys could never remove their intent, and will be refused the commit too.
+    # A full store gets no intent, because deleting is the only way to make room. A pin that is made at this
+    # very moment may then be missed.
+    # The `delete` tests our rights first. Append-only keys could never remove their intent, and can't delete
+    # the commit either.
     with suppress(StoreFullError, StoreNotPermittedError):
         backend.delete(intent)
         backend.put(intent, b"")
@@ -111,7 +114,9 @@ def stray_pins(repository: Repository, before: float, *, alone: bool) -> list[st
     for intent in backend.list(layout.DELETING):
         job, *rest = intent.name.removeprefix(layout.DELETING).rsplit(".", 2)
         is_intent = len(rest) == 2 and is_snapshot_id(rest[0])
-        if is_intent and (alone or backend.head(layout.commit_name(job, rest[0])) is None):
+        if not is_intent:
+            continue
+        if alone or backend.head(layout.commit_name(job, rest[0])) is None:
             strays.append(intent.name)
     return strays
 
@@ -121,7 +126,9 @@ def _intent_prefix(ref: SnapshotRef) -> str:
 
 
 def _is_readable(repository: Repository, ref: SnapshotRef) -> bool:
-    """An NFS client answers `stat` from its cache, but asks the server when a file is opened."""
+    """Return whether a commit exists, by reading it. An NFS client answers `stat` from its cache, but asks
+    the server when a file is opened.
+    """
     try:
         repository.backend.get_range(ref.name)
     except ObjectMissingError:

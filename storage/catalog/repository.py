@@ -218,7 +218,8 @@ class Repository(PackCatalog):
         """
         if not self._create(commit.ref.name, encode_commit(commit, self.cipher), probe):
             return False
-        # A training waits for its commits. The next prune writes their notes, and any that fails here.
+        # Only a snapshot gets its folder note now, since a training waits for the commits of the other kinds.
+        # The next prune writes their notes, and any note that fails here.
         if self.config.large and kind_of(commit) is EntryKind.SNAPSHOT:
             without_retries = Repository(self.backend.with_cancellation(lambda: True), self.config)
             with suppress(StoreError, IntegrityError, SnapshotNotFoundError, KeyError):
@@ -243,7 +244,7 @@ class Repository(PackCatalog):
             prefix += f"{job}/"
         commits = {}
         for listed in self.backend.list(prefix):
-            parts = listed.name.split("/")
+            parts = listed.name.split("/")  # snapshots/<job>/<snapshot id>
             if len(parts) == 3 and is_snapshot_id(parts[2]):
                 commits[SnapshotRef(job=parts[1], snapshot=parts[2])] = listed
         return commits
@@ -263,10 +264,15 @@ class Repository(PackCatalog):
         """
         job, owner = parse_latest(token)
         readable, damaged = self._commits_of(job)
-        if owner is None and len(owners := sorted(set(map(owner_of_commit, readable)))) > 1:
-            raise SeveralOwnersError(job=job, owners=", ".join(owners), example=owners[-1])
-        own = [commit for commit in readable if owner in (None, owner_of_commit(commit))]
-        return _ordered([*own, *damaged]) if own or not readable else []
+        if owner is None:
+            owners = sorted({owner_of_commit(commit) for commit in readable})
+            if len(owners) > 1:
+                raise SeveralOwnersError(job=job, owners=", ".join(owners), example=owners[-1])
+        owned = [commit for commit in readable if owner in (None, owner_of_commit(commit))]
+        # If all readable commits belong to others, the damaged ones don't count as this owner's either.
+        if readable and not owned:
+            return []
+        return _ordered([*owned, *damaged])
 
     def _commits_of(self, job: str) -> tuple[list[Commit], list[Commit]]:
         """Return the commits of all snapshots with this job id: the readable ones, and for each damaged one a
@@ -337,6 +343,7 @@ class Repository(PackCatalog):
             return self._labelled(token, newest=by_job)
         if "/" in token:
             return self._in_job(token, *token.split("/", 1))
+
         refs = self.list_snapshots()
         damaged: list[IntegrityError] = []
         matches = [ref for ref in refs if ref.snapshot == token]
@@ -345,17 +352,20 @@ class Repository(PackCatalog):
             matches = [commit.ref for commit in commits if commit.name == token]
         if not matches and token:
             matches = [ref for ref in refs if ref.snapshot.startswith(token)]
-        if not matches and by_job and any(ref.job == token.partition("@")[0] for ref in refs):
+        if matches:
+            return _only(token, matches)
+
+        job = token.partition("@")[0]
+        if by_job and any(ref.job == job for ref in refs):
             return self._latest(LATEST + token)
-        if not matches:
-            raise SnapshotNotFoundError(token=token, evidence=[error.message for error in damaged])
-        return _only(token, matches)
+        raise SnapshotNotFoundError(token=token, evidence=[error.message for error in damaged])
 
     def check_name_free(self, name: str) -> None:
         """Raise :class:`NameTakenError` unless a new snapshot can have this name."""
         if name == "latest" or is_snapshot_id(name):
             raise NameTakenError(name=name, why="`latest` and snapshot ids are reserved")
-        for commit in self.read_commits(self.list_snapshots())[0]:
+        commits, _ = self.read_commits(self.list_snapshots())
+        for commit in commits:
             if commit.name == name:
                 raise NameTakenError(name=name, why=f"{commit.job}/{commit.snapshot} has that name")
 
@@ -371,13 +381,19 @@ class Repository(PackCatalog):
         self.backend.delete(layout.mark_name(ref.job, ref.snapshot))
 
     def _latest(self, token: str, *, unless_unclear: bool = False) -> SnapshotRef:
-        """:param unless_unclear: refuse if a bad snapshot is newer, and so may be the one that is meant."""
+        """Return the job's newest snapshot that is not marked as bad, or its newest if all are.
+
+        :param unless_unclear: refuse if a bad snapshot is newer, and so may be the one that is meant.
+        """
         refs = self.history_for(token)
         if not refs:
             raise SnapshotNotFoundError(token=token)
         marks = {mark.name for mark in self.backend.list(f"{layout.BAD}{refs[0].job}/")}
-        latest = ([ref for ref in refs if layout.mark_name(ref.job, ref.snapshot) not in marks] or refs)[-1]
-        return _only(token, sorted({latest, refs[-1]})) if unless_unclear else latest
+        good_refs = [ref for ref in refs if layout.mark_name(ref.job, ref.snapshot) not in marks]
+        latest = good_refs[-1] if good_refs else refs[-1]
+        if unless_unclear:
+            return _only(token, sorted({latest, refs[-1]}))
+        return latest
 
     def _refs_under(self, job: str) -> list[SnapshotRef]:
         try:
@@ -386,7 +402,7 @@ class Repository(PackCatalog):
             return []
 
     def _in_job(self, token: str, job: str, id_prefix: str) -> SnapshotRef:
-        """Return the job's snapshot whose id begins so. No commit is read, so a damaged one can be named."""
+        """Return the job's snapshot with this id prefix. No commit is read, so a damaged one can be named."""
         refs = [ref for ref in self._refs_under(job) if id_prefix and ref.snapshot.startswith(id_prefix)]
         if not refs:
             raise SnapshotNotFoundError(token=token)
@@ -400,9 +416,11 @@ class Repository(PackCatalog):
             return SnapshotRef(name, label)
         outcomes = dict(zip(refs, self._read_each(refs), strict=True))
         matches = [
-            r for r, one in outcomes.items() if isinstance(one, Commit) and one.summary.get("label") == label
+            ref
+            for ref, commit in outcomes.items()
+            if isinstance(commit, Commit) and commit.summary.get("label") == label
         ]
-        damaged = {ref: one for ref, one in outcomes.items() if isinstance(one, IntegrityError)}
+        damaged = {ref: error for ref, error in outcomes.items() if isinstance(error, IntegrityError)}
         if not matches and label == "latest":
             return self._latest(LATEST + name, unless_unclear=not newest)
         if not matches:
@@ -415,8 +433,11 @@ class Repository(PackCatalog):
         return matches[-1] if newest else _only(token, matches)
 
     def _create(self, name: str, data: Bytes, probe: bool) -> bool:
-        # The store may have changed since the repository was created.
-        if self.config.conditional_writes and (not probe or supports_conditional_writes(self.backend)):
+        """Store an object unless it exists, and return whether this call stored it."""
+        has_conditional_writes = self.config.conditional_writes
+        if has_conditional_writes and probe:  # the store may have changed since the repository was created
+            has_conditional_writes = supports_conditional_writes(self.backend)
+        if has_conditional_writes:
             return self.backend.put_if_absent(name, data)
         # The store can't arbitrate. The id is random, and only one coordinator commits for a job.
         if self.backend.head(name) is not None:

@@ -5,7 +5,7 @@ are fewer such days, it also keeps the job's oldest snapshot, so that the histor
 snapshot stays if any rule keeps it. Whatever the rules say, a job's newest snapshot that is not marked as bad
 stays, and so does every one that a user has pinned (protected from deletion).
 
-The snapshot with the latest time also stays, until a take has seen that snapshot.
+The snapshot with the latest time also stays, until a later take's commit lists it as a predecessor.
 """
 
 from __future__ import annotations
@@ -86,15 +86,17 @@ def apply_retention(
     :param candidates: grouped by job id, owner and kind, each group from oldest to newest.
     """
     decisions = []
-    for _, snapshots in groupby(candidates, key=lambda found: (found.ref.job, found.owner, found.kind)):
+    for _, snapshots in groupby(
+        candidates, key=lambda snapshot: (snapshot.ref.job, snapshot.owner, snapshot.kind)
+    ):
         decisions += _decide_for_job(list(snapshots), policy, now)
     return decisions
 
 
-def _own_reasons(found: RetentionCandidate, policy: RetentionPolicy) -> list[str]:
+def _own_reasons(snapshot: RetentionCandidate, policy: RetentionPolicy) -> list[str]:
     """Return the reasons to keep a snapshot that don't depend on the job's others."""
-    conditions = {"pinned": found.pinned, "no rule": policy.empty, "newest by its time": found.rival}
-    return [reason for reason in conditions if conditions[reason]]
+    conditions = {"pinned": snapshot.pinned, "no rule": policy.empty, "newest by its time": snapshot.rival}
+    return [reason for reason, holds in conditions.items() if holds]
 
 
 def _newest_of_each_period(
@@ -105,10 +107,11 @@ def _newest_of_each_period(
 ) -> list[RetentionCandidate]:
     """Return the newest snapshot of each of the last `count` periods. Without a period, each is its own."""
     chosen: dict[Hashable, RetentionCandidate] = {}
-    for found in newest_first:
+    for snapshot in newest_first:
         if len(chosen) >= count:
             break
-        chosen.setdefault(period(found.created.astimezone(policy.zone)) if period else found.ref, found)
+        period_key = period(snapshot.created.astimezone(policy.zone)) if period else snapshot.ref
+        chosen.setdefault(period_key, snapshot)
     return list(chosen.values())
 
 
@@ -116,26 +119,34 @@ def _decide_for_job(
     snapshots: list[RetentionCandidate], policy: RetentionPolicy, now: datetime
 ) -> list[RetentionDecision]:
     """Apply the rules to the snapshots of one job, given from oldest to newest."""
-    reasons = {found.ref: _own_reasons(found, policy) for found in snapshots}
-    good = [found for found in reversed(snapshots) if found.good]
-    for found in reversed(snapshots):
-        if good and found is good[0]:
-            reasons[found.ref].append("newest")
+    reasons = {snapshot.ref: _own_reasons(snapshot, policy) for snapshot in snapshots}
+    good = [snapshot for snapshot in reversed(snapshots) if snapshot.good]
+
+    # The newest good snapshot stays, and so do all the bad ones after it.
+    for snapshot in reversed(snapshots):
+        if good and snapshot is good[0]:
+            reasons[snapshot.ref].append("newest")
             break
-        reasons[found.ref].append("no newer one is good")
+        reasons[snapshot.ref].append("no newer one is good")
+
     for name, count, period in _counting_rules(policy):
         newest_of_each = _newest_of_each_period(good, count, period, policy)
-        for found in newest_of_each:
-            reasons[found.ref].append(name)
+        for snapshot in newest_of_each:
+            reasons[snapshot.ref].append(name)
         # With too few periods, the oldest snapshot stands in for those before it.
-        if period and good and len(newest_of_each) < count and name not in reasons[good[-1].ref]:
-            reasons[good[-1].ref].append(f"oldest {name}")
+        has_too_few_periods = period is not None and len(newest_of_each) < count
+        if has_too_few_periods and good:
+            reasons_of_oldest = reasons[good[-1].ref]
+            if name not in reasons_of_oldest:
+                reasons_of_oldest.append(f"oldest {name}")
     if policy.within is not None and good:
         newest = min(good[0].created, now)  # a future time must not age the others
-        for found in good:
-            if newest - found.created <= policy.within:
-                reasons[found.ref].append("within")
-    return [RetentionDecision(found.ref, tuple(reasons[found.ref]), found.kind) for found in snapshots]
+        for snapshot in good:
+            if newest - snapshot.created <= policy.within:
+                reasons[snapshot.ref].append("within")
+    return [
+        RetentionDecision(snapshot.ref, tuple(reasons[snapshot.ref]), snapshot.kind) for snapshot in snapshots
+    ]
 
 
 Period = Callable[[datetime], Hashable] | None
@@ -151,9 +162,9 @@ def _counting_rules(policy: RetentionPolicy) -> tuple[tuple[str, int, Period], .
     return (
         ("last", policy.last, None),
         # When clocks are set back, one hour comes twice.
-        ("hourly", policy.hourly, lambda at: (at.date(), at.hour, at.utcoffset())),
-        ("daily", policy.daily, lambda at: at.date()),
-        ("weekly", policy.weekly, lambda at: at.isocalendar()[:2]),
-        ("monthly", policy.monthly, lambda at: (at.year, at.month)),
-        ("yearly", policy.yearly, lambda at: at.year),
+        ("hourly", policy.hourly, lambda time: (time.date(), time.hour, time.utcoffset())),
+        ("daily", policy.daily, lambda time: time.date()),
+        ("weekly", policy.weekly, lambda time: time.isocalendar()[:2]),
+        ("monthly", policy.monthly, lambda time: (time.year, time.month)),
+        ("yearly", policy.yearly, lambda time: time.year),
     )

@@ -22,12 +22,12 @@ def snapshots_of(repository: Repository, job: str, owner: str = "") -> list[Rete
     """Return a job's snapshots, in the form in which the retention rules decide whether to keep them.
 
     A snapshot with a damaged commit is left out, and so is never deleted: its time is unknown, and a person
-    should inspect it. So are checkpoints and weights, which are no job's.
+    should inspect it. Checkpoints and weights are left out too, since they belong to no job.
 
     :param owner: return only this owner's snapshots; if empty, those of every owner who has used the job id.
     :raises UnsupportedFormatError: a snapshot is in the format of a newer release. It may be the job's
         newest, so the others can't be judged without it.
-    :raises ObjectUnreadableError: the read of a commit has failed that may be the newest good one.
+    :raises ObjectUnreadableError: a commit could not be read, and it may be the newest good one.
     """
     failed_reads = []
 
@@ -39,6 +39,8 @@ def snapshots_of(repository: Repository, job: str, owner: str = "") -> list[Rete
 
     candidates = load_candidates(repository, repository.list_snapshots(job), on_damage)
     if failed_reads:
+        # An unread commit can't be the newest good one if a good commit lists it as older, or if it is marked
+        # as bad.
         good_commits, _ = repository.read_commits(candidate.ref for candidate in candidates if candidate.good)
         older = {SnapshotRef(job, snapshot) for commit in good_commits for snapshot in commit.before}
         harmless = {ref.name for ref in (*older, *bad_snapshots(repository, job))}
@@ -65,6 +67,7 @@ def load_candidates(
     commits, problems = repository.read_commits(refs)
     for problem in problems:
         damaged(problem)
+
     groups: dict[tuple[str, str, EntryKind], list[Commit]] = {}
     for commit in commits:
         groups.setdefault((commit.job, owner_of_commit(commit), kind_of(commit)), []).append(commit)

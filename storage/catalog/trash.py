@@ -184,16 +184,13 @@ def _read_entries(
 ) -> list[TrashEntry]:
     entries = []
     for stored in listed:
-        with suppress(ObjectMissingError):  # a prune has just finished it
-            try:
-                data = layout.read_whole(
-                    backend, stored.name, limit=MAX_TRASH_SIZE, damaged=TrashDamagedError
-                )
-                entries.append(decode_trash(data, stored.name, stored.modified, cipher))
-            except ObjectMissingError:
-                raise
-            except IntegrityError as error:
-                entries.append(TrashEntry(stored.name, stored.modified, math.inf, damage=error))
+        try:
+            data = layout.read_whole(backend, stored.name, limit=MAX_TRASH_SIZE, damaged=TrashDamagedError)
+            entries.append(decode_trash(data, stored.name, stored.modified, cipher))
+        except ObjectMissingError:
+            continue  # a prune has just carried the entry out, and deleted it
+        except IntegrityError as error:
+            entries.append(TrashEntry(stored.name, stored.modified, math.inf, damage=error))
     return entries
 
 
@@ -220,7 +217,7 @@ class MarkedPacks:
         for stored in backend.list(layout.TRASH):
             self._listed.setdefault(layout.folder_in(stored.name), []).append(stored)
         self._read: dict[str, list[TrashEntry]] = {}
-        self._entries_in("")
+        self._entries_in("")  # the entries in no folder concern every pack, and are read at once
 
     def __contains__(self, digest: object) -> bool:
         return any(entry.damage or digest in entry.packs for entry in self._entries_about(str(digest)))
@@ -234,13 +231,18 @@ class MarkedPacks:
         return any(digest in entry.manifests for entry in entries)
 
     def require_marks_of_manifests(self) -> None:
-        """:raises ObjectUnreadableError: the read of an entry has failed, which may mark any manifest."""
+        """Check that `has_manifest` has seen every entry that can mark manifests.
+
+        :raises ObjectUnreadableError: an entry could not be read, and it may mark any manifest.
+        """
         for entry in (*self._entries_in(""), *self._entries_in(MANIFEST_FOLDER)):
             if isinstance(entry.damage, ObjectUnreadableError):
                 raise entry.damage
 
     def was_hurried(self) -> bool:
-        """Return whether a prune has lately deleted packs before their time, and has left their manifests."""
+        """Return whether a prune within the last hour has deleted packs without the usual grace period. Such
+        a prune leaves the manifests, so these don't show the loss.
+        """
         times = [entry.modified for entry in self._listed.get(HURRY_FOLDER, ())]
         return bool(times) and store_clock(self._backend) - max(times) < SHORTEST_GRACE.total_seconds()
 
@@ -296,9 +298,11 @@ def _by_folder(packs: Sequence[str], manifests: Sequence[str], *, large: bool) -
     """Sort packs and manifests by the folder of the trash in which they are marked."""
     folders: dict[str, list[_Name]] = {}
     for digest in packs:
-        folders.setdefault(layout.folder_of_pack(digest) if large else "", []).append(("packs", digest))
+        folder = layout.folder_of_pack(digest) if large else ""
+        folders.setdefault(folder, []).append(("packs", digest))
     for digest in manifests:
-        folders.setdefault(MANIFEST_FOLDER if large else "", []).append(("manifests", digest))
+        folder = MANIFEST_FOLDER if large else ""
+        folders.setdefault(folder, []).append(("manifests", digest))
     return folders
 
 
@@ -315,15 +319,18 @@ def _write_entry(
         "repository": cipher.repository_id,
         "grace_ms": int(grace.total_seconds() * 1000),
     }
-    lists = {key: [digest for kind, digest in names if kind == key] for key in ("packs", "manifests")}
+    lists = {
+        "packs": [digest for kind, digest in names if kind == "packs"],
+        "manifests": [digest for kind, digest in names if kind == "manifests"],
+    }
     name = layout.in_folder(layout.TRASH, folder) + secrets.token_hex(16)
     backend.put(name, cipher.encrypt(encode_with_checksum(header | lists | other_lists), name))
     return name
 
 
 def note_hurry(backend: Backend, cipher: RepositoryCipher) -> None:
-    """Have the takes that commit within the hour look for each of their chunks."""
-    with suppress(StoreFullError):  # then none can commit
+    """Record that a prune skips the grace period. Takes that commit within the hour then check each chunk."""
+    with suppress(StoreFullError):  # no take can commit to a full store either
         _write_entry(backend, cipher, SHORTEST_GRACE, HURRY_FOLDER, [])
 
 
@@ -340,11 +347,12 @@ def mark_for_immediate_deletion(
 
     :param large: as for `retire`.
     """
-    return [
-        _write_entry(backend, cipher, timedelta(), folder, names[at : at + MAX_NAMES])
-        for folder, names in _by_folder(packs, manifests, large=large).items()
-        for at in range(0, len(names), MAX_NAMES)
-    ]
+    entry_names = []
+    for folder, names in _by_folder(packs, manifests, large=large).items():
+        for start in range(0, len(names), MAX_NAMES):
+            batch = names[start : start + MAX_NAMES]
+            entry_names.append(_write_entry(backend, cipher, timedelta(), folder, batch))
+    return entry_names
 
 
 def mark_for_deletion(

@@ -29,8 +29,9 @@ MAX_PLAINTEXT_SIZE = (1 << 31) - 1
 
 _MAGIC = b"CWSNSEAL"
 _VERSION = 1
-_HEADER = struct.Struct("<8sII32s")
-_ZERO_NONCE = bytes(12)
+_HEADER = struct.Struct("<8sII32s")  # magic, version, reserved, salt
+_NONCE_SIZE = 12
+_ZERO_NONCE = bytes(_NONCE_SIZE)
 """An AES-GCM nonce of zeros. It is safe for a key that encrypts only one message."""
 
 _AUTHENTICATION_FAILED = (
@@ -88,7 +89,8 @@ class PackCipher:
             raise ValueError(_AUTHENTICATION_FAILED) from error
 
     def _aead_arguments(self, offset: int, part: Bytes) -> tuple[bytes, Bytes, bytes]:
-        nonce = offset.to_bytes(12, "little")
+        """Return AES-GCM's nonce, data and associated data for the part of the pack at `offset`."""
+        nonce = offset.to_bytes(_NONCE_SIZE, "little")
         return nonce, part, self.salt + nonce
 
 
@@ -132,8 +134,9 @@ class RepositoryCipher:
         header = bytes(data[: _HEADER.size])
         if len(data) < _HEADER.size + TAG_SIZE or not header.startswith(_MAGIC):
             raise ValueError(_NOT_ENCRYPTED)
-        if _HEADER.unpack(header)[1] != _VERSION:
-            raise ValueError(f"version {_HEADER.unpack(header)[1]} of its encryption is not known")
+        _, version, _, _ = _HEADER.unpack(header)
+        if version != _VERSION:
+            raise ValueError(f"version {version} of its encryption is not known")
         try:
             encrypted = memoryview(data)[_HEADER.size :]
             return self._object_cipher(header).decrypt(

@@ -101,7 +101,11 @@ class Keyring:
 
     def find_key_id(self, secret: WrappingSecret) -> str | None:
         """Return the id of a key that `secret` unlocks, or None."""
-        return next((key.id for key in self.list()[0] if key.unwrap(secret) is not None), None)
+        keys, _ = self.list()
+        for key in keys:
+            if key.unwrap(secret) is not None:
+                return key.id
+        return None
 
     def add(
         self, master: bytes, secret: WrappingSecret, label: str = "", effort: Argon2Cost | None = None
@@ -133,7 +137,7 @@ class Keyring:
             raise KeyNotFoundError(key=key_id) from error
         for copy in (layout.SPARE + name, name):
             self._backend.delete(copy)
-        # If two callers remove each other's key, the later one notices here.
+        # If two callers remove each other's key, the later one notices here, and puts the other key back.
         if opened_by is not None and self._backend.head(layout.key_name(opened_by)) is None:
             self._put(name, data)
             raise KeyRemovalConflictError(key=key_id, gone=opened_by)

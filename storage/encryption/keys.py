@@ -39,7 +39,10 @@ _KEY_FILE = "hkdf-sha256"
 _ZERO_NONCE = bytes(12)
 """An AES-GCM nonce of zeros. It is safe for a key that encrypts only one message."""
 
-_MOST_MEMORY, _MOST_PASSES, _MOST_LANES = 4 << 20, 64, 64
+_MIN_KIB_PER_LANE = 8  # RFC 9106
+_MOST_MEMORY = 4 << 20  # KiB
+_MOST_PASSES = 64
+_MOST_LANES = 64
 """The highest Argon2 costs that a stored key may ask for; all exceed what our keys use. Otherwise anyone who
 can write to the store could keep readers hashing forever.
 """
@@ -157,7 +160,7 @@ def decode_key(data: bytes, name: str) -> StoredKey:
         if schema != SCHEMA:
             raise UnsupportedFormatError(name=name, found=schema[:80], supported=SCHEMA)
         verify_checksum(document, data)
-        fields.hex("wrapped", KEY_SIZE + TAG_SIZE)
+        fields.hex("wrapped", KEY_SIZE + TAG_SIZE)  # only checked here; `unwrap` reads it
         created = datetime.fromisoformat(fields.text("created"))
         if created.tzinfo is None:
             raise ValueError("its time has no zone")
@@ -187,7 +190,8 @@ def _secret_kind(name: str, kdf: JsonFields) -> str:
         raise UnsupportedFormatError(name=name, found=algorithm[:80], supported=supported)
     lanes = kdf.number("lanes", below=_MOST_LANES + 1)
     passes = kdf.number("passes", below=_MOST_PASSES + 1)
-    if not passes or not lanes or kdf.number("memory_kib", below=_MOST_MEMORY + 1) < 8 * lanes:
+    has_zero_cost = passes == 0 or lanes == 0
+    if has_zero_cost or kdf.number("memory_kib", below=_MOST_MEMORY + 1) < _MIN_KIB_PER_LANE * lanes:
         raise ValueError("its passphrase hashing parameters are invalid")
     return Passphrase.kind
 
@@ -198,7 +202,8 @@ def _wrapping_key(secret: WrappingSecret, kdf: dict[str, Any]) -> bytes:
         return derive_key(secret.data, salt, "key-file")
     from argon2.low_level import Type, hash_secret_raw  # late: only passphrases need it
 
-    return hash_secret_raw(  # a thread for each lane; cryptography's has one for all
+    # argon2-cffi uses a thread for each lane. The Argon2 of `cryptography` has one thread for all.
+    return hash_secret_raw(
         secret.data,
         salt,
         time_cost=kdf["passes"],

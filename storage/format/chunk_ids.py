@@ -52,12 +52,15 @@ def unique_ids(ids: Ids) -> tuple[Ids, NDArray[np.int64]]:
 
     if not len(ids):
         return ids, np.zeros(0, dtype=np.int64)
+    # Sorting brings equal ids together, as a group.
     order = np.lexsort(ids.T)
     ordered = ids[order]
     starts_group = np.ones(len(ids), dtype=np.bool_)
     starts_group[1:] = (ordered[1:] != ordered[:-1]).any(axis=1)
     # lexsort is stable: the first row of a group of equals is the one that appeared first.
     first_rows = order[starts_group]
+
+    # Number the groups by their first appearance, and give each input row its group's number.
     by_appearance = np.argsort(first_rows)
     position_of_group = np.empty(len(first_rows), dtype=np.int64)
     position_of_group[by_appearance] = np.arange(len(first_rows))

@@ -31,8 +31,9 @@ MAX_NEW_AVERAGE = 1 << 20
 LARGE_STREAM = 4 << 30
 """The size in bytes from which a file or a process's memory may get larger chunks.
 
-Small chunks find more of a rank's heap again in its next take, which saves some 20 MB however large the rank
-is. Tensors change as a whole, and there they only multiply the work of claims, manifests and prunes.
+With small chunks, a rank's next take can reuse more of its heap, which saves some 20 MB however large the
+rank is. Tensors change as a whole, so for them small chunks only multiply the work of claims, manifests and
+prunes.
 """
 
 
@@ -53,7 +54,8 @@ class ChunkerParams:
 
     def __post_init__(self) -> None:
         for average in (self.average, self.average_for(LARGE_STREAM)):
-            if average < PAGE_SIZE or average & (average - 1):
+            is_power_of_two = (average & (average - 1)) == 0
+            if average < PAGE_SIZE or not is_power_of_two:
                 raise ValueError(f"average chunk size {average} is not a power of two of at least a page")
             if self.maximum % PAGE_SIZE or not average <= self.maximum <= MAX_CHUNK_SIZE:
                 raise ValueError(f"maximum chunk size {self.maximum} is not allowed")

@@ -84,7 +84,9 @@ def node_manifests(
     folders = {tree: ref.folders for tree, ref in enumerate(refs)}
     for group in groups:
         if len(group) > 1:
-            peers |= dict.fromkeys(group, tuple(filter(None, (refs[tree].locations for tree in group))))
+            locations = (refs[tree].locations for tree in group)
+            group_locations = tuple(digest for digest in locations if digest)
+            peers |= dict.fromkeys(group, group_locations)
             folders |= dict.fromkeys(group, folders_of(refs[tree] for tree in group))
     return tuple(
         NodeManifest(
@@ -98,6 +100,7 @@ def groups_of(trees: Sequence[NodeManifest]) -> list[list[int]]:
     """Return the groups that `node_manifests` was given, in the order of their first trees."""
     groups: dict[object, list[int]] = {}
     for number, tree in enumerate(trees):
+        # The trees of a group have the same peers. A tree without peers is a group by itself.
         groups.setdefault(tree.peers or number, []).append(number)
     return list(groups.values())
 
@@ -153,10 +156,13 @@ def check_identity(kind: str, value: str, longest: int = MAX_IDENTITY_LENGTH) ->
 
 
 def is_snapshot_id(text: str) -> bool:
-    try:
-        return _SNAPSHOT_ID.fullmatch(text) is not None and bool(snapshot_time(text))
-    except ValueError:
+    if not _SNAPSHOT_ID.fullmatch(text):
         return False
+    try:
+        snapshot_time(text)
+    except ValueError:  # no such date
+        return False
+    return True
 
 
 def new_snapshot_id(now: datetime) -> str:
@@ -198,11 +204,12 @@ def encode_commit(commit: Commit, cipher: RepositoryCipher) -> Bytes:
         "created": commit.created.astimezone(timezone.utc).strftime(_CREATED),
         "name": commit.name,
         "nodes": [_encode_node(entry, groups.get(entry.peers)) for entry in commit.nodes],
-        **({"groups": list(groups)} if groups else {}),
         "indexes": list(commit.indexes),
         "before": list(commit.before),
         "summary": dict(commit.summary),
     }
+    if groups:
+        document["groups"] = list(groups)
     data = cipher.encrypt(encode_with_checksum(document), commit.ref.name)
     if len(data) > MAX_COMMIT_SIZE:
         raise ValueError(f"the commit would have {len(data)} bytes; {MAX_COMMIT_SIZE} are allowed")

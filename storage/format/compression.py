@@ -36,6 +36,6 @@ class Compression(StrEnum):
         """
         if self is Compression.FAST:
             return CompressionEffort.LEAST
-        return (
-            CompressionEffort.MOST if uploads_wait or self is Compression.SMALL else CompressionEffort.USUAL
-        )
+        if uploads_wait or self is Compression.SMALL:
+            return CompressionEffort.MOST
+        return CompressionEffort.USUAL

@@ -31,7 +31,7 @@ LIBRARY.cw_encoder_new.restype = ctypes.c_void_p
 LIBRARY.cw_encoder_free.argtypes = [ctypes.c_void_p]
 _encode = LIBRARY.cw_encode
 _encode.restype = ctypes.c_bool
-_encode.argtypes = [*3 * [ctypes.c_void_p], ctypes.c_size_t, ctypes.c_int]
+_encode.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
 
 _EFFORTS = (CompressionEffort.LEAST, CompressionEffort.USUAL, CompressionEffort.MOST)
 """In the order of `enum effort` in native/storage/encode.c."""
@@ -63,6 +63,7 @@ def raw_frames(ids: Ids, chunks: Sequence[Bytes]) -> Frames:
     if not sizes.all() or (sizes % PAGE_SIZE).any():
         raise InternalError(what="a chunk is not made of whole pages")
     entries = np.zeros(len(chunks), ENTRY)
-    entries["id"], entries["offset"] = ids, np.cumsum(sizes) - sizes
+    entries["id"] = ids
+    entries["offset"] = np.cumsum(sizes) - sizes
     entries["stored"] = entries["raw"] = sizes
     return Frames(memoryview(bytearray().join(chunks)), entries.view(np.uint8).data)

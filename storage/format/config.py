@@ -58,8 +58,11 @@ class RepositoryConfig:
     large: bool = False
     """Whether each tree keeps its packs in a few folders, so that each folder can be pruned by itself."""
     upgraded: bool = False
-    """Whether it has become large later. That is stored in place of `large`, so the release a357bd17 takes it
-    for ordinary, and meets the fence. Its prune of a folder would not, and could lose a tree without folders.
+    """Whether `repo upgrade` made the repository large, after it was created.
+
+    The config then has this flag in place of `large`. So the release a357bd17 takes the repository for an
+    ordinary one, and the fence (`index.FENCE_VERSION`) stops its prune. If that release pruned by folder, it
+    would not see the fence, and could lose a tree that names no folders.
     """
 
 
@@ -168,6 +171,6 @@ def _parse_config(
     )
 
 
-def _require_supported(name: str, found: str, supported: str) -> None:
-    if found != supported:
-        raise UnsupportedFormatError(name=name, found=found, supported=supported)
+def _require_supported(name: str, algorithm: str, supported: str) -> None:
+    if algorithm != supported:
+        raise UnsupportedFormatError(name=name, found=algorithm, supported=supported)

@@ -51,12 +51,12 @@ FENCE_VERSION = 256
 version, so they refuse to prune the repository, and to delete the object in a repair.
 """
 UPGRADE_FENCE_VERSION = 257
-"""The same after `repo upgrade`. The release a357bd17 knows the first, but not this."""
+"""The fence's version after `repo upgrade`. The release a357bd17 knows only `FENCE_VERSION`."""
 MAX_INDEX_SIZE = 4 << 30
 """Largest index object that a reader accepts, in bytes: 75 million chunks."""
 
 _MAGIC = b"CWSNINDX"
-_HEADER = struct.Struct("<8sIIQ16s")
+_HEADER = struct.Struct("<8sIIQ16s")  # magic, version, number of packs, number of entries, repository id
 _PACK = np.dtype([("digest", "u1", (32,)), ("size", "<u8"), ("count", "<u4"), ("mark", "<u4")])
 _ENCRYPTED_PACK = np.dtype([*_PACK.descr, ("salt", "u1", (SALT_SIZE,))])
 
@@ -131,6 +131,7 @@ def decode_index(data: Bytes, name: str, cipher: RepositoryCipher) -> list[Index
         data = cipher.decrypt(data, _KIND)
     except ValueError as error:
         raise IndexDamagedError(name=name, what=str(error)) from error
+
     if len(data) < _HEADER.size:
         raise IndexDamagedError(name=name, what="it is too short")
     magic, version, pack_count, entry_count, repository_id = _HEADER.unpack_from(data)
@@ -142,12 +143,14 @@ def decode_index(data: Bytes, name: str, cipher: RepositoryCipher) -> list[Index
         raise UnsupportedFormatError(name=name, found=f"version {version}", supported=f"version {supported}")
     if repository_id.hex() != cipher.repository_id:
         raise ForeignObjectError(name=name, found=repository_id.hex(), expected=cipher.repository_id)
+
     entries_offset = _HEADER.size + pack_count * record.itemsize
     if len(data) != entries_offset + entry_count * ENTRY_SIZE:
         raise IndexDamagedError(name=name, what="its size does not match its header")
     table = np.frombuffer(data, dtype=record, count=pack_count, offset=_HEADER.size)
     if int(table["count"].sum(dtype=np.uint64)) != entry_count:
         raise IndexDamagedError(name=name, what="its packs do not add up to its entries")
+
     entries = np.frombuffer(data, dtype=ENTRY, count=entry_count, offset=entries_offset)
     packs = []
     begin = 0
@@ -159,9 +162,8 @@ def decode_index(data: Bytes, name: str, cipher: RepositoryCipher) -> list[Index
             raise IndexDamagedError(name=name, what="a pack has an invalid size")
         salt = row["salt"].tobytes() if cipher.encrypts else b""
         Footer(pack_entries, salt).check(size, name, IndexDamagedError)
-        packs.append(
-            IndexedPack(row["digest"].tobytes().hex(), size, pack_entries, salt, int(row["mark"]) == _INTERIM)
-        )
+        digest = row["digest"].tobytes().hex()
+        packs.append(IndexedPack(digest, size, pack_entries, salt, interim=int(row["mark"]) == _INTERIM))
         begin += count
     return packs
 
@@ -235,6 +237,8 @@ class ChunkIndex:
         self._first_lost = sum(digest not in lost for digest in self.packs)
         self._first_not_live = sum(digest not in lost and digest not in marked for digest in self.packs)
 
+        # An id is kept as its head, the first 64-bit word, and its tail, the other three. The rows are sorted
+        # by head alone.
         counts = np.array([len(pack.entries) for pack in ordered], dtype=np.int64)
         ids_by_pack = [pack.entries["id"] for pack in ordered]
         head = _concatenate([ids[:, 0] for ids in ids_by_pack], np.uint64)
@@ -270,10 +274,12 @@ class ChunkIndex:
             return rows
         head = np.ascontiguousarray(ids[:, 0])
         tail = ids[:, 1:]
-        pending = np.argsort(head)  # in the table's order memory is read from front to back
+        # `pending` has the positions in `ids` that are still searched for, and `candidates` the row that each
+        # id is compared with next. Searching in sorted order reads the table's memory from front to back.
+        pending = np.argsort(head)
         candidates = np.empty(len(ids), dtype=np.int64)
         candidates[pending] = np.searchsorted(self._head, head[pending])
-        while len(pending):  # again only for ids whose first word is also that of another
+        while len(pending):  # repeats only for ids that share their head with another id
             pending = pending[candidates[pending] < len(self._head)]
             pending = pending[self._head[candidates[pending]] == head[pending]]
             is_match = (self._tail[candidates[pending]] == tail[pending]).all(axis=1)
@@ -331,13 +337,11 @@ class ChunkIndex:
         entries["id"] = self.ids(rows)
         for column in ("offset", "stored", "raw", "codec"):
             entries[column] = getattr(locations, column)
-        bounds = (
-            np.searchsorted(locations.pack, packs, "left"),
-            np.searchsorted(locations.pack, packs, "right"),
-        )
+        begins = np.searchsorted(locations.pack, packs, "left")
+        ends = np.searchsorted(locations.pack, packs, "right")
         return [
             IndexedPack(self.packs[pack], self.pack_sizes[pack], entries[begin:end], self.pack_salts[pack])
-            for pack, begin, end in zip(packs, *bounds, strict=True)
+            for pack, begin, end in zip(packs, begins, ends, strict=True)
         ]
 
     def raw_bytes(self, chosen: NDArray[np.bool_]) -> int:
@@ -366,6 +370,7 @@ def _check_collisions(head: NDArray[np.uint64], tail: NDArray[np.uint64]) -> Non
     Copies of one chunk do not count: hundreds of jobs whose first takes run at once each store their common
     chunks.
     """
-    same = np.flatnonzero(head[1:] == head[:-1])
-    if int((tail[same] != tail[same + 1]).any(axis=1).sum()) > _MAX_PREFIX_COLLISIONS:
+    same_head = np.flatnonzero(head[1:] == head[:-1])
+    collisions = int((tail[same_head] != tail[same_head + 1]).any(axis=1).sum())
+    if collisions > _MAX_PREFIX_COLLISIONS:
         raise IndexDamagedError(name="of the repository", what="it holds ids that can't be hashes")

@@ -75,8 +75,8 @@ pages).
 
 _KIND = "manifest"
 _MAGIC = b"CWSNMANI"
-_HEADER = struct.Struct("<8sIIQ")
-_COUNTS = struct.Struct("<QQQ")
+_HEADER = struct.Struct("<8sIIQ")  # magic, version, random bits, size of the payload
+_COUNTS = struct.Struct("<QQQ")  # size of the JSON header, number of chunks, number of extents
 _EXTENT_BYTES = 16
 _MAX_NAME = 1024
 
@@ -144,8 +144,12 @@ class ManifestRef:
     @property
     def shortcuts(self) -> list[str]:
         """The names of the tree's locations and metadata objects. A reader that lacks them is only slower."""
-        names = [locations_name(self.locations)] if self.locations else []
-        return [*names, metadata_name(self.metadata)] if self.metadata else names
+        names = []
+        if self.locations:
+            names.append(locations_name(self.locations))
+        if self.metadata:
+            names.append(metadata_name(self.metadata))
+        return names
 
 
 def check_stream_name(name: str) -> None:
@@ -170,10 +174,11 @@ def join_zero_extents(extents: Extents) -> Extents:
     ends = extents["start"] + pages * np.uint64(PAGE_SIZE)
     is_zero = extents["chunk"] == ZERO
     begins_run = np.ones(len(extents), dtype=np.bool_)
-    begins_run[1:] = ~(is_zero[1:] & is_zero[:-1] & (extents["start"][1:] == ends[:-1]))
+    continues_zeros = is_zero[1:] & is_zero[:-1] & (extents["start"][1:] == ends[:-1])
+    begins_run[1:] = ~continues_zeros
     first = np.flatnonzero(begins_run)
     joined_pages = np.add.reduceat(pages, first)
-    if (joined_pages >= 1 << 32).any():  # 16 TiB of zeros in one run
+    if (joined_pages >= 1 << 32).any():  # 16 TiB of zeros in one run don't fit an extent's 32-bit count
         return extents
     joined_extents = extents[first]
     joined_extents["pages"] = joined_pages
@@ -192,15 +197,15 @@ def encode_manifest(manifest: Manifest, cipher: RepositoryCipher) -> Bytes:
             {"name": stream.name, "size": stream.size, "first": extent_count, "count": len(stream.extents)}
         )
         extent_count += len(stream.extents)
-    header = canonical(
-        {
-            "schema": SCHEMA,
-            "repository": cipher.repository_id,
-            "metadata": dict(manifest.metadata),
-            "streams": table,
-            **({"locations": manifest.locations} if manifest.locations else {}),
-        }
-    )
+    document = {
+        "schema": SCHEMA,
+        "repository": cipher.repository_id,
+        "metadata": dict(manifest.metadata),
+        "streams": table,
+    }
+    if manifest.locations:
+        document["locations"] = manifest.locations
+    header = canonical(document)
     header += b" " * (-len(header) % 8)  # so that the tables after it are aligned
     payload = b"".join(
         [
@@ -210,6 +215,7 @@ def encode_manifest(manifest: Manifest, cipher: RepositoryCipher) -> Bytes:
             *(stream.extents.tobytes() for stream in manifest.streams.values()),
         ]
     )
+
     frame = zstandard.ZstdCompressor(level=ZSTD_LEVEL).compress(payload)
     if len(payload) > _max_payload(len(frame)):
         frame = zstandard.ZstdCompressor(compression_params=_SHORTEST_WINDOW).compress(payload)
@@ -326,6 +332,7 @@ def _check_extents(extents: Extents, chunk_count: int) -> None:
         raise ValueError("an extent names a chunk that is not listed")
     if (pages > MAX_CHUNK_SIZE // PAGE_SIZE).any():
         raise ValueError("a chunk is longer than the maximum")
+    # Of several lengths for one chunk, the assignment keeps only one. The others then differ from it.
     lengths = np.zeros(chunk_count, dtype=np.uint64)
     lengths[chunk] = pages
     if (lengths[chunk] != pages).any():
@@ -360,5 +367,8 @@ def _check_order(extents: Extents, name: str, size: int | None) -> None:
     ends = first + extents["pages"]
     if (first[1:] < ends[:-1]).any():
         raise ValueError(f'extents of stream "{name}" overlap or are not in order')
-    if size is not None and len(ends) and (int(ends[-1]) - 1) * PAGE_SIZE >= size:
+    if size is None or not len(ends):
+        return
+    last_page_offset = (int(ends[-1]) - 1) * PAGE_SIZE
+    if last_page_offset >= size:
         raise ValueError(f'stream "{name}" has pages beyond its size')

@@ -71,8 +71,11 @@ def _libcrypto_files() -> list[str]:
     uses the version that it ships.
     """
     module = importlib.util.find_spec("_hashlib")
-    own = [module.origin] if module and module.has_location and module.origin else []
-    return [*own, "libcrypto.so.3", "libcrypto.so.4", "libcrypto.so.1.1"]
+    files = ["libcrypto.so.3", "libcrypto.so.4", "libcrypto.so.1.1"]
+    module_file = module.origin if module and module.has_location else None
+    if module_file:
+        files.insert(0, module_file)
+    return files
 
 
 def address(data: Bytes) -> int:

@@ -9,8 +9,8 @@ In an encrypted pack each frame, and the footer as a whole, is encrypted (`encry
 All integers are little-endian. docs/internals/repository.md has the offsets.
 
 A job that stores checkpoints, or runs a prune or a copy, may be restored while it fills a pack that its
-earlier incarnation has completed with other chunks. So all packs but a take's are encrypted again when they
-are full, with a salt that is chosen only then.
+earlier incarnation has completed with other chunks. The same key and nonces would then encrypt different
+data. So all packs but a take's are encrypted again when they are full, with a salt that is chosen only then.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ MAX_PACK_SIZE = (1 << 32) - 1
 
 _MAGIC = b"CWSNPACK"
 _END_MAGIC = b"CWSNPEND"
-_HEADER = struct.Struct("<8sII")
-_TRAILER = struct.Struct("<QII32s8s")
+_HEADER = struct.Struct("<8sII")  # magic, version, random bits
+_TRAILER = struct.Struct("<QII32s8s")  # footer's offset, number of entries, reserved, checksum, magic
 _TRAILER_END = struct.Struct("<I32s8s")
 """The trailer from its reserved word on."""
 
@@ -77,7 +77,14 @@ _ENTRY_ID = struct.Struct(f"32s{ENTRY_SIZE - 32}x")
 
 _fill_pack = LIBRARY.cw_fill_pack
 _fill_pack.restype = ctypes.c_bool
-_fill_pack.argtypes = [*3 * [ctypes.c_void_p], ctypes.c_size_t, ctypes.c_void_p, ctypes.c_size_t]
+_fill_pack.argtypes = [
+    ctypes.c_void_p,  # the pack's secret
+    ctypes.c_void_p,  # the chunks' data
+    ctypes.c_void_p,  # their entries
+    ctypes.c_size_t,  # their number
+    ctypes.c_void_p,  # the pack's buffer
+    ctypes.c_size_t,  # the offset in it
+]
 
 Entries = NDArray[np.void]
 """The list of a pack's chunks, as an array of dtype `ENTRY`: the id, offset, sizes and codec of each."""
@@ -104,7 +111,8 @@ class Footer:
         expected_offsets = frames_start + np.cumsum(stored) - stored
         if frames_start + int(stored.sum()) != frames_end or not np.array_equal(offset, expected_offsets):
             raise damaged(name=name, what="its entries do not cover its frames")
-        if (raw % PAGE_SIZE != 0).any() or (raw == 0).any() or (raw > MAX_CHUNK_SIZE).any():
+        is_whole_pages = (raw % PAGE_SIZE == 0).all() and (raw != 0).all()
+        if not is_whole_pages or (raw > MAX_CHUNK_SIZE).any():
             raise damaged(name=name, what="an entry has an invalid chunk size")
         if (stored > raw.astype(np.uint64) + overhead).any() or (stored <= overhead).any():
             raise damaged(name=name, what="an entry has an invalid stored size")
@@ -184,10 +192,8 @@ class PackBuilder:
     @property
     def full(self) -> bool:
         """Whether the pack has reached its target size or its limit of chunks."""
-        return (
-            self._frames_end - HEADER_SIZE >= self._target
-            or len(self._footer) // ENTRY_SIZE >= self._max_entries
-        )
+        entry_count = len(self._footer) // ENTRY_SIZE
+        return self._frames_end - HEADER_SIZE >= self._target or entry_count >= self._max_entries
 
     @property
     def footer(self) -> Footer:
@@ -198,12 +204,15 @@ class PackBuilder:
         """Reserve space for the first of `frames`, as many as it takes to make the pack full. Return the
         offset to pass to `fill`, and their number.
         """
+        # Each chunk grows by its authentication tag. `map` adds that without a loop in Python.
         stored = array("I", map(self._cipher.overhead.__add__, frames.sizes("stored")))
         offsets = array("Q", accumulate(stored, initial=self._frames_end))
         count = bisect_left(offsets, HEADER_SIZE + self._target)
-        count = min(count, len(frames), self._max_entries - len(self._footer) // ENTRY_SIZE)
+        free_entries = self._max_entries - len(self._footer) // ENTRY_SIZE
+        count = min(count, len(frames), free_entries)
         if offsets[count] > len(self._buffer):
             raise InternalError(what="a chunk does not fit into its pack's buffer")
+
         entries = memoryview(bytearray(frames.entries[: count * ENTRY_SIZE]))
         _column(entries, "offset", "Q")[:] = offsets[:count]
         _column(entries, "stored", "I")[:] = stored[:count]
@@ -211,14 +220,14 @@ class PackBuilder:
         self._frames_end = offsets[count]
         return offsets[0], count
 
-    def fill(self, at: int, frames: Frames) -> None:
+    def fill(self, offset: int, frames: Frames) -> None:
         """Encrypt or copy compressed chunks into the space that `reserve` gave them in the pack, in one C
         call without the GIL. Several threads may do so at once, in any order.
         """
         data = address(frames.data)
         entries = address(frames.entries)
         secret = pack_secret(self._cipher)
-        if not _fill_pack(secret, data, entries, len(frames), address(self._buffer), at):
+        if not _fill_pack(secret, data, entries, len(frames), address(self._buffer), offset):
             raise InternalError(what="OpenSSL could not encrypt with AES-256-GCM")
 
     def rekey(self, cipher: PackCipher) -> None:
@@ -247,6 +256,7 @@ class PackBuilder:
         checksum = blake3(footer).digest()
         _TRAILER.pack_into(self._buffer, end, self._frames_end, count, 0, checksum, _END_MAGIC)
         pack = self._buffer[: end + TRAILER_SIZE]
+
         head = pack[: HEADER_SIZE + len(self._cipher.salt)]
         hash_before_ending = blake3(head).update(pack[self._frames_end : -_TRAILER_END.size])
         reserved = 0
@@ -290,7 +300,8 @@ def _read_header(backend: Backend, name: str, cipher: RepositoryCipher) -> PackC
     supported = ENCRYPTED_VERSION if cipher.encrypts else VERSION
     if version != supported:
         raise UnsupportedFormatError(name=name, found=f"version {version}", supported=f"version {supported}")
-    return cipher.for_pack(bytes(backend.get_range(name, HEADER_SIZE, SALT_SIZE)) if cipher.encrypts else b"")
+    salt = bytes(backend.get_range(name, HEADER_SIZE, SALT_SIZE)) if cipher.encrypts else b""
+    return cipher.for_pack(salt)
 
 
 def parse_trailer(data: Bytes, name: str, size: int, cipher: PackCipher) -> int:
