@@ -37,14 +37,14 @@ class ChunkMarks:
         """Mark the chunks at these positions of a pack."""
         mask = np.zeros(len(pack.entries), np.bool_)
         mask[entries] = True
-        old, stored = self._packs.get(pack.digest, (0, 0))
-        new = int.from_bytes(np.packbits(mask, bitorder="little").tobytes(), "little") & ~old
-        if new:
-            mask = _mask(new, len(mask))
-            added = int(pack.entries["stored"][mask].sum(dtype=np.uint64))
-            self._packs[pack.digest] = old | new, stored + added
-            self.chunks += new.bit_count()
-            self.stored_bytes += added
+        old_bits, old_bytes = self._packs.get(pack.digest, (0, 0))
+        new_bits = int.from_bytes(np.packbits(mask, bitorder="little").tobytes(), "little") & ~old_bits
+        if new_bits:
+            mask = _mask(new_bits, len(mask))
+            new_bytes = int(pack.entries["stored"][mask].sum(dtype=np.uint64))
+            self._packs[pack.digest] = old_bits | new_bits, old_bytes + new_bytes
+            self.chunks += new_bits.bit_count()
+            self.stored_bytes += new_bytes
             self.raw_bytes += int(pack.entries["raw"][mask].sum(dtype=np.uint64))
 
     def stored_in(self, digest: str) -> int:
@@ -67,11 +67,13 @@ def table_of(packs: Sequence[IndexedPack], masks: Sequence[EntryMask]) -> ChunkT
     numbers = [np.flatnonzero(mask) for mask in masks]
 
     def column(name: str) -> NDArray[np.generic]:
-        return np.concatenate([pack.entries[name][at] for pack, at in zip(packs, numbers, strict=True)])
+        return np.concatenate(
+            [pack.entries[name][positions] for pack, positions in zip(packs, numbers, strict=True)]
+        )
 
     return ChunkTable(
         ids=column("id").astype(np.uint64, copy=False),
-        pack=np.repeat(np.arange(len(packs), dtype=np.uint32), [len(at) for at in numbers]),
+        pack=np.repeat(np.arange(len(packs), dtype=np.uint32), [len(positions) for positions in numbers]),
         offset=column("offset").astype(np.uint32),
         stored=column("stored").astype(np.uint32, copy=False),
         raw=column("raw").astype(np.uint32, copy=False),

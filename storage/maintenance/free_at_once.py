@@ -68,21 +68,21 @@ def free_at_once(
     """
     backend = repository.backend
     search = _ManifestSearch(repository, expired, own_entries)
-    others = search.list_new()
+    other_manifests = search.list_new()
     packs = _chunks_by_pack(repository, expired)
-    packs = search.unneeded(packs, others)
+    packs = search.unneeded(packs, other_manifests)
     manifests = [node.digest for node in expired]
-    entries = trash.mark_for_immediate_deletion(
+    trash_entries = trash.mark_for_immediate_deletion(
         backend, repository.cipher, sorted(packs), manifests, large=repository.config.large
     )
-    unneeded = _delete_packs(repository, search, packs)
+    deleted_packs = _delete_packs(repository, search, packs)
     _delete(repository, map(layout.manifest_name, manifests))
     _delete(repository, (name for node in expired for name in node.ref.shortcuts))
-    _delete_indexes(repository, repository.index_keys(set(indexes), folders_of(expired)), unneeded)
+    _delete_indexes(repository, repository.index_keys(set(indexes), folders_of(expired)), deleted_packs)
     # A mark is never taken back. A prune copies what a late writer needs out of a marked pack.
-    if len(unneeded) == len(packs):
-        _delete(repository, entries)
-    return len(unneeded)
+    if len(deleted_packs) == len(packs):
+        _delete(repository, trash_entries)
+    return len(deleted_packs)
 
 
 def _chunks_by_pack(repository: Repository, nodes: Sequence[NodeManifest]) -> dict[str, _Heads]:
@@ -95,11 +95,11 @@ def _chunks_by_pack(repository: Repository, nodes: Sequence[NodeManifest]) -> di
             return {}
         return {pack.digest: pack.entries["id"][:, 0].copy() for pack in packs}
 
-    found: dict[str, _Heads] = {}
+    heads_by_pack: dict[str, _Heads] = {}
     with ThreadPoolExecutor(REQUEST_THREADS) as pool:
         for packs in pool.map(read, {node.locations for node in nodes if node.locations}):
-            found.update(packs)
-    return found
+            heads_by_pack.update(packs)
+    return heads_by_pack
 
 
 class _ManifestSearch:
@@ -114,18 +114,18 @@ class _ManifestSearch:
 
     def list_new(self) -> list[ManifestRef]:
         """List the manifests that no earlier call has returned."""
-        new = []
-        for found in self._repository.backend.list(layout.MANIFESTS):
-            digest = layout.digest_of(found.name)
+        new_manifests = []
+        for listed in self._repository.backend.list(layout.MANIFESTS):
+            digest = layout.digest_of(listed.name)
             if digest is None or digest in self._seen:
                 continue
             self._count_left -= 1
-            self._bytes_left -= found.size
+            self._bytes_left -= listed.size
             if self._count_left < 0 or self._bytes_left < 0:
                 raise TooManyManifestsError(count=OTHER_MANIFESTS, mib=OTHER_MANIFEST_BYTES >> 20)
             self._seen.add(digest)
-            new.append(ManifestRef(digest, found.size))
-        return new
+            new_manifests.append(ManifestRef(digest, listed.size))
+        return new_manifests
 
     def unneeded(self, packs: dict[str, _Heads], manifests: Sequence[ManifestRef]) -> dict[str, _Heads]:
         """Return those of `packs` that have no chunk of these manifests.
@@ -140,13 +140,17 @@ class _ManifestSearch:
 
         def search(ref: ManifestRef) -> None:
             with suppress(ObjectMissingError):  # deleted since the listing
-                wanted = load_manifest(self._repository, ref).chunks[:, 0]
-                places = heads.searchsorted(wanted).clip(max=len(heads) - 1)
-                needed[places[heads[places] == wanted]] = True
+                manifest_heads = load_manifest(self._repository, ref).chunks[:, 0]
+                places = heads.searchsorted(manifest_heads).clip(max=len(heads) - 1)
+                needed[places[heads[places] == manifest_heads]] = True
 
         with ThreadPoolExecutor(REQUEST_THREADS) as pool:
             list(pool.map(search, manifests))
-        return {digest: own for digest, own in packs.items() if not needed[heads.searchsorted(own)].any()}
+        return {
+            digest: pack_heads
+            for digest, pack_heads in packs.items()
+            if not needed[heads.searchsorted(pack_heads)].any()
+        }
 
 
 def _delete_packs(repository: Repository, search: _ManifestSearch, marked: dict[str, _Heads]) -> set[str]:
@@ -154,29 +158,29 @@ def _delete_packs(repository: Repository, search: _ManifestSearch, marked: dict[
 
     Writers of older releases don't read the marks before they commit, so the search is repeated meanwhile.
     """
-    left = dict(marked)
+    remaining = dict(marked)
     deleted: set[str] = set()
     searched_at = -math.inf
-    while left:
+    while remaining:
         # By the wall clock, which has also counted the time between a take and its restore.
         if not 0 <= time.time() - searched_at < _SEARCH_SECONDS:
-            while new := search.list_new():
-                left = search.unneeded(left, new)
+            while new_manifests := search.list_new():
+                remaining = search.unneeded(remaining, new_manifests)
             searched_at = time.time()
-        batch = list(islice(left, 4 * REQUEST_THREADS))
+        batch = list(islice(remaining, 4 * REQUEST_THREADS))
         _delete(repository, map(layout.pack_name, batch))
         deleted.update(batch)
         for digest in batch:
-            del left[digest]
+            del remaining[digest]
     return deleted
 
 
-def _delete_indexes(repository: Repository, indexes: Iterable[str], gone: set[str]) -> None:
+def _delete_indexes(repository: Repository, indexes: Iterable[str], deleted_packs: set[str]) -> None:
     """Delete the index objects that have only deleted packs. A prune rewrites the others."""
 
     def delete_if_empty(key: str) -> None:
         with suppress(IntegrityError):  # a prune has merged it
-            if all(pack.digest in gone for pack in repository.read_index(key)):
+            if all(pack.digest in deleted_packs for pack in repository.read_index(key)):
                 repository.backend.delete(layout.index_name(key))
 
     with ThreadPoolExecutor(REQUEST_THREADS) as pool:

@@ -36,8 +36,10 @@ class IndexPass:
         for error in damage:
             self._on_damage(error)
         unindexed = list(self.unseen().items()) if damage else []
-        for at in range(0, len(unindexed), _FOOTERS_AT_ONCE):
-            yield self._new(self._repository.read_footers(dict(unindexed[at : at + _FOOTERS_AT_ONCE]))[0])
+        for start in range(0, len(unindexed), _FOOTERS_AT_ONCE):
+            yield self._new(
+                self._repository.read_footers(dict(unindexed[start : start + _FOOTERS_AT_ONCE]))[0]
+            )
 
     def unseen(self) -> dict[str, int]:
         """List the store's packs, and return the size of each that has not been yielded, by digest."""
@@ -46,9 +48,9 @@ class IndexPass:
         }
 
     def _new(self, packs: Sequence[IndexedPack]) -> list[IndexedPack]:
-        new = {pack.digest: pack for pack in packs if pack.digest not in self._seen}
-        self._seen.update(new)
-        return list(new.values())
+        new_packs = {pack.digest: pack for pack in packs if pack.digest not in self._seen}
+        self._seen.update(new_packs)
+        return list(new_packs.values())
 
 
 def detached(pack: IndexedPack) -> IndexedPack:
@@ -76,6 +78,6 @@ def index_for_reading(repository: Repository, packs: Sequence[IndexedPack]) -> C
         with lock:
             return search()
 
-    result = ChunkIndex(packs)
-    result.wider = wider
-    return result
+    packs_index = ChunkIndex(packs)
+    packs_index.wider = wider
+    return packs_index

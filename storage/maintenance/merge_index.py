@@ -47,21 +47,25 @@ def merge_indexes(repository: Repository, gone: Collection[str]) -> MergeResult:
     small = sum(size < SMALL_INDEX_SIZE for size in repository.list_indexes().values())
     if (small <= MAX_SMALL_INDEXES and not gone) or not may_delete(repository.backend):
         return MergeResult()
-    content: dict[str, list[str]] = {}
+    packs_by_index: dict[str, list[str]] = {}
     sizes = repository.list_indexes()
     for key in sizes:
         with suppress(ObjectMissingError):  # another prune was faster
-            content[key] = [pack.digest for pack in repository.read_index(key)]
-    if _was_upgraded_meanwhile(repository, content):  # its fence must stay, and folders keep their objects
+            packs_by_index[key] = [pack.digest for pack in repository.read_index(key)]
+    if _was_upgraded_meanwhile(
+        repository, packs_by_index
+    ):  # its fence must stay, and folders keep their objects
         return MergeResult()
-    times = Counter(pack for packs in content.values() for pack in packs)
+    times = Counter(pack for packs in packs_by_index.values() for pack in packs)
     rewritten = [
         key
-        for key, packs in content.items()
+        for key, packs in packs_by_index.items()
         if (small > MAX_SMALL_INDEXES and sizes[key] < SMALL_INDEX_SIZE)
         or any(pack in gone or times[pack] > 1 for pack in packs)
     ]
-    written = _write(repository, [d for d in rewritten if not all(pack in gone for pack in content[d])], gone)
+    written = _write(
+        repository, [d for d in rewritten if not all(pack in gone for pack in packs_by_index[d])], gone
+    )
     removed = 0
     for key in rewritten:  # only now: what replaces them is durable
         with suppress(StoreNotPermittedError):  # it is retained, and harmless
@@ -81,7 +85,7 @@ def _write(repository: Repository, keys: list[str], gone: Collection[str]) -> in
     """Copy these objects of the chunk index into new ones that name each pack once, and return how many were
     written.
     """
-    seen = set(gone)
+    skipped_digests = set(gone)
     packs: list[IndexedPack] = []
     written = 0
 
@@ -91,12 +95,12 @@ def _write(repository: Repository, keys: list[str], gone: Collection[str]) -> in
         packs.clear()
 
     for key in keys:
-        found: list[IndexedPack] = []
+        listed_packs: list[IndexedPack] = []
         with suppress(ObjectMissingError):  # another prune was faster
-            found = repository.read_index(key)
-        for pack in found:
-            if pack.digest not in seen:
-                seen.add(pack.digest)
+            listed_packs = repository.read_index(key)
+        for pack in listed_packs:
+            if pack.digest not in skipped_digests:
+                skipped_digests.add(pack.digest)
                 packs.append(pack)
         if sum(len(pack.entries) for pack in packs) >= MAX_MERGED_ENTRIES:
             flush()

@@ -40,9 +40,11 @@ class DeletionRateMeter:
     """
 
     def __init__(self, scan: RepositoryScan, *, large: bool, warn: Callable[[str], None]) -> None:
-        self._begun = trash.boot_clock()
-        self._scan_seconds = self._begun - scan.began
-        self._stored = sum(scan.now - modified < HOUR_SECONDS for modified in scan.modified.values())
+        self._deleting_since = trash.boot_clock()
+        self._scan_seconds = self._deleting_since - scan.began
+        self._packs_of_last_hour = sum(
+            scan.now - modified < HOUR_SECONDS for modified in scan.modified.values()
+        )
         self._warn = None if large else warn
         self._lock = threading.Lock()
         self._deleted = 0
@@ -58,4 +60,7 @@ class DeletionRateMeter:
         """See `PruneResult.seconds_for_an_hour`."""
         if self._deleted < _SAMPLE:
             return self._scan_seconds
-        return self._scan_seconds + self._stored * (trash.boot_clock() - self._begun) / self._deleted
+        return (
+            self._scan_seconds
+            + self._packs_of_last_hour * (trash.boot_clock() - self._deleting_since) / self._deleted
+        )

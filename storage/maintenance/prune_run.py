@@ -99,11 +99,13 @@ class PruneRun:
             # Some snapshots remain after all, and so does their data: the next run checks again.
             problems = scan.keep(self._repository, remaining, options.threads)
             if problems:
-                raise PruneRefusedError(count=len(problems), evidence=sorted({p.message for p in problems}))
+                raise PruneRefusedError(
+                    count=len(problems), evidence=sorted({problem.message for problem in problems})
+                )
             plan = self._plan(scan)
         if plan.delete:
             self._log(f"freeing {len(plan.delete)} packs")
-        gone = self._delete_due(scan, plan)
+        deleted_packs = self._delete_due(scan, plan)
         self._delete_orphans(scan)
         try:
             self._mark_for_deletion(plan.mark, [] if options.at_once else self._unreferenced_manifests(scan))
@@ -112,9 +114,9 @@ class PruneRun:
             self._repack(scan, plan)
             self._retire(scan, plan)
             if options.at_once and result.marked:
-                gone |= self._delete_repacked()
+                deleted_packs |= self._delete_repacked()
             with suppress(StoreFullError):  # unmerged indexes work too
-                merge_indexes(self._repository, gone | _lost_packs(self._repository, scan))
+                merge_indexes(self._repository, deleted_packs | _lost_packs(self._repository, scan))
         except StoreFullError as error:
             result.full = error
         return result
@@ -158,7 +160,7 @@ class PruneRun:
         try:
             return trash.store_clock(self._backend)
         except StoreFullError:  # it is not earlier than that of the newest object
-            return max(found.modified for found in self._backend.list(""))
+            return max(listed.modified for listed in self._backend.list(""))
 
     def _limits(self) -> PruneLimits:
         return PruneLimits(
@@ -170,14 +172,14 @@ class PruneRun:
         )
 
     def _pack_infos(self, scan: RepositoryScan) -> Iterable[PackInfo]:
-        state = self._pack_states(scan)
+        states = self._pack_states(scan)
         for digest, size in scan.sizes.items():
             stored, interim = scan.indexed.get(digest, (None, False))
             yield PackInfo(
                 digest=digest,
                 size=size,
                 age=max(0.0, scan.now - scan.modified[digest]),
-                state=state.get(digest, PackState.LIVE),
+                state=states.get(digest, PackState.LIVE),
                 stored=stored,
                 needed=scan.needed.stored_in(digest),
                 interim=interim,
@@ -194,18 +196,18 @@ class PruneRun:
         """Return for each pack that is marked for deletion whether it may be deleted yet. Packs whose mark
         can't be read are left out, and so get marked again.
         """
-        state: dict[str, PackState] = {}
+        states: dict[str, PackState] = {}
         for entry in sorted(scan.entries, key=lambda entry: self._is_due(entry, scan.now)):
             kind = PackState.DUE if self._is_due(entry, scan.now) else PackState.MARKED
-            state.update(dict.fromkeys(entry.packs, kind))
-        return state
+            states.update(dict.fromkeys(entry.packs, kind))
+        return states
 
     # --- deleting ---------------------------------------------------------------------------
 
     def _delete_snapshots(self) -> list[SnapshotRef]:
         """Delete the snapshots that the rules expire. Return those that could not be deleted."""
-        going = [decision.ref for decision in self._result.decisions if not decision.stays]
-        for ref in going:
+        expired = [decision.ref for decision in self._result.decisions if not decision.stays]
+        for ref in expired:
             with pins.holding_off_pins(self._repository, ref) as may_delete:
                 if not may_delete:  # it was pinned a moment ago
                     continue
@@ -214,7 +216,7 @@ class PruneRun:
                         self._result.removed.append(ref)
                     else:
                         record["outcome"] = "retained"
-        return sorted(set(going) - set(self._result.removed))
+        return sorted(set(expired) - set(self._result.removed))
 
     def _delete_due(self, scan: RepositoryScan, plan: PrunePlan) -> set[str]:
         """Delete the packs and manifests that have been marked for deletion for long enough, then the lists
@@ -223,37 +225,37 @@ class PruneRun:
         Returns the digests of the packs that are gone.
         """
         result = self._result
-        due = [
+        due_entries = [
             entry
             for entry in self._own_entries(scan)
             if entry.damage is None and self._is_due(entry, scan.now)
         ]
-        manifests = frozenset[str]().union(*(entry.manifests for entry in due)) - scan.manifests
+        manifests = frozenset[str]().union(*(entry.manifests for entry in due_entries)) - scan.manifests
         if self._options.at_once:
             manifests |= set(self._unreferenced_manifests(scan))
-        packs = {layout.pack_name(pack.digest): pack.digest for pack in plan.delete}
+        digests_by_name = {layout.pack_name(pack.digest): pack.digest for pack in plan.delete}
         holders = {
             pack.digest for pack in self._pack_infos(scan) if pack.needed and pack.state is PackState.LIVE
         }
-        gone: set[str] = set()
+        deleted_packs: set[str] = set()
         pace = DeletionRateMeter(scan, large=self._repository.config.large, warn=self._log)
 
         def delete(name: str) -> None:
-            if self._deletion_is_still_safe(scan, holders) and self._delete(name) and name in packs:
-                gone.add(packs[name])
+            if self._deletion_is_still_safe(scan, holders) and self._delete(name) and name in digests_by_name:
+                deleted_packs.add(digests_by_name[name])
                 pace.count_deletion()
 
-        names = [*packs, *map(layout.manifest_name, manifests)]
+        names = [*digests_by_name, *map(layout.manifest_name, manifests)]
         _in_parallel(delete, names)
         result.seconds_for_an_hour = max(result.seconds_for_an_hour, pace.seconds_for_an_hour())
-        count, size = _total(pack for pack in plan.delete if pack.digest in gone)
+        count, size = _total(pack for pack in plan.delete if pack.digest in deleted_packs)
         result.deleted, result.deleted_bytes = result.deleted + count, result.deleted_bytes + size
         if not result.interrupted and not result.retained:
-            left = scan.sizes.keys() - gone
-            for entry in due:
-                if not (entry.retired or self._has_packs_left(entry, left)):
+            remaining_packs = scan.sizes.keys() - deleted_packs
+            for entry in due_entries:
+                if not (entry.retired or self._has_packs_left(entry, remaining_packs)):
                     self._delete(entry.name)
-        return gone
+        return deleted_packs
 
     def _delete_repacked(self) -> set[str]:
         """Delete the packs whose needed chunks were just copied to new packs, if a second scan of the
@@ -261,10 +263,10 @@ class PruneRun:
         """
         scan = self._scan(RetentionPolicy())
         plan = plan_prune(self._pack_infos(scan), self._limits())
-        gone = self._delete_due(scan, plan)
-        left = [pack for pack in plan.delete if pack.digest not in gone]
-        self._result.marked, self._result.marked_bytes = _total(left)
-        return gone
+        deleted_packs = self._delete_due(scan, plan)
+        undeleted = [pack for pack in plan.delete if pack.digest not in deleted_packs]
+        self._result.marked, self._result.marked_bytes = _total(undeleted)
+        return deleted_packs
 
     def _deletion_is_still_safe(self, scan: RepositoryScan, holders: Set[str]) -> bool:
         """Return whether this prune may go on deleting: no concurrent prune has marked one of `holders` for
@@ -300,12 +302,12 @@ class PruneRun:
         """Copy the needed chunks to new packs, and mark the old packs for deletion. Works in batches, so that
         a kill wastes little.
         """
-        left = {pack.digest: pack for pack in plan.copy}
-        found = chain.from_iterable(IndexPass(self._repository, lambda _: None) if left else ())
-        wanted = (detached(pack) for pack in found if pack.digest in left)
-        while left and (part := list(islice(wanted, min(len(left), _REPACK_BATCH)))):
-            self._log(f"copying the data that snapshots still need out of {len(left)} packs")
-            infos = [left.pop(pack.digest) for pack in part]
+        remaining = {pack.digest: pack for pack in plan.copy}
+        found = chain.from_iterable(IndexPass(self._repository, lambda _: None) if remaining else ())
+        wanted = (detached(pack) for pack in found if pack.digest in remaining)
+        while remaining and (part := list(islice(wanted, min(len(remaining), _REPACK_BATCH)))):
+            self._log(f"copying the data that snapshots still need out of {len(remaining)} packs")
+            infos = [remaining.pop(pack.digest) for pack in part]
             copied = repack(
                 self._repository, part, scan.needed, threads=self._options.threads, sizes=self._sizes
             )
@@ -318,12 +320,12 @@ class PruneRun:
         packs that no longer name any.
         """
         sparse = {pack.digest for pack in plan.retire}
-        new = sparse - trash.retired_packs(scan.entries)
+        newly_retired = sparse - trash.retired_packs(scan.entries)
         trash.retire(
             self._backend,
             self._repository.cipher,
             self._options.grace,
-            sorted(new),
+            sorted(newly_retired),
             large=self._repository.config.large,
         )
         self._delete_if_permitted(
@@ -332,7 +334,7 @@ class PruneRun:
 
     def _mark_for_deletion(self, packs: Sequence[PackInfo], manifests: Sequence[str] = ()) -> None:
         digests = [pack.digest for pack in packs]
-        done = trash.mark_for_deletion(
+        marked_count = trash.mark_for_deletion(
             self._backend,
             self._repository.cipher,
             self._options.grace,
@@ -340,7 +342,7 @@ class PruneRun:
             manifests,
             large=self._repository.config.large,
         )
-        count, size = _total(packs[:done])
+        count, size = _total(packs[:marked_count])
         self._result.marked += count
         self._result.marked_bytes += size
 
@@ -348,9 +350,11 @@ class PruneRun:
         """Return the digests of the manifests that no kept snapshot uses, that are too old to belong to a
         running take, and that are not yet marked for deletion.
         """
-        known = frozenset[str]().union(*(entry.manifests for entry in scan.entries)) | scan.manifests
-        digests = (layout.digest_of(found.name) for found in self._older_than_grace(scan, layout.MANIFESTS))
-        return [digest for digest in digests if digest is not None and digest not in known]
+        marked_or_needed = (
+            frozenset[str]().union(*(entry.manifests for entry in scan.entries)) | scan.manifests
+        )
+        digests = (layout.digest_of(listed.name) for listed in self._older_than_grace(scan, layout.MANIFESTS))
+        return [digest for digest in digests if digest is not None and digest not in marked_or_needed]
 
     def _delete_orphans(self, scan: RepositoryScan) -> None:
         """Delete the leftovers that no snapshot depends on, and that therefore need no mark: old probes and
@@ -363,8 +367,8 @@ class PruneRun:
             for found in self._older_than_grace(scan, prefix)
             if found.name not in scan.shortcuts
         ]
-        settled = scan.now - trash.SHORTEST_GRACE.total_seconds()
-        strays += pins.stray_pins(self._repository, settled, alone=self._options.alone)
+        settled_before = scan.now - trash.SHORTEST_GRACE.total_seconds()
+        strays += pins.stray_pins(self._repository, settled_before, alone=self._options.alone)
         noted = [(ref, layout.mark_name(ref.job, ref.snapshot)) for ref in bad_snapshots(self._repository)]
         self._delete_if_permitted(
             strays + [name for ref, name in noted if self._backend.head(ref.name) is None]
@@ -384,7 +388,7 @@ class PruneRun:
         the time that this prune allows a take to last.
         """
         limit = scan.now - self._options.grace.total_seconds()
-        return [found for found in self._backend.list(prefix) if found.modified <= limit]
+        return [listed for listed in self._backend.list(prefix) if listed.modified <= limit]
 
 
 def _in_parallel(delete: Callable[[str], None], names: Sequence[str]) -> None:
@@ -400,7 +404,7 @@ def _lost_packs(repository: Repository, scan: RepositoryScan) -> set[str]:
     lost = scan.indexed.keys() - scan.sizes.keys()
     if lost:
         lost.difference_update(
-            layout.digest_of(found.name) for found in repository.list_objects(layout.PACKS)
+            layout.digest_of(listed.name) for listed in repository.list_objects(layout.PACKS)
         )
     return lost
 

@@ -142,26 +142,28 @@ def scan_repository(
     decisions = _retention_decisions(
         repository, [ref for ref in refs if options.job in (None, ref.job)], options.policy
     )
-    going = {decision.ref for decision in decisions if not decision.stays} | options.ignored
+    expired = {decision.ref for decision in decisions if not decision.stays} | options.ignored
     scan = RepositoryScan(began, now, entries, decisions, survey, set(refs))
-    for found in repository.list_objects(layout.PACKS):
-        digest = layout.digest_of(found.name)
+    for listed in repository.list_objects(layout.PACKS):
+        digest = layout.digest_of(listed.name)
         if digest is not None:
-            scan.sizes[digest], scan.modified[digest] = found.size, found.modified
+            scan.sizes[digest], scan.modified[digest] = listed.size, listed.modified
     log(f"reading what data {len(refs)} snapshots need")
-    problems = scan.keep(repository, [ref for ref in refs if ref not in going], options.threads)
+    problems = scan.keep(repository, [ref for ref in refs if ref not in expired], options.threads)
 
-    def note(error: IntegrityError) -> None:
+    def note_damage(error: IntegrityError) -> None:
         # A footer matters only to a tree that lacks chunks, whose search has reported it.
         if not str(error.fields.get("name")).startswith(layout.PACKS):
             problems.append(error)
 
-    for packs in repository.iter_indexes(note, list if repository.config.large else _unless_fence):
+    for packs in repository.iter_indexes(note_damage, list if repository.config.large else _unless_fence):
         for pack in packs:
             interim = pack.interim and scan.indexed.get(pack.digest, (0, True))[1]
             scan.indexed[pack.digest] = int(pack.entries["stored"].sum(dtype=np.uint64)), interim
     if problems:
-        raise PruneRefusedError(count=len(problems), evidence=sorted({p.message for p in problems}))
+        raise PruneRefusedError(
+            count=len(problems), evidence=sorted({problem.message for problem in problems})
+        )
     return scan
 
 

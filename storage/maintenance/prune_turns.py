@@ -30,8 +30,8 @@ from cw_snapshot.storage.errors import StoreError, StoreFullError, StoreNotPermi
 TURN = timedelta(minutes=50)
 """For how long a scheduled prune makes others skip theirs. It is less than the runners' interval."""
 _RENEWAL = TURN * 0.8
-_TURN = f"{layout.PRUNES}turn-"
-_GRACE = re.compile(rf"{layout.PRUNES}grace-(\d{{1,10}})-[0-9a-f]+", re.ASCII)
+_TURN_PREFIX = f"{layout.PRUNES}turn-"
+_GRACE_NAME = re.compile(rf"{layout.PRUNES}grace-(\d{{1,10}})-[0-9a-f]+", re.ASCII)
 
 
 @contextmanager
@@ -40,34 +40,34 @@ def prune_turn(backend: Backend, grace: timedelta) -> Iterator[timedelta | None]
     use: the longest that a runner has lately asked for.
     """
     try:
-        agreed = _ask(backend, grace)
+        agreed_grace = _ask(backend, grace)
     except StoreFullError:  # then a prune is most needed
-        agreed = max([grace, *(_grace_of(found.name) for found in backend.list(layout.PRUNES))])
-    over = threading.Event()
+        agreed_grace = max([grace, *(_grace_of(note.name) for note in backend.list(layout.PRUNES))])
+    turn_ended = threading.Event()
 
     def renew() -> None:
-        while not over.wait(_RENEWAL.total_seconds()):
+        while not turn_ended.wait(_RENEWAL.total_seconds()):
             with suppress(StoreError):
-                _note(backend, _TURN)
+                _note(backend, _TURN_PREFIX)
 
-    if agreed is not None:
+    if agreed_grace is not None:
         threading.Thread(target=renew, name="cw-turn", daemon=True).start()
     try:
-        yield agreed
+        yield agreed_grace
     finally:
-        over.set()
+        turn_ended.set()
 
 
 def _ask(backend: Backend, grace: timedelta) -> timedelta | None:
     now = trash.store_clock(backend)
-    ages = {found.name: timedelta(seconds=abs(now - found.modified)) for found in backend.list(layout.PRUNES)}
+    ages = {note.name: timedelta(seconds=abs(now - note.modified)) for note in backend.list(layout.PRUNES)}
     if not any(_grace_of(name) >= grace and age < TURN for name, age in ages.items()):
         _note(backend, f"{layout.PRUNES}grace-{int(grace.total_seconds())}-")
-    if any(name.startswith(_TURN) and age < TURN for name, age in ages.items()):
+    if any(name.startswith(_TURN_PREFIX) and age < TURN for name, age in ages.items()):
         return None
-    ours = _note(backend, _TURN)
+    ours = _note(backend, _TURN_PREFIX)
     rivals = [(found.modified, found.name) for found in backend.list(layout.PRUNES) if found.name not in ages]
-    if min((rival for rival in rivals if rival[1].startswith(_TURN)), default=(now, ours))[1] != ours:
+    if min((rival for rival in rivals if rival[1].startswith(_TURN_PREFIX)), default=(now, ours))[1] != ours:
         return None
     for name, age in ages.items():
         # A runner renews its wish within three turns, and its last take may then still need the whole period.
@@ -85,5 +85,5 @@ def _note(backend: Backend, prefix: str) -> str:
 
 
 def _grace_of(name: str) -> timedelta:
-    match = _GRACE.fullmatch(name)
+    match = _GRACE_NAME.fullmatch(name)
     return timedelta(seconds=int(match[1]) if match else 0)

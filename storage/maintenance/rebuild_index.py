@@ -45,27 +45,27 @@ def rebuild_index(repository: Repository) -> RebuildResult:
         rebuild.
     """
     indexed: dict[str, int] = {}
-    damaged = []
-    unread = []
+    damaged_keys = []
+    unread_keys = []
     for key in repository.list_indexes():
         try:
             indexed.update((pack.digest, pack.size) for pack in repository.read_index(key))
         except UnsupportedFormatError:
             raise
         except ObjectUnreadableError:
-            unread.append(key)
+            unread_keys.append(key)
         except IntegrityError:
-            damaged.append(key)
+            damaged_keys.append(key)
 
     packs = repository.list_packs().items()
     unindexed = {digest: size for digest, size in packs if indexed.get(digest) != size}
-    found, problems = repository.read_footers(unindexed)
-    written = repository.put_index(found)
+    new_packs, problems = repository.read_footers(unindexed)
+    new_keys = repository.put_index(new_packs)
     if not problems:  # such an object may be whole, so it goes only if every pack is indexed without it
-        damaged += unread
-    index = layout.digest_of(written[0]) if written else None
+        damaged_keys += unread_keys
+    index = layout.digest_of(new_keys[0]) if new_keys else None
     # The same packs give the same object: a damaged one may just have been replaced by an intact one.
-    removed = tuple(key for key in damaged if key not in written)
+    removed = tuple(key for key in damaged_keys if key not in new_keys)
     for key in removed:  # only now: the new one is durable
         repository.backend.delete(layout.index_name(key))
     if repository.config.large and any("/" not in key for key in removed):  # the fence may have been damaged
@@ -78,4 +78,4 @@ def rebuild_index(repository: Repository) -> RebuildResult:
             removed += (stored.name.removeprefix(layout.LOCATIONS),)
         except IntegrityError:
             continue
-    return RebuildResult(index=index, packs=len(found), removed=removed, problems=tuple(problems))
+    return RebuildResult(index=index, packs=len(new_packs), removed=removed, problems=tuple(problems))

@@ -65,7 +65,7 @@ def repack(
     backend = repository.backend.with_cancellation(monitor.failed)
     longest = int(table.raw.max(initial=0))  # not the chunker's: another client may have made longer ones
     capacity = pack_capacity(sizes.pack_target, longest, sizes.pack_entries)
-    lanes = PackUploader(
+    uploader = PackUploader(
         monitor,
         backend,
         BufferPool(monitor, lambda: np.empty(capacity, np.uint8), threads + sizes.uploaders),
@@ -76,7 +76,7 @@ def repack(
         # A large repository's prune works on one folder, in which the chunks must stay.
         folder=layout.folder_of_pack(packs[0].digest) if repository.config.large else "",
     )
-    copied: list[str] = []
+    copied_digests: list[str] = []
     problems: list[IntegrityError] = []
 
     def worker() -> Callable[[int], None]:
@@ -89,21 +89,21 @@ def repack(
                     intact = {row: bytes(chunk) for row, chunk in fetcher.chunks(read, problems.append)}
                     frames = raw_frames(table.ids[list(intact)], list(intact.values()))
                     compressor.compress(frames)
-                    lanes.append(threading.current_thread().name, frames)
+                    uploader.append(threading.current_thread().name, frames)
             except ObjectMissingError:  # another prune was faster; if not, the next scan refuses
                 return
             except IntegrityError as error:
                 problems.append(error)
             else:
-                copied.append(index.packs[pack])
+                copied_digests.append(index.packs[pack])
 
         return copy
 
     try:
         run_workers(monitor, list(reads), worker, name="cw-repack", threads=threads)
-        made = lanes.finish()
+        new_packs = uploader.finish()
     finally:
         monitor.fail(RuntimeError("the copying is over"), reported=True)  # ends the uploaders if they run
-        lanes.join()
-    repository.put_index(made)
-    return RepackResult(frozenset(copied), sum(pack.size for pack in made), tuple(problems))
+        uploader.join()
+    repository.put_index(new_packs)
+    return RepackResult(frozenset(copied_digests), sum(pack.size for pack in new_packs), tuple(problems))

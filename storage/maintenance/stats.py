@@ -62,10 +62,10 @@ def measure_repository(repository: Repository, *, threads: int) -> RepositorySta
     )
     problems: list[IntegrityError] = []
     jobs: dict[str, SpaceUsage] = defaultdict(SpaceUsage)
-    everything = ChunkMarks()
-    of_job: dict[str, ChunkMarks] = defaultdict(ChunkMarks)
-    of_snapshot: dict[SnapshotRef, ChunkMarks] = defaultdict(ChunkMarks)
-    trees = Counter[SnapshotRef]()
+    all_chunks = ChunkMarks()
+    job_chunks: dict[str, ChunkMarks] = defaultdict(ChunkMarks)
+    snapshot_chunks: dict[SnapshotRef, ChunkMarks] = defaultdict(ChunkMarks)
+    tree_counts = Counter[SnapshotRef]()
     kinds: dict[str, EntryKind] = {}
 
     def add(ref: SnapshotRef, tree: TreeUsage | IntegrityError) -> None:
@@ -74,43 +74,43 @@ def measure_repository(repository: Repository, *, threads: int) -> RepositorySta
             return
         problems.extend(tree.problems)
         before = jobs[ref.job]
-        known = of_snapshot[ref].raw_bytes
+        snapshot_bytes_before = snapshot_chunks[ref].raw_bytes
         for use in tree.uses:
-            for marks in (everything, of_job[ref.job], of_snapshot[ref]):
+            for marks in (all_chunks, job_chunks[ref.job], snapshot_chunks[ref]):
                 marks.add(use.pack, use.entries)
-        raw, data = _sizes(tree)
+        raw_bytes, data_bytes = _sizes(tree)
         jobs[ref.job] = SpaceUsage(
-            raw_bytes=before.raw_bytes + raw,
-            data_bytes=before.data_bytes + data,
-            snapshot_bytes=before.snapshot_bytes + of_snapshot[ref].raw_bytes - known,
-            unique_bytes=of_job[ref.job].raw_bytes,
-            stored_bytes=of_job[ref.job].stored_bytes,
+            raw_bytes=before.raw_bytes + raw_bytes,
+            data_bytes=before.data_bytes + data_bytes,
+            snapshot_bytes=before.snapshot_bytes + snapshot_chunks[ref].raw_bytes - snapshot_bytes_before,
+            unique_bytes=job_chunks[ref.job].raw_bytes,
+            stored_bytes=job_chunks[ref.job].stored_bytes,
         )
-        trees.update(tree.entries)
+        tree_counts.update(tree.entries)
         kinds.update((entry.job, kind_of(tree.commit)) for entry in tree.entries)
-        if tree.sharers or trees[ref] == len(tree.commit.nodes):
-            del of_snapshot[ref]
+        if tree.sharers or tree_counts[ref] == len(tree.commit.nodes):
+            del snapshot_chunks[ref]
 
     scan_usage(refs, packs, add, threads=threads)
-    for job, count in Counter(ref.job for ref in trees).items():
+    for job, count in Counter(ref.job for ref in tree_counts).items():
         jobs[job] = replace(jobs[job], snapshots=count)
     for batch in IndexPass(repository, problems.append):  # a pack's header and footer are no garbage
         sizes.update(
             (p.digest, int(p.entries["stored"].sum(dtype=np.uint64))) for p in batch if p.digest in sizes
         )
-    garbage = sum(size - everything.stored_in(digest) for digest, size in sizes.items())
-    total = sum(found.size for found in repository.backend.list(""))
+    garbage = sum(size - all_chunks.stored_in(digest) for digest, size in sizes.items())
+    object_bytes = sum(listed.size for listed in repository.backend.list(""))
     return RepositoryStats(
         total=SpaceUsage(
             snapshots=sum(usage.snapshots for usage in jobs.values()),
             raw_bytes=sum(usage.raw_bytes for usage in jobs.values()),
             data_bytes=sum(usage.data_bytes for usage in jobs.values()),
             snapshot_bytes=sum(usage.snapshot_bytes for usage in jobs.values()),
-            unique_bytes=everything.raw_bytes,
-            stored_bytes=everything.stored_bytes,
+            unique_bytes=all_chunks.raw_bytes,
+            stored_bytes=all_chunks.stored_bytes,
         ),
         jobs=dict(sorted(jobs.items())),
-        object_bytes=total,
+        object_bytes=object_bytes,
         garbage_bytes=garbage,
         problems=tuple(problems),
         kinds=kinds,

@@ -163,7 +163,7 @@ class _Scan:
         self._each = each
         self._on_damage = on_damage
         self._lock = threading.RLock()
-        self._large = threading.Lock()
+        self._large_group_lock = threading.Lock()
         self._waiting: list[_Waiting] = []
         self._waiting_chunks = 0
         self.deleted: set[SnapshotRef] = set()
@@ -195,12 +195,14 @@ class _Scan:
         return _in_groups(self._shared.values())
 
     def group(self, trees: Sequence[_Tree]) -> None:
-        with self._large if sum(node.size for _, node, _ in trees) > _SMALL_GROUP else nullcontext():
-            loaded: dict[str, _Locations] = {}
+        with (
+            self._large_group_lock if sum(node.size for _, node, _ in trees) > _SMALL_GROUP else nullcontext()
+        ):
+            locations_cache: dict[str, _Locations] = {}
             for commit, node, sharers in trees:
-                self._tree(TreeUsage(commit, node, sharers=sharers), loaded)
+                self._tree(TreeUsage(commit, node, sharers=sharers), locations_cache)
 
-    def _tree(self, tree: TreeUsage, loaded: dict[str, _Locations]) -> None:
+    def _tree(self, tree: TreeUsage, locations_cache: dict[str, _Locations]) -> None:
         try:
             tree.manifest = manifest = load_manifest(self._repository, tree.node.ref)
         except IntegrityError as error:
@@ -210,14 +212,16 @@ class _Scan:
         missing = np.arange(len(manifest.chunks))
         for digest in dict.fromkeys((tree.locations, *tree.node.peers)):
             if digest is not None and len(missing):
-                if digest not in loaded:
-                    loaded[digest] = _Locations(digest, self._live_packs(digest))
-                missing = loaded[digest].find(manifest, missing, tree.uses)
+                if digest not in locations_cache:
+                    locations_cache[digest] = _Locations(digest, self._live_packs(digest))
+                missing = locations_cache[digest].find(manifest, missing, tree.uses)
         if not len(missing):
             self._report(tree.commit.ref, tree)
             return
         with self._lock:
-            tree.uses = [PackUse(detached(u.pack), u.entries, u.numbers, u.locations) for u in tree.uses]
+            tree.uses = [
+                PackUse(detached(use.pack), use.entries, use.numbers, use.locations) for use in tree.uses
+            ]
             self._waiting.append((tree, manifest, missing))
             self._waiting_chunks += len(manifest.chunks)
             if self._waiting_chunks >= SEARCH_CHUNKS:
@@ -279,12 +283,12 @@ class _Locations:
         those that are not here.
         """
         rows = self._index.find(manifest.chunks[numbers])
-        here = numbers[rows >= 0]
+        present_numbers = numbers[rows >= 0]
         places = self._index.locations(rows[rows >= 0])
-        for number, at in _by_value(places.pack):
+        for number, positions in _by_value(places.pack):
             pack = self._packs[number]
-            entries = np.searchsorted(pack.entries["offset"], places.offset[at])
-            uses.append(PackUse(pack, entries, here[at], self._digest))
+            entries = np.searchsorted(pack.entries["offset"], places.offset[positions])
+            uses.append(PackUse(pack, entries, present_numbers[positions], self._digest))
         missing: NDArray[np.int64] = numbers[rows < 0]
         return missing
 
@@ -294,22 +298,22 @@ class _IndexSearch:
 
     def __init__(self, packs: StoredPacks, waiting: Sequence[_Waiting], on_damage: OnDamage) -> None:
         self._stored = packs
-        wanted = np.zeros(sum(len(missing) for _, _, missing in waiting), ENTRY)
-        wanted["id"] = np.concatenate([manifest.chunks[missing] for _, manifest, missing in waiting])
-        self._wanted = ChunkIndex([IndexedPack("", 0, wanted, b"")])  # only to look up ids
-        del wanted
-        self._found: list[tuple[IndexedPack, PackHealth]] = []
-        # For each row of `_wanted`: its best copy's position in `_found` and in that pack, and its health.
-        self._holder = np.full(len(self._wanted), -1, np.int32)
+        missing_entries = np.zeros(sum(len(missing) for _, _, missing in waiting), ENTRY)
+        missing_entries["id"] = np.concatenate([manifest.chunks[missing] for _, manifest, missing in waiting])
+        self._wanted = ChunkIndex([IndexedPack("", 0, missing_entries, b"")])  # only to look up ids
+        del missing_entries
+        self._holders: list[tuple[IndexedPack, PackHealth]] = []
+        # For each row of `_wanted`: its best copy's position in `_holders` and in that pack, and its health.
+        self._holder_of_row = np.full(len(self._wanted), -1, np.int32)
         self._entry = np.zeros(len(self._wanted), np.int32)
         self._health = np.full(len(self._wanted), len(PackHealth), np.uint8)
         self._nowhere: bool | None = None
-        self._unread: list[IntegrityError] = []
-        self._pass = IndexPass(packs.repository, self._unread.append)
+        self._index_errors: list[IntegrityError] = []
+        self._pass = IndexPass(packs.repository, self._index_errors.append)
         for batch in self._pass:
             if batch:
                 self._consider(batch)
-        for error in self._unread:
+        for error in self._index_errors:
             on_damage(error)
 
     def _consider(self, packs: Sequence[IndexedPack]) -> None:
@@ -320,34 +324,36 @@ class _IndexSearch:
         for (number, at), health in zip(hits, self._stored.health([packs[n] for n, _ in hits]), strict=True):
             better = open_[at][self._health[rows[open_[at]]] > health]
             if len(better):
-                self._holder[rows[better]] = len(self._found)
+                self._holder_of_row[rows[better]] = len(self._holders)
                 self._entry[rows[better]] = better - begins[number]
                 self._health[rows[better]] = health
-                self._found.append((detached(packs[number]), health))
+                self._holders.append((detached(packs[number]), health))
 
     def complete(self, tree: TreeUsage, manifest: Manifest, missing: NDArray[np.int64]) -> None:
         """Add the chunks at these positions of its manifest to a tree's uses, or to its problems."""
         rows = self._wanted.find(manifest.chunks[missing])
         may_be_elsewhere = self._stored.repository.folders not in (None, tree.node.folders)
-        for holder, at in _by_value(self._holder[rows]):
-            if may_be_elsewhere and (holder < 0 or self._found[holder][1] is PackHealth.LOST):
-                tree.problems += self._unread  # "not in this folder" needs a whole search
+        for holder, positions in _by_value(self._holder_of_row[rows]):
+            if may_be_elsewhere and (holder < 0 or self._holders[holder][1] is PackHealth.LOST):
+                tree.problems += self._index_errors  # "not in this folder" needs a whole search
                 continue
-            failed = [error for error in self._unread if isinstance(error, ObjectUnreadableError)]
-            if failed and (holder < 0 or self._found[holder][1] is PackHealth.LOST):
+            failed = [error for error in self._index_errors if isinstance(error, ObjectUnreadableError)]
+            if failed and (holder < 0 or self._holders[holder][1] is PackHealth.LOST):
                 tree.problems += failed  # the chunks may be there
                 continue
             if holder < 0:
                 if self._nowhere is None:
                     self._nowhere = not self._pass.unseen()
                 name = layout.manifest_name(tree.node.digest)
-                first = id_hex(manifest.chunks[missing[at[0]]])
+                first = id_hex(manifest.chunks[missing[positions[0]]])
                 tree.problems.append(
-                    ChunkMissingError(name=name, count=len(at), chunk=first, nowhere=self._nowhere)
+                    ChunkMissingError(name=name, count=len(positions), chunk=first, nowhere=self._nowhere)
                 )
                 continue
-            pack, health = self._found[holder]
-            tree.uses.append(PackUse(pack, self._entry[rows[at]].astype(np.int64), missing[at], None))
+            pack, health = self._holders[holder]
+            tree.uses.append(
+                PackUse(pack, self._entry[rows[positions]].astype(np.int64), missing[positions], None)
+            )
             if health is PackHealth.LOST:
                 tree.problems.append(self._stored.repository.lost_pack_error(pack.digest, pack.size))
 

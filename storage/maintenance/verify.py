@@ -133,28 +133,40 @@ def verify_snapshot(
     """
     if not 0.0 <= share <= 1.0:
         raise UsageError(what=f"A share of {share} is not between 0 and 1.")
-    run = Verification(repository, threads, worker_init, share=share, seed=seed)
-    commit = run.attempt(lambda: repository.read_commit(ref))
+    verification = Verification(repository, threads, worker_init, share=share, seed=seed)
+    commit = verification.attempt(lambda: repository.read_commit(ref))
     if commit is not None:
-        run.check_indexes(commit)
+        verification.check_indexes(commit)
         entries = trash.read_trash(repository.backend, repository.cipher, folders=folders_of(commit.nodes))
         packs = StoredPacks(repository, trash.named_packs(entries))
-        scan_usage([ref], packs, lambda _, tree: run.check_tree(tree), threads=1, on_damage=run.report)
-        if run.manifests < len(commit.nodes):
-            run.attempt(lambda: repository.read_commit(ref))  # raises if it was deleted meanwhile
-        run.expect(limits, progress)
-        left = set(run.needed) - run.lost_packs
-        for batch in chain(run.read_locations(), IndexPass(repository, run.report)) if left else ():
+        scan_usage(
+            [ref],
+            packs,
+            lambda _, tree: verification.check_tree(tree),
+            threads=1,
+            on_damage=verification.report,
+        )
+        if verification.manifests < len(commit.nodes):
+            verification.attempt(lambda: repository.read_commit(ref))  # raises if it was deleted meanwhile
+        verification.expect(limits, progress)
+        left = set(verification.needed) - verification.lost_packs
+        for batch in (
+            chain(verification.read_locations(), IndexPass(repository, verification.report)) if left else ()
+        ):
             chosen = [pack for pack in batch if pack.digest in left]
             left.difference_update(pack.digest for pack in chosen)
-            run.check_packs(chosen, [run.needed.mask(pack) for pack in chosen])
+            verification.check_packs(chosen, [verification.needed.mask(pack) for pack in chosen])
             if not left:
                 break
         for digest in left:
-            run.report(ObjectMissingError(name=layout.pack_name(digest), store=repository.backend.location))
-        if run.problems:
-            run.attempt(lambda: repository.read_commit(ref))  # raises if it was deleted and freed meanwhile
-    return run.result(ref, kind_of(commit) if commit else None)
+            verification.report(
+                ObjectMissingError(name=layout.pack_name(digest), store=repository.backend.location)
+            )
+        if verification.problems:
+            verification.attempt(
+                lambda: repository.read_commit(ref)
+            )  # raises if it was deleted and freed meanwhile
+    return verification.result(ref, kind_of(commit) if commit else None)
 
 
 class Verification:
@@ -211,8 +223,8 @@ class Verification:
     @property
     def problems(self) -> tuple[IntegrityError, ...]:
         """The recorded problems, each once, even if many snapshots share it."""
-        different = {problem.message: problem for problem in self._problems}
-        return tuple(different[message] for message in sorted(different))
+        by_message = {problem.message: problem for problem in self._problems}
+        return tuple(by_message[message] for message in sorted(by_message))
 
     def result(self, ref: SnapshotRef, kind: EntryKind | None) -> VerifyResult:
         return VerifyResult(
@@ -254,16 +266,16 @@ class Verification:
         if manifest is None:
             return
         self.manifests += 1
-        raw = np.zeros(len(manifest.chunks), dtype=np.uint32)
+        raw_sizes = np.zeros(len(manifest.chunks), dtype=np.uint32)
         for use in tree.uses:
             self.needed.add(use.pack, use.entries)
-            raw[use.numbers] = use.pack.entries["raw"][use.entries]
+            raw_sizes[use.numbers] = use.pack.entries["raw"][use.entries]
             if use.locations:
                 self._locations[use.locations] = None
         extents = [stream.extents for stream in manifest.streams.values()]
-        wrong = find_wrong_length(extents, np.flatnonzero(raw), raw)
-        if wrong is not None:
-            what = f"chunk {id_hex(manifest.chunks[wrong])} has another length in its pack"
+        wrong_chunk = find_wrong_length(extents, np.flatnonzero(raw_sizes), raw_sizes)
+        if wrong_chunk is not None:
+            what = f"chunk {id_hex(manifest.chunks[wrong_chunk])} has another length in its pack"
             yield ManifestDamagedError(name=layout.manifest_name(tree.node.digest), what=what)
 
     def read_locations(self) -> Iterator[list[IndexedPack]]:
@@ -287,10 +299,12 @@ class Verification:
         table = table_of(packs, masks)
         self.packs_checked += len(packs)
         self.chunks_checked += len(table)
-        size = math.ceil(self.chunks_checked * self._share) - self._sampled
-        self._sampled += size
-        if size:
-            self._read_back(packs, select_rows(table, np.sort(self._random.permutation(len(table))[:size])))
+        sample_size = math.ceil(self.chunks_checked * self._share) - self._sampled
+        self._sampled += sample_size
+        if sample_size:
+            self._read_back(
+                packs, select_rows(table, np.sort(self._random.permutation(len(table))[:sample_size]))
+            )
 
     def _check_footer(self, pack: IndexedPack) -> None:
         name = layout.pack_name(pack.digest)
@@ -314,24 +328,26 @@ class Verification:
         def read(task: PackRead) -> None:
             nbytes = 0
             lost = True
-            left = list(range(task.first, task.last))
+            failed_rows = list(range(task.first, task.last))
             damaged: list[ChunkDamagedError] = []
             try:
-                left = ChunkFetcher(backend, index, table, key, cipher).verify(task, damaged.append)
-                nbytes = int(table.raw[task.rows].sum(dtype=np.int64) - table.raw[left].sum(dtype=np.int64))
+                failed_rows = ChunkFetcher(backend, index, table, key, cipher).verify(task, damaged.append)
+                nbytes = int(
+                    table.raw[task.rows].sum(dtype=np.int64) - table.raw[failed_rows].sum(dtype=np.int64)
+                )
             except IntegrityError as problem:  # the pack went away, or shrank, since it was listed
                 self.report(problem)
                 lost = is_loss(problem)
-            unread = {id_hex(table.ids[row]) for row in left}
+            failed_ids = {id_hex(table.ids[row]) for row in failed_rows}
             for damage in damaged:
-                self.report(damage, harms=damage.fields["chunk"] in unread)
+                self.report(damage, harms=damage.fields["chunk"] in failed_ids)
             with self._lock:
-                self.chunks_read += task.last - task.first - len(left)
+                self.chunks_read += task.last - task.first - len(failed_rows)
                 self.bytes_read += nbytes
-                if left:
-                    self.unreadable.add(packs[task.pack], table.number[left])
-                if left and lost:
-                    self.lost_chunks.add(packs[task.pack], table.number[list(left)])
+                if failed_rows:
+                    self.unreadable.add(packs[task.pack], table.number[failed_rows])
+                if failed_rows and lost:
+                    self.lost_chunks.add(packs[task.pack], table.number[list(failed_rows)])
             self._meter.add(nbytes)
 
         self._run_parallel(plan_reads(table, self._limits), read, monitor)

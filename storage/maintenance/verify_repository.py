@@ -53,39 +53,42 @@ def verify_repository(
     :raises StoreError: the store does not answer.
     """
     refs = repository.list_snapshots()  # before the packs, which then include all that they need
-    run = Verification(repository, threads, worker_init, share=share, seed=seed)
+    verification = Verification(repository, threads, worker_init, share=share, seed=seed)
     entries = trash.read_trash(repository.backend, repository.cipher)
     packs = StoredPacks(repository, trash.named_packs(entries), repository.list_packs())
     _, problems = Keyring(repository.backend, repository.config.repository_id).list()
     for problem in [*problems, *(entry.damage for entry in entries if entry.damage)]:
-        run.report(problem)
+        verification.report(problem)
     _check_spare_config(repository)
     intact = dict.fromkeys(refs, True)
     lost: set[SnapshotRef] = set()
 
-    def note(ref: SnapshotRef, tree: TreeUsage | IntegrityError) -> None:
-        problems = run.check_tree(tree)
+    def check_tree(ref: SnapshotRef, tree: TreeUsage | IntegrityError) -> None:
+        problems = verification.check_tree(tree)
         if problems:
             affected = [ref] if isinstance(tree, IntegrityError) else tree.entries
             intact.update(dict.fromkeys(affected, False))
             if any(map(is_loss, problems)):
                 lost.update(affected)
 
-    def judge(_: SnapshotRef, tree: TreeUsage | IntegrityError) -> None:
+    def note_unreadable_chunks(_: SnapshotRef, tree: TreeUsage | IntegrityError) -> None:
         if isinstance(tree, IntegrityError):
             return
         for use in tree.uses:
-            if use.pack.digest in run.unreadable and run.unreadable.mask(use.pack)[use.entries].any():
+            if (
+                use.pack.digest in verification.unreadable
+                and verification.unreadable.mask(use.pack)[use.entries].any()
+            ):
                 intact.update(dict.fromkeys(tree.entries, False))
-                if run.lost_chunks.mask(use.pack)[use.entries].any():
+                if verification.lost_chunks.mask(use.pack)[use.entries].any():
                     lost.update(tree.entries)
 
-    scan_usage(refs, packs, note, threads=threads, on_damage=run.report)
-    _check_all_packs(run, packs)
-    if run.unreadable:
-        scan_usage(refs, packs, judge, threads=threads)
+    scan_usage(refs, packs, check_tree, threads=threads, on_damage=verification.report)
+    _check_all_packs(verification, packs)
+    if verification.unreadable:
+        scan_usage(refs, packs, note_unreadable_chunks, threads=threads)
     # A training frees the data of the checkpoints that it deletes at once, perhaps while we read them.
-    for ref in [ref for ref, whole in intact.items() if not whole]:
+    for ref in [ref for ref, is_intact in intact.items() if not is_intact]:
         if repository.backend.head(ref.name) is None:
             del intact[ref]
     all_intact = all(intact.values())
@@ -95,17 +98,17 @@ def verify_repository(
         name = str(problem.fields.get("name"))
         if not isinstance(problem, ObjectMissingError) or not name.startswith(layout.PACKS):
             return False
-        return all_intact or layout.digest_of(name) not in run.needed
+        return all_intact or layout.digest_of(name) not in verification.needed
 
     return RepositoryVerifyResult(
-        sound=tuple(ref for ref, whole in intact.items() if whole),
-        damaged=tuple(ref for ref, whole in intact.items() if not whole),
+        sound=tuple(ref for ref, is_intact in intact.items() if is_intact),
+        damaged=tuple(ref for ref, is_intact in intact.items() if not is_intact),
         lost=tuple(ref for ref in intact if ref in lost),
-        problems=tuple(problem for problem in run.problems if not was_pruned(problem)),
-        packs=run.packs_checked,
-        chunks=run.chunks_checked,
-        chunks_read=run.chunks_read,
-        bytes_read=run.bytes_read,
+        problems=tuple(problem for problem in verification.problems if not was_pruned(problem)),
+        packs=verification.packs_checked,
+        chunks=verification.chunks_checked,
+        chunks_read=verification.chunks_read,
+        bytes_read=verification.bytes_read,
     )
 
 
@@ -121,22 +124,24 @@ def _check_spare_config(repository: Repository) -> None:
         repository.warn(SpareConfigError(what="differs from its config"))
 
 
-def _check_all_packs(run: Verification, stored: StoredPacks) -> None:
+def _check_all_packs(verification: Verification, stored: StoredPacks) -> None:
     """Check the live packs of the index, and the needed chunks of all others."""
-    left = set(run.needed) - run.lost_packs
-    for batch in IndexPass(stored.repository, run.report):
+    unchecked = set(verification.needed) - verification.lost_packs
+    for batch in IndexPass(stored.repository, verification.report):
         packs = []
         masks = []
         for pack, health in zip(batch, stored.health(batch), strict=True):
-            if health is PackHealth.LIVE or (health is PackHealth.MARKED and pack.digest in left):
+            if health is PackHealth.LIVE or (health is PackHealth.MARKED and pack.digest in unchecked):
                 packs.append(pack)
-                masks.append(run.needed.mask(pack) | (health is PackHealth.LIVE))
-                left.discard(pack.digest)
-        run.check_packs(packs, masks)
-    for batch in run.read_locations() if left else ():
-        packs = [pack for pack in batch if pack.digest in left]
+                masks.append(verification.needed.mask(pack) | (health is PackHealth.LIVE))
+                unchecked.discard(pack.digest)
+        verification.check_packs(packs, masks)
+    for batch in verification.read_locations() if unchecked else ():
+        packs = [pack for pack in batch if pack.digest in unchecked]
         for pack in packs:  # restores find it, but those of older releases would not
-            left.discard(pack.digest)
+            unchecked.discard(pack.digest)
             name = layout.pack_name(pack.digest)
-            run.report(IndexDamagedError(name="of the repository", what=f"it lacks {name}"), harms=False)
-        run.check_packs(packs, [run.needed.mask(pack) for pack in packs])
+            verification.report(
+                IndexDamagedError(name="of the repository", what=f"it lacks {name}"), harms=False
+            )
+        verification.check_packs(packs, [verification.needed.mask(pack) for pack in packs])

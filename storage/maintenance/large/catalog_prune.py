@@ -42,14 +42,14 @@ def _survey_commits(
 
     deleted = set()
     with ThreadPoolExecutor(max(threads, REQUEST_THREADS)) as pool:
-        for ref, found in zip(refs, pool.map(read, refs), strict=True):
-            if found is None:
+        for ref, outcome in zip(refs, pool.map(read, refs), strict=True):
+            if outcome is None:
                 deleted.add(ref)
-            elif isinstance(found, IntegrityError):
-                each(ref, found)
+            elif isinstance(outcome, IntegrityError):
+                each(ref, outcome)
             else:
-                for node in found.nodes:
-                    each(ref, TreeUsage(found, node))
+                for node in outcome.nodes:
+                    each(ref, TreeUsage(outcome, node))
     return deleted
 
 
@@ -60,7 +60,7 @@ class CatalogPrune(PruneRun):
 
     def __init__(self, repository: Repository, options: PruneOptions, log: Callable[[str], None]) -> None:
         super().__init__(repository.in_folders(()), options, None, log)
-        self._whole = repository
+        self._whole_repository = repository
 
     def _has_packs_left(self, entry: TrashEntry, left: Set[str]) -> bool:
         return self._any_exists(entry.packs)
@@ -70,26 +70,26 @@ class CatalogPrune(PruneRun):
         super()._delete_orphans(scan)
         self._update_notes()
         has_fence = False
-        for key in [key for key in self._whole.list_indexes() if "/" not in key]:
+        for key in [key for key in self._whole_repository.list_indexes() if "/" not in key]:
             with suppress(IntegrityError):  # `repo verify` reports it, and no folder's prune needs it
-                packs = self._whole.read_index(key)
+                packs = self._whole_repository.read_index(key)
                 has_fence |= not packs
                 if packs and not self._any_exists(pack.digest for pack in packs):
                     self._delete_if_permitted([layout.index_name(key)])
         if not has_fence:
             with suppress(StoreFullError):
-                self._whole.put_fence()
+                self._whole_repository.put_fence()
 
     def _update_notes(self) -> None:
         """Write the missing notes of folders, and delete those that no longer count."""
         names = {note.name for note in self._backend.list(layout.FOLDER_NOTES)}
-        commits = self._whole.list_commits()  # second, since a note is written after its commit
-        valid = folder_notes.valid_notes(self._whole.config.key, names, commits)
+        commits = self._whole_repository.list_commits()  # second, since a note is written after its commit
+        valid = folder_notes.valid_notes(self._whole_repository.config.key, names, commits)
         self._delete_if_permitted(names - valid.keys())
 
         def write(ref: SnapshotRef) -> None:
             with suppress(SnapshotNotFoundError, IntegrityError, StoreFullError):  # each folder reads it then
-                self._whole.note_folders(ref, commits[ref])
+                self._whole_repository.note_folders(ref, commits[ref])
 
         with ThreadPoolExecutor(REQUEST_THREADS) as pool:
             list(pool.map(write, commits.keys() - {ref for ref, _ in valid.values()}))

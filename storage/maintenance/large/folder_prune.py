@@ -83,16 +83,16 @@ class FooterReadingView(Repository):
         """Look for these packs in older releases' index objects, which are in no folder. Through those a
         restore can use a pack whose footer is damaged.
         """
-        found: list[IndexedPack] = []
+        packs: list[IndexedPack] = []
         for key in Repository(self.backend, self.config).list_indexes():
             if "/" not in key:
                 try:
-                    found += (detached(pack) for pack in self.read_index(key) if pack.digest in digests)
+                    packs += (detached(pack) for pack in self.read_index(key) if pack.digest in digests)
                 except ObjectUnreadableError as error:
                     on_damage(error)
                 except IntegrityError:  # no restore can read it either
                     continue
-        return found
+        return packs
 
 
 class FolderView(FooterReadingView):

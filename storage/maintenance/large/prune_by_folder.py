@@ -42,18 +42,18 @@ def prune_large(
     if options.folders is not None:
         return pruner(options)
     in_use = _folders_in_use(repository)
-    for_folders = replace(options, policy=RetentionPolicy(), job=None, folders=in_use)
+    folder_options = replace(options, policy=RetentionPolicy(), job=None, folders=in_use)
     if options.dry_run or not options.policy.empty:
         preview = CatalogPrune(repository, replace(options, dry_run=True), lambda _: None).run()
         if options.dry_run or preview.removed:
             # As in an ordinary repository, no snapshot goes while one that the rules keep is damaged.
             preview.add(
-                _dry_run(repository, replace(for_folders, ignored=frozenset(preview.removed)), pruner)
+                _dry_run(repository, replace(folder_options, ignored=frozenset(preview.removed)), pruner)
             )
         if options.dry_run:
             return preview
     result = CatalogPrune(repository, options, log).run()
-    result.add(pruner(for_folders))
+    result.add(pruner(folder_options))
     return result
 
 
@@ -121,6 +121,6 @@ def _folders_in_use(repository: Repository) -> tuple[str, ...]:
         if len(page) == _PAGE:
             prefixes = [layout.in_folder(kind, folder) for folder in layout.FOLDERS if folder not in used]
             with ThreadPoolExecutor(REQUEST_THREADS) as pool:
-                firsts = pool.map(lambda prefix: next(repository.backend.list(prefix), None), prefixes)
-                used.update(layout.folder_in(stored.name) for stored in firsts if stored)
+                first_objects = pool.map(lambda prefix: next(repository.backend.list(prefix), None), prefixes)
+                used.update(layout.folder_in(stored.name) for stored in first_objects if stored)
     return tuple(folder for folder in layout.FOLDERS if folder in used)

@@ -54,10 +54,10 @@ def check_spread_trees(
             if is_spread and commit.ref not in options.ignored and chosen(folders):
                 by_folders.setdefault(folders, {})[commit.ref] = commit
     evidence: set[str] = set()
-    for folders, own in by_folders.items():
+    for folders, their_commits in by_folders.items():
         # A second search, because another prune may have moved chunks during the first.
-        if _damage_of(repository, folders, own, options):
-            evidence |= _damage_of(repository, folders, own, options)
+        if _damage_of(repository, folders, their_commits, options):
+            evidence |= _damage_of(repository, folders, their_commits, options)
     if evidence:
         raise PruneRefusedError(count=len(evidence), evidence=sorted(evidence))
 
