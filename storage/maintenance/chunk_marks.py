@@ -49,13 +49,16 @@ class ChunkMarks:
 
     def stored_in(self, digest: str) -> int:
         """Return the stored size in bytes of the marked chunks of a pack."""
-        return self._packs.get(digest, (0, 0))[1]
+        _, stored_bytes = self._packs.get(digest, (0, 0))
+        return stored_bytes
 
     def mask(self, pack: IndexedPack) -> EntryMask:
-        return _mask(self._packs.get(pack.digest, (0, 0))[0], len(pack.entries))
+        bits, _ = self._packs.get(pack.digest, (0, 0))
+        return _mask(bits, len(pack.entries))
 
 
 def _mask(bits: int, count: int) -> EntryMask:
+    """Return the lowest `count` bits of an integer as flags."""
     data = bits.to_bytes(max(count, bits.bit_length()) // 8 + 1, "little")
     return np.unpackbits(np.frombuffer(data, np.uint8), count=count, bitorder="little").view(np.bool_)
 

@@ -1,7 +1,8 @@
 """Freeing the data of deleted entries at once, where a prune would wait for a day.
 
-A training that keeps two checkpoints can't have room for a day's worth. So it deletes the packs of the
-entries that it has expired, if it can prove that nobody needs them (docs/internals/repository.md):
+An *entry* is a checkpoint or a version of weights. A training that keeps two checkpoints has no room for a
+day's worth of them. So it deletes the packs of the entries that it has expired, if it can prove that nobody
+needs them (docs/internals/repository.md):
 
     search   read every manifest in the store, committed or not; keep each pack that has a chunk of theirs
     mark     name the other packs in a trash entry without a grace period
@@ -51,7 +52,7 @@ OTHER_MANIFEST_BYTES = 128 << 20
 _SEARCH_SECONDS = 1.0
 
 _Heads = NDArray[np.uint64]
-"""The first words of chunk ids. Two chunks with the same word only make a pack stay."""
+"""The first 64-bit words of chunk ids. If two chunks share that word, at worst an unneeded pack stays."""
 
 
 def free_at_once(
@@ -71,15 +72,18 @@ def free_at_once(
     other_manifests = search.list_new()
     packs = _chunks_by_pack(repository, expired)
     packs = search.unneeded(packs, other_manifests)
+
     manifests = [node.digest for node in expired]
     trash_entries = trash.mark_for_immediate_deletion(
         backend, repository.cipher, sorted(packs), manifests, large=repository.config.large
     )
+
     deleted_packs = _delete_packs(repository, search, packs)
     _delete(repository, map(layout.manifest_name, manifests))
     _delete(repository, (name for node in expired for name in node.ref.shortcuts))
     _delete_indexes(repository, repository.index_keys(set(indexes), folders_of(expired)), deleted_packs)
-    # A mark is never taken back. A prune copies what a late writer needs out of a marked pack.
+    # The trash entries go only if all their packs did, since a mark is never taken back. A prune copies what
+    # a late writer needs out of a marked pack.
     if len(deleted_packs) == len(packs):
         _delete(repository, trash_entries)
     return len(deleted_packs)
@@ -142,7 +146,8 @@ class _ManifestSearch:
             with suppress(ObjectMissingError):  # deleted since the listing
                 manifest_heads = load_manifest(self._repository, ref).chunks[:, 0]
                 places = heads.searchsorted(manifest_heads).clip(max=len(heads) - 1)
-                needed[places[heads[places] == manifest_heads]] = True
+                is_match = heads[places] == manifest_heads
+                needed[places[is_match]] = True
 
         with ThreadPoolExecutor(REQUEST_THREADS) as pool:
             list(pool.map(search, manifests))
@@ -164,8 +169,10 @@ def _delete_packs(repository: Repository, search: _ManifestSearch, marked: dict[
     while remaining:
         # By the wall clock, which has also counted the time between a take and its restore.
         if not 0 <= time.time() - searched_at < _SEARCH_SECONDS:
-            while new_manifests := search.list_new():
+            new_manifests = search.list_new()
+            while new_manifests:
                 remaining = search.unneeded(remaining, new_manifests)
+                new_manifests = search.list_new()
             searched_at = time.time()
         batch = list(islice(remaining, 4 * REQUEST_THREADS))
         _delete(repository, map(layout.pack_name, batch))

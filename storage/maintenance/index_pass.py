@@ -37,9 +37,9 @@ class IndexPass:
             self._on_damage(error)
         unindexed = list(self.unseen().items()) if damage else []
         for start in range(0, len(unindexed), _FOOTERS_AT_ONCE):
-            yield self._new(
-                self._repository.read_footers(dict(unindexed[start : start + _FOOTERS_AT_ONCE]))[0]
-            )
+            sizes = dict(unindexed[start : start + _FOOTERS_AT_ONCE])
+            packs, _ = self._repository.read_footers(sizes)
+            yield self._new(packs)
 
     def unseen(self) -> dict[str, int]:
         """List the store's packs, and return the size of each that has not been yielded, by digest."""
@@ -48,6 +48,7 @@ class IndexPass:
         }
 
     def _new(self, packs: Sequence[IndexedPack]) -> list[IndexedPack]:
+        """Return those of `packs` that have not been yielded yet, and note them as yielded."""
         new_packs = {pack.digest: pack for pack in packs if pack.digest not in self._seen}
         self._seen.update(new_packs)
         return list(new_packs.values())
@@ -67,15 +68,13 @@ def index_for_reading(repository: Repository, packs: Sequence[IndexedPack]) -> C
     @cache
     def search() -> ChunkIndex:
         index = ChunkIndex(packs)
-        return ChunkIndex(
-            detached(pack)
-            for batch in IndexPass(repository, lambda _: None)
-            for pack in batch
-            if np.any(index.find(pack.entries["id"]) >= 0)
-        )
+        holders: list[IndexedPack] = []
+        for batch in IndexPass(repository, lambda _: None):
+            holders += (detached(pack) for pack in batch if np.any(index.find(pack.entries["id"]) >= 0))
+        return ChunkIndex(holders)
 
     def wider() -> ChunkIndex:
-        with lock:
+        with lock:  # `cache` alone would let several threads search at once
             return search()
 
     packs_index = ChunkIndex(packs)

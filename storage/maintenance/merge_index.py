@@ -44,28 +44,30 @@ def merge_indexes(repository: Repository, gone: Collection[str]) -> MergeResult:
 
     :param gone: digests of packs that no longer exist and that nothing needs.
     """
-    small = sum(size < SMALL_INDEX_SIZE for size in repository.list_indexes().values())
-    if (small <= MAX_SMALL_INDEXES and not gone) or not may_delete(repository.backend):
+    small_count = sum(size < SMALL_INDEX_SIZE for size in repository.list_indexes().values())
+    has_many_small = small_count > MAX_SMALL_INDEXES
+    if not has_many_small and not gone:
         return MergeResult()
+    if not may_delete(repository.backend):  # a merge would only add objects
+        return MergeResult()
+
     packs_by_index: dict[str, list[str]] = {}
     sizes = repository.list_indexes()
     for key in sizes:
         with suppress(ObjectMissingError):  # another prune was faster
             packs_by_index[key] = [pack.digest for pack in repository.read_index(key)]
-    if _was_upgraded_meanwhile(
-        repository, packs_by_index
-    ):  # its fence must stay, and folders keep their objects
+    # The fence of an upgraded repository must stay, and its folders keep their index objects.
+    if _was_upgraded_meanwhile(repository, packs_by_index):
         return MergeResult()
-    times = Counter(pack for packs in packs_by_index.values() for pack in packs)
-    rewritten = [
-        key
-        for key, packs in packs_by_index.items()
-        if (small > MAX_SMALL_INDEXES and sizes[key] < SMALL_INDEX_SIZE)
-        or any(pack in gone or times[pack] > 1 for pack in packs)
-    ]
-    written = _write(
-        repository, [d for d in rewritten if not all(pack in gone for pack in packs_by_index[d])], gone
-    )
+
+    index_counts = Counter(pack for packs in packs_by_index.values() for pack in packs)
+    rewritten = []
+    for key, packs in packs_by_index.items():
+        is_too_small = has_many_small and sizes[key] < SMALL_INDEX_SIZE
+        if is_too_small or any(pack in gone or index_counts[pack] > 1 for pack in packs):
+            rewritten.append(key)
+    with_existing_packs = [key for key in rewritten if any(pack not in gone for pack in packs_by_index[key])]
+    written = _write(repository, with_existing_packs, gone)
     removed = 0
     for key in rewritten:  # only now: what replaces them is durable
         with suppress(StoreNotPermittedError):  # it is retained, and harmless

@@ -20,8 +20,9 @@ instant and run again.
 
 Manifests are not marked while they are younger than the grace period, because their take may still run.
 Hints, and unneeded locations and metadata, are deleted without a mark once they are older than the grace
-period: a reader that lacks them is only slower. The time of a full repository is estimated, too early but
-never too late.
+period: a reader that lacks them is only slower.
+
+Reading the store's clock needs a write. So a full store's time is estimated: too early, but never too late.
 """
 
 from __future__ import annotations

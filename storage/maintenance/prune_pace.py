@@ -10,7 +10,7 @@ from cw_snapshot.storage.maintenance.prune_scan import RepositoryScan
 
 HOUR_SECONDS = 3600
 _SAMPLE = 500
-"""The number of deletions from which their rate is believed."""
+"""How many packs must have been deleted before the measured rate is trusted."""
 
 
 def falling_behind(seconds_for_an_hour: float, *, large: bool, on_agents: bool = False) -> str:
@@ -53,14 +53,14 @@ class DeletionRateMeter:
         with self._lock:
             self._deleted += 1
             judge_now = self._deleted == _SAMPLE
-        if judge_now and self._warn and (text := falling_behind(self.seconds_for_an_hour(), large=False)):
-            self._warn(f"warning: {text}")
+        if judge_now and self._warn:
+            warning = falling_behind(self.seconds_for_an_hour(), large=False)
+            if warning:
+                self._warn(f"warning: {warning}")
 
     def seconds_for_an_hour(self) -> float:
         """See `PruneResult.seconds_for_an_hour`."""
         if self._deleted < _SAMPLE:
             return self._scan_seconds
-        return (
-            self._scan_seconds
-            + self._packs_of_last_hour * (trash.boot_clock() - self._deleting_since) / self._deleted
-        )
+        deleting_seconds = trash.boot_clock() - self._deleting_since
+        return self._scan_seconds + self._packs_of_last_hour * deleting_seconds / self._deleted

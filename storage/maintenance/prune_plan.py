@@ -110,21 +110,40 @@ def plan_prune(packs: Iterable[PackInfo], limits: PruneLimits) -> PrunePlan:
     """Decide what to do with each pack. Packs in none of the plan's lists stay as they are."""
     plan = PrunePlan()
     for pack in packs:
-        unfinished = pack.stored is None or pack.interim
-        if pack.state is not PackState.LIVE:
-            if pack.needed:
-                plan.copy.append(pack)
-            elif pack.state is PackState.DUE:
-                plan.delete.append(pack)
-            else:
-                plan.waiting.append(pack)
-        elif pack.age < (limits.grace if unfinished else min(limits.settled, limits.grace)):
-            plan.fresh_bytes += 0 if pack.stored is None else pack.stored - pack.needed
-        elif not pack.needed:
-            (plan.delete if limits.at_once else plan.mark).append(pack)
-        elif pack.stored is not None and pack.stored - pack.needed > limits.most_unused * pack.stored:
-            if limits.repack_located or not pack.located:
-                plan.copy.append(pack)
-            elif pack.needed < RETIRE_BELOW * pack.stored:
-                plan.retire.append(pack)
+        if pack.state is PackState.LIVE:
+            _plan_live_pack(plan, pack, limits)
+        elif pack.needed:  # a mark is never taken back, so the needed chunks must move
+            plan.copy.append(pack)
+        elif pack.state is PackState.DUE:
+            plan.delete.append(pack)
+        else:
+            plan.waiting.append(pack)
     return plan
+
+
+def _plan_live_pack(plan: PrunePlan, pack: PackInfo, limits: PruneLimits) -> None:
+    """Add to `plan` what happens to a pack that is not marked for deletion."""
+    # A young pack stays, because its take may still commit a snapshot that needs it.
+    is_unfinished = pack.stored is None or pack.interim
+    spared_seconds = limits.grace if is_unfinished else min(limits.settled, limits.grace)
+    if pack.age < spared_seconds:
+        if pack.stored is not None:
+            plan.fresh_bytes += pack.stored - pack.needed
+        return
+
+    if not pack.needed:
+        if limits.at_once:
+            plan.delete.append(pack)
+        else:
+            plan.mark.append(pack)
+        return
+
+    if pack.stored is None:  # not in the index, so its unneeded share is unknown
+        return
+    unneeded_bytes = pack.stored - pack.needed
+    if unneeded_bytes > limits.most_unused * pack.stored:
+        # Locations are never updated, so a pack that they name is copied only on request.
+        if limits.repack_located or not pack.located:
+            plan.copy.append(pack)
+        elif pack.needed < RETIRE_BELOW * pack.stored:
+            plan.retire.append(pack)

@@ -79,21 +79,15 @@ class PruneRun:
         options = self._options
         try:
             scan = self._scan(options.policy)
-        except PruneRefusedError:  # or another prune has moved it while we looked
+        except PruneRefusedError:
+            # Data may only seem to be missing, because another prune has moved it during the scan.
             scan = self._scan(options.policy)
         result.decisions = scan.decisions
         plan = self._plan(scan)
         if options.dry_run:
-            result.removed = [decision.ref for decision in result.decisions if not decision.stays]
-            deleted = plan.delete
-            marked = [*plan.mark, *_live(plan.copy)]
-            if options.at_once and marked:  # as `_delete_repacked` does below
-                deleted = [*plan.delete, *plan.copy]
-                marked = []
-            result.deleted, result.deleted_bytes = _total(deleted)
-            result.marked, result.marked_bytes = _total(marked)
-            result.copied_bytes = sum(pack.needed for pack in plan.copy)
+            self._predict_result(plan)
             return result
+
         remaining = self._delete_snapshots()
         if remaining:
             # Some snapshots remain after all, and so does their data: the next run checks again.
@@ -107,6 +101,7 @@ class PruneRun:
             self._log(f"freeing {len(plan.delete)} packs")
         deleted_packs = self._delete_due(scan, plan)
         self._delete_orphans(scan)
+
         try:
             self._mark_for_deletion(plan.mark, [] if options.at_once else self._unreferenced_manifests(scan))
             # Damaged entries can go: what they named was just marked again.
@@ -120,6 +115,19 @@ class PruneRun:
         except StoreFullError as error:
             result.full = error
         return result
+
+    def _predict_result(self, plan: PrunePlan) -> None:
+        """Fill in the result of a dry run."""
+        result = self._result
+        result.removed = [decision.ref for decision in result.decisions if not decision.stays]
+        deleted = plan.delete
+        marked = [*plan.mark, *_live(plan.copy)]
+        if self._options.at_once and marked:  # as `_delete_repacked` does
+            deleted = [*plan.delete, *plan.copy]
+            marked = []
+        result.deleted, result.deleted_bytes = _total(deleted)
+        result.marked, result.marked_bytes = _total(marked)
+        result.copied_bytes = sum(pack.needed for pack in plan.copy)
 
     # --- deciding ---------------------------------------------------------------------------
 
@@ -159,7 +167,7 @@ class PruneRun:
             return time.time()
         try:
             return trash.store_clock(self._backend)
-        except StoreFullError:  # it is not earlier than that of the newest object
+        except StoreFullError:  # the store's time is at least that of its newest object
             return max(listed.modified for listed in self._backend.list(""))
 
     def _limits(self) -> PruneLimits:
@@ -187,9 +195,13 @@ class PruneRun:
             )
 
     def _is_due(self, entry: TrashEntry, now: float) -> bool:
+        """Return whether the grace period of a trash entry is over."""
         grace = self._options.grace.total_seconds()
-        if self._options.alone:  # also what was marked while the store's clock was ahead
+        if self._options.alone:
+            # Only our own period counts. An entry that is dated in the future, because the store's clock was
+            # ahead, counts as written now.
             return now >= min(entry.marked, now) + grace
+        # The prune that wrote the entry may have promised running takes a longer period than ours.
         return now >= entry.marked + max(grace, entry.grace)
 
     def _pack_states(self, scan: RepositoryScan) -> dict[str, PackState]:
@@ -197,6 +209,7 @@ class PruneRun:
         can't be read are left out, and so get marked again.
         """
         states: dict[str, PackState] = {}
+        # Due entries come last, so a pack that several entries name is due if any of them is.
         for entry in sorted(scan.entries, key=lambda entry: self._is_due(entry, scan.now)):
             kind = PackState.DUE if self._is_due(entry, scan.now) else PackState.MARKED
             states.update(dict.fromkeys(entry.packs, kind))
@@ -241,7 +254,10 @@ class PruneRun:
         pace = DeletionRateMeter(scan, large=self._repository.config.large, warn=self._log)
 
         def delete(name: str) -> None:
-            if self._deletion_is_still_safe(scan, holders) and self._delete(name) and name in digests_by_name:
+            if not self._deletion_is_still_safe(scan, holders):
+                return
+            was_deleted = self._delete(name)
+            if was_deleted and name in digests_by_name:
                 deleted_packs.add(digests_by_name[name])
                 pace.count_deletion()
 
@@ -249,7 +265,11 @@ class PruneRun:
         _in_parallel(delete, names)
         result.seconds_for_an_hour = max(result.seconds_for_an_hour, pace.seconds_for_an_hour())
         count, size = _total(pack for pack in plan.delete if pack.digest in deleted_packs)
-        result.deleted, result.deleted_bytes = result.deleted + count, result.deleted_bytes + size
+        result.deleted += count
+        result.deleted_bytes += size
+
+        # An entry goes only after all that it names: otherwise a take would see a marked pack as live.
+        # Entries of retired packs are left to `_retire`.
         if not result.interrupted and not result.retained:
             remaining_packs = scan.sizes.keys() - deleted_packs
             for entry in due_entries:
@@ -276,14 +296,14 @@ class PruneRun:
         only from time to time, not at each call.
         """
         with self._lock:
-            if (
-                not self._result.interrupted
-                and trash.boot_clock() - self._trash_read_at > trash.trusted_seconds()
-            ):
+            if self._result.interrupted:
+                return False
+            if trash.boot_clock() - self._trash_read_at > trash.trusted_seconds():
                 self._trash_read_at = trash.boot_clock()
-                known = {entry.name for entry in scan.entries}
-                fresh = read_own_trash(self._repository, known)
-                self._result.interrupted = any(entry.damage or entry.packs & holders for entry in fresh)
+                scanned_names = {entry.name for entry in scan.entries}
+                new_entries = read_own_trash(self._repository, scanned_names)
+                # An unreadable entry may name any pack.
+                self._result.interrupted = any(entry.damage or entry.packs & holders for entry in new_entries)
             return not self._result.interrupted
 
     def _delete(self, name: str) -> bool:
@@ -303,13 +323,18 @@ class PruneRun:
         a kill wastes little.
         """
         remaining = {pack.digest: pack for pack in plan.copy}
-        found = chain.from_iterable(IndexPass(self._repository, lambda _: None) if remaining else ())
-        wanted = (detached(pack) for pack in found if pack.digest in remaining)
-        while remaining and (part := list(islice(wanted, min(len(remaining), _REPACK_BATCH)))):
+        if not remaining:
+            return
+        indexed_packs = chain.from_iterable(IndexPass(self._repository, lambda _: None))
+        packs_to_copy = (detached(pack) for pack in indexed_packs if pack.digest in remaining)
+        while remaining:
+            batch = list(islice(packs_to_copy, min(len(remaining), _REPACK_BATCH)))
+            if not batch:  # the index does not list the remaining packs
+                break
             self._log(f"copying the data that snapshots still need out of {len(remaining)} packs")
-            infos = [remaining.pop(pack.digest) for pack in part]
+            infos = [remaining.pop(pack.digest) for pack in batch]
             copied = repack(
-                self._repository, part, scan.needed, threads=self._options.threads, sizes=self._sizes
+                self._repository, batch, scan.needed, threads=self._options.threads, sizes=self._sizes
             )
             self._result.copied_bytes += copied.stored_bytes
             self._result.problems += copied.problems
@@ -329,7 +354,9 @@ class PruneRun:
             large=self._repository.config.large,
         )
         self._delete_if_permitted(
-            e.name for e in self._own_entries(scan) if e.retired and not e.retired & sparse
+            entry.name
+            for entry in self._own_entries(scan)
+            if entry.retired and entry.retired.isdisjoint(sparse)
         )
 
     def _mark_for_deletion(self, packs: Sequence[PackInfo], manifests: Sequence[str] = ()) -> None:
@@ -361,18 +388,16 @@ class PruneRun:
         hints, old locations and metadata that no kept snapshot names, and the markers (protected from
         deletion, or bad) of snapshots that no longer exist.
         """
-        strays = [
-            found.name
-            for prefix in (layout.PROBES, layout.HINTS, layout.LOCATIONS, layout.METADATA)
-            for found in self._older_than_grace(scan, prefix)
-            if found.name not in scan.shortcuts
-        ]
+        strays: list[str] = []
+        for prefix in (layout.PROBES, layout.HINTS, layout.LOCATIONS, layout.METADATA):
+            old_objects = self._older_than_grace(scan, prefix)
+            strays += [listed.name for listed in old_objects if listed.name not in scan.shortcuts]
         settled_before = scan.now - trash.SHORTEST_GRACE.total_seconds()
         strays += pins.stray_pins(self._repository, settled_before, alone=self._options.alone)
-        noted = [(ref, layout.mark_name(ref.job, ref.snapshot)) for ref in bad_snapshots(self._repository)]
-        self._delete_if_permitted(
-            strays + [name for ref, name in noted if self._backend.head(ref.name) is None]
-        )
+        for ref in bad_snapshots(self._repository):
+            if self._backend.head(ref.name) is None:
+                strays.append(layout.mark_name(ref.job, ref.snapshot))
+        self._delete_if_permitted(strays)
 
     def _delete_if_permitted(self, names: Iterable[str]) -> None:
         """Delete objects, and ignore refusals: keeping such an object does no harm."""

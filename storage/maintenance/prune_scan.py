@@ -29,7 +29,7 @@ from cw_snapshot.storage.maintenance.prune_options import PruneOptions
 from cw_snapshot.storage.maintenance.usage import StoredPacks, TreeUsage, scan_usage
 
 _MAX_LISTINGS = 32
-"""How often a prune lists a name again whose entries were replaced before it had read them."""
+"""How often a prune lists a job again whose checkpoints or weights were replaced before it had read them."""
 
 
 class UsageScanner(Protocol):
@@ -39,7 +39,7 @@ class UsageScanner(Protocol):
         self,
         refs: Sequence[SnapshotRef],
         packs: StoredPacks,
-        each: Callable[[SnapshotRef, TreeUsage | IntegrityError], object],
+        on_tree: Callable[[SnapshotRef, TreeUsage | IntegrityError], object],
         *,
         threads: int,
     ) -> set[SnapshotRef]: ...
@@ -79,8 +79,9 @@ class RepositoryScan:
     def keep(self, repository: Repository, refs: Sequence[SnapshotRef], threads: int) -> list[IntegrityError]:
         """Add what these snapshots need, and return the errors of what is damaged or missing.
 
-        If one was deleted since the listing, its name's newer entries count in its place. A publisher
-        replaces versions all the time, and its new ones need the same chain without looking for marks.
+        If one of them was deleted since the listing, the newer entries of the same job count in its place. A
+        publisher of weights replaces versions all the time. Its new versions need the same chain of
+        manifests, and it does not look whether their packs are marked.
         """
         problems: list[IntegrityError] = []
 
@@ -101,7 +102,9 @@ class RepositoryScan:
         for _ in range(_MAX_LISTINGS):
             if not deleted:
                 return problems
-            listed = {ref for name in {ref.job for ref in deleted} for ref in repository.list_snapshots(name)}
+            listed: set[SnapshotRef] = set()
+            for job in {ref.job for ref in deleted}:
+                listed.update(repository.list_snapshots(job))
             newer = sorted(listed - self.listed)
             self.listed.update(newer)
             # Their packs may be younger than our list of packs, so the store is asked for each.
@@ -132,12 +135,14 @@ def scan_repository(
     began = trash.boot_clock()
     now = clock()
     entries = read_own_trash(repository)
-    # Such an entry may be whole. Deleted as damaged, it would take back marks that another prune acts on.
+    # An entry whose read has failed may be intact. If we deleted it as damaged, we would take back marks that
+    # another prune acts on.
     unread = [entry.damage.message for entry in entries if isinstance(entry.damage, ObjectUnreadableError)]
     if unread and not options.alone:
         raise PruneRefusedError(
             count=len(unread), evidence=[*unread, "if that lasts, a prune with --alone replaces them"]
         )
+
     refs = repository.list_snapshots()
     decisions = _retention_decisions(
         repository, [ref for ref in refs if options.job in (None, ref.job)], options.policy
@@ -147,7 +152,9 @@ def scan_repository(
     for listed in repository.list_objects(layout.PACKS):
         digest = layout.digest_of(listed.name)
         if digest is not None:
-            scan.sizes[digest], scan.modified[digest] = listed.size, listed.modified
+            scan.sizes[digest] = listed.size
+            scan.modified[digest] = listed.modified
+
     log(f"reading what data {len(refs)} snapshots need")
     problems = scan.keep(repository, [ref for ref in refs if ref not in expired], options.threads)
 
@@ -158,8 +165,10 @@ def scan_repository(
 
     for packs in repository.iter_indexes(note_damage, list if repository.config.large else _unless_fence):
         for pack in packs:
-            interim = pack.interim and scan.indexed.get(pack.digest, (0, True))[1]
-            scan.indexed[pack.digest] = int(pack.entries["stored"].sum(dtype=np.uint64)), interim
+            # A pack is interim only if every index object that lists it says so.
+            _, interim_so_far = scan.indexed.get(pack.digest, (0, True))
+            stored_bytes = int(pack.entries["stored"].sum(dtype=np.uint64))
+            scan.indexed[pack.digest] = (stored_bytes, pack.interim and interim_so_far)
     if problems:
         raise PruneRefusedError(
             count=len(problems), evidence=sorted({problem.message for problem in problems})
@@ -168,7 +177,10 @@ def scan_repository(
 
 
 def _unless_fence(packs: list[IndexedPack]) -> list[IndexedPack]:
-    """Only a fence has no packs. An ordinary prune may move a chunk out of its tree's folders."""
+    """Return an index object's packs, or refuse if it has none, and so is the fence of `repo upgrade`.
+
+    An ordinary prune must not go on then, because it may move a chunk out of its tree's folders.
+    """
     if not packs:
         raise RepositoryUpgradingError()
     return packs
@@ -178,11 +190,9 @@ def read_own_trash(repository: Repository, known: Collection[str] = ()) -> list[
     """Read the trash entries that concern the repository's `folders`. A view without any folder has no packs,
     and is concerned with manifests.
     """
-    folders = (
-        None
-        if repository.folders is None
-        else repository.folders or [trash.MANIFEST_FOLDER, trash.HURRY_FOLDER]
-    )
+    folders = repository.folders
+    if folders is not None and not folders:
+        folders = frozenset({trash.MANIFEST_FOLDER, trash.HURRY_FOLDER})
     return trash.read_trash(repository.backend, repository.cipher, known, folders=folders)
 
 

@@ -59,28 +59,38 @@ def prune_turn(backend: Backend, grace: timedelta) -> Iterator[timedelta | None]
 
 
 def _ask(backend: Backend, grace: timedelta) -> timedelta | None:
+    """Try to get the turn. Return the grace period to use, or None if another prune has the turn."""
     now = trash.store_clock(backend)
     ages = {note.name: timedelta(seconds=abs(now - note.modified)) for note in backend.list(layout.PRUNES)}
+
+    # Whoever prunes must learn which period we need, unless a recent note already asks for as much.
     if not any(_grace_of(name) >= grace and age < TURN for name, age in ages.items()):
         _note(backend, f"{layout.PRUNES}grace-{int(grace.total_seconds())}-")
     if any(name.startswith(_TURN_PREFIX) and age < TURN for name, age in ages.items()):
         return None
-    ours = _note(backend, _TURN_PREFIX)
-    rivals = [(found.modified, found.name) for found in backend.list(layout.PRUNES) if found.name not in ages]
-    if min((rival for rival in rivals if rival[1].startswith(_TURN_PREFIX)), default=(now, ours))[1] != ours:
+
+    # Other prunes may have begun since our listing. The earliest of the new turns wins.
+    our_turn = _note(backend, _TURN_PREFIX)
+    new_notes = [note for note in backend.list(layout.PRUNES) if note.name not in ages]
+    new_turns = [(note.modified, note.name) for note in new_notes if note.name.startswith(_TURN_PREFIX)]
+    _, earliest_turn = min(new_turns, default=(now, our_turn))
+    if earliest_turn != our_turn:
         return None
+
     for name, age in ages.items():
-        # A runner renews its wish within three turns, and its last take may then still need the whole period.
+        # A runner renews its note within three turns, and its last take may then still need the whole period.
         if age < _grace_of(name) + 3 * TURN:
             grace = max(grace, _grace_of(name))
         else:
             with suppress(StoreNotPermittedError):
                 backend.delete(name)
-    return max([grace, *(_grace_of(name) for _, name in rivals)])
+    return max([grace, *(_grace_of(note.name) for note in new_notes)])
 
 
 def _note(backend: Backend, prefix: str) -> str:
-    backend.put(name := prefix + secrets.token_hex(8), b"")
+    """Store an empty object with this prefix and a random ending, and return its name."""
+    name = prefix + secrets.token_hex(8)
+    backend.put(name, b"")
     return name
 
 

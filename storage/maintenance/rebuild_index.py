@@ -61,14 +61,17 @@ def rebuild_index(repository: Repository) -> RebuildResult:
     unindexed = {digest: size for digest, size in packs if indexed.get(digest) != size}
     new_packs, problems = repository.read_footers(unindexed)
     new_keys = repository.put_index(new_packs)
-    if not problems:  # such an object may be whole, so it goes only if every pack is indexed without it
+
+    # An index object whose read has failed may be intact. It goes only if every pack is indexed without it.
+    if not problems:
         damaged_keys += unread_keys
     index = layout.digest_of(new_keys[0]) if new_keys else None
     # The same packs give the same object: a damaged one may just have been replaced by an intact one.
     removed = tuple(key for key in damaged_keys if key not in new_keys)
     for key in removed:  # only now: the new one is durable
         repository.backend.delete(layout.index_name(key))
-    if repository.config.large and any("/" not in key for key in removed):  # the fence may have been damaged
+    # The fence is an index object in no folder, so it may have been among the damaged ones.
+    if repository.config.large and any("/" not in key for key in removed):
         repository.put_fence()
     for stored in list(repository.backend.list(layout.LOCATIONS)):
         try:

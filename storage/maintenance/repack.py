@@ -63,7 +63,8 @@ def repack(
 
     monitor = PipelineMonitor()
     backend = repository.backend.with_cancellation(monitor.failed)
-    longest = int(table.raw.max(initial=0))  # not the chunker's: another client may have made longer ones
+    # Not the chunker's maximum: another client may have made longer chunks.
+    longest = int(table.raw.max(initial=0))
     capacity = pack_capacity(sizes.pack_target, longest, sizes.pack_entries)
     uploader = PackUploader(
         monitor,

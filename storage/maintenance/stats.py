@@ -57,9 +57,8 @@ def measure_repository(repository: Repository, *, threads: int) -> RepositorySta
     """Read all manifests, and compute the space usage of each job and of the whole repository."""
     refs = repository.list_snapshots()  # before the packs, which then include all that they need
     sizes = repository.list_packs()
-    packs = StoredPacks(
-        repository, trash.named_packs(trash.read_trash(repository.backend, repository.cipher)), sizes
-    )
+    marked = trash.named_packs(trash.read_trash(repository.backend, repository.cipher))
+    packs = StoredPacks(repository, marked, sizes)
     problems: list[IntegrityError] = []
     jobs: dict[str, SpaceUsage] = defaultdict(SpaceUsage)
     all_chunks = ChunkMarks()
@@ -88,6 +87,7 @@ def measure_repository(repository: Repository, *, threads: int) -> RepositorySta
         )
         tree_counts.update(tree.entries)
         kinds.update((entry.job, kind_of(tree.commit)) for entry in tree.entries)
+        # Forget a snapshot's chunks after its last tree, or after a tree that other entries share.
         if tree.sharers or tree_counts[ref] == len(tree.commit.nodes):
             del snapshot_chunks[ref]
 
@@ -95,9 +95,9 @@ def measure_repository(repository: Repository, *, threads: int) -> RepositorySta
     for job, count in Counter(ref.job for ref in tree_counts).items():
         jobs[job] = replace(jobs[job], snapshots=count)
     for batch in IndexPass(repository, problems.append):  # a pack's header and footer are no garbage
-        sizes.update(
-            (p.digest, int(p.entries["stored"].sum(dtype=np.uint64))) for p in batch if p.digest in sizes
-        )
+        for pack in batch:
+            if pack.digest in sizes:
+                sizes[pack.digest] = int(pack.entries["stored"].sum(dtype=np.uint64))
     garbage = sum(size - all_chunks.stored_in(digest) for digest, size in sizes.items())
     object_bytes = sum(listed.size for listed in repository.backend.list(""))
     return RepositoryStats(
@@ -119,8 +119,12 @@ def measure_repository(repository: Repository, *, threads: int) -> RepositorySta
 
 def _sizes(tree: TreeUsage) -> tuple[int, int]:
     """Return the size in bytes of all pages of a tree, and of those that are not all zero."""
-    pages = data = 0
-    for stream in tree.manifest.streams.values() if tree.manifest else ():
-        pages += int(stream.extents["pages"].sum(dtype=np.uint64))
-        data += int(stream.extents["pages"][stream.extents["chunk"] != ZERO].sum(dtype=np.uint64))
-    return pages * PAGE_SIZE, data * PAGE_SIZE
+    if tree.manifest is None:
+        return 0, 0
+    all_pages = 0
+    data_pages = 0
+    for stream in tree.manifest.streams.values():
+        pages = stream.extents["pages"]
+        all_pages += int(pages.sum(dtype=np.uint64))
+        data_pages += int(pages[stream.extents["chunk"] != ZERO].sum(dtype=np.uint64))
+    return all_pages * PAGE_SIZE, data_pages * PAGE_SIZE

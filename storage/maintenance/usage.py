@@ -75,10 +75,12 @@ class StoredPacks:
             sizes = object_sizes(self.repository.backend, [layout.pack_name(pack.digest) for pack in packs])
         else:
             sizes = [self.sizes.get(pack.digest) for pack in packs]
-        return [
-            PackHealth.LOST if size != pack.size else PackHealth(pack.digest in self.marked)
-            for pack, size in zip(packs, sizes, strict=True)
-        ]
+        return [self._health_of(pack, size) for pack, size in zip(packs, sizes, strict=True)]
+
+    def _health_of(self, pack: IndexedPack, actual_size: int | None) -> PackHealth:
+        if actual_size != pack.size:
+            return PackHealth.LOST
+        return PackHealth.MARKED if pack.digest in self.marked else PackHealth.LIVE
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,21 +124,21 @@ class TreeUsage:
 def scan_usage(
     refs: Sequence[SnapshotRef],
     packs: StoredPacks,
-    each: Callable[[SnapshotRef, TreeUsage | IntegrityError], object],
+    on_tree: Callable[[SnapshotRef, TreeUsage | IntegrityError], object],
     *,
     threads: int,
     on_damage: OnDamage = lambda _: None,
 ) -> set[SnapshotRef]:
-    """Call `each` for every tree of these snapshots, in any order, or with the error of a commit that can't
-    be read. The calls do not overlap. A tree that several entries share comes once, with one of them; it
-    names all in `TreeUsage.entries`.
+    """Call `on_tree` for every tree of these snapshots, in any order, or with the error of a commit that
+    can't be read. The calls do not overlap. A tree that several entries share comes once, with one of them;
+    it names all in `TreeUsage.entries`.
 
     Of a snapshot that is deleted meanwhile, trees may be left out, and no problem is reported. Returns those
     snapshots.
 
     :param on_damage: called with the errors of locations and index objects, which harm no snapshot.
     """
-    scan = _Scan(packs, each, on_damage)
+    scan = _Scan(packs, on_tree, on_damage)
     run_workers(PipelineMonitor(), refs, lambda: scan.snapshot, name="cw-survey", threads=threads)
     run_workers(
         PipelineMonitor(), scan.shared_groups(), lambda: scan.group, name="cw-survey", threads=threads
@@ -152,15 +154,17 @@ _Waiting = tuple[TreeUsage, Manifest, NDArray[np.int64]]
 
 
 class _Scan:
+    """The state of one `scan_usage`, which its threads share."""
+
     def __init__(
         self,
         packs: StoredPacks,
-        each: Callable[[SnapshotRef, TreeUsage | IntegrityError], object],
+        on_tree: Callable[[SnapshotRef, TreeUsage | IntegrityError], object],
         on_damage: OnDamage,
     ) -> None:
         self._packs = packs
         self._repository = packs.repository
-        self._each = each
+        self._on_tree = on_tree
         self._on_damage = on_damage
         self._lock = threading.RLock()
         self._large_group_lock = threading.Lock()
@@ -171,6 +175,7 @@ class _Scan:
         """For each tree of weights: the first commit that named it, its entry there, and the later ones."""
 
     def snapshot(self, ref: SnapshotRef) -> None:
+        """Scan the trees of one snapshot. Trees of weights are only put aside, for `shared_groups`."""
         try:
             commit = self._repository.read_commit(ref)
         except SnapshotNotFoundError:
@@ -186,7 +191,8 @@ class _Scan:
         with self._lock:
             for manifest, node in {node.ref: node for node in commit.nodes}.items():
                 if manifest in self._shared:
-                    self._shared[manifest][2].append(ref)
+                    _, _, sharers = self._shared[manifest]
+                    sharers.append(ref)
                 else:
                     self._shared[manifest] = commit, node, []
 
@@ -195,20 +201,22 @@ class _Scan:
         return _in_groups(self._shared.values())
 
     def group(self, trees: Sequence[_Tree]) -> None:
-        with (
-            self._large_group_lock if sum(node.size for _, node, _ in trees) > _SMALL_GROUP else nullcontext()
-        ):
+        """Scan trees that share their locations. To bound memory, large groups go one at a time."""
+        is_large = sum(node.size for _, node, _ in trees) > _SMALL_GROUP
+        with self._large_group_lock if is_large else nullcontext():
             locations_cache: dict[str, _Locations] = {}
             for commit, node, sharers in trees:
                 self._tree(TreeUsage(commit, node, sharers=sharers), locations_cache)
 
     def _tree(self, tree: TreeUsage, locations_cache: dict[str, _Locations]) -> None:
+        """Find a tree's chunks in locations. Report the tree, or queue it for a search of the index."""
         try:
             tree.manifest = manifest = load_manifest(self._repository, tree.node.ref)
         except IntegrityError as error:
             tree.problems.append(error)
             self._report(tree.commit.ref, tree)
             return
+
         missing = np.arange(len(manifest.chunks))
         for digest in dict.fromkeys((tree.locations, *tree.node.peers)):
             if digest is not None and len(missing):
@@ -218,6 +226,7 @@ class _Scan:
         if not len(missing):
             self._report(tree.commit.ref, tree)
             return
+
         with self._lock:
             tree.uses = [
                 PackUse(detached(use.pack), use.entries, use.numbers, use.locations) for use in tree.uses
@@ -252,21 +261,23 @@ class _Scan:
             self._report(tree.commit.ref, tree)
             tree.uses = []
 
-    def _report(self, ref: SnapshotRef, found: TreeUsage | IntegrityError) -> None:
-        damaged = isinstance(found, IntegrityError) or found.problems
-        entries = [ref] if isinstance(found, IntegrityError) else found.entries
-        if not damaged or any(self._repository.backend.head(one.name) is not None for one in entries):
-            with self._lock:
-                self._each(ref, found)
-        else:
+    def _report(self, ref: SnapshotRef, outcome: TreeUsage | IntegrityError) -> None:
+        is_damaged = isinstance(outcome, IntegrityError) or outcome.problems
+        entries = [ref] if isinstance(outcome, IntegrityError) else outcome.entries
+        # Missing data is no damage if all entries that needed it have been deleted meanwhile.
+        if is_damaged and all(self._repository.backend.head(entry.name) is None for entry in entries):
             self.deleted.update(entries)
+            return
+        with self._lock:
+            self._on_tree(ref, outcome)
 
 
 def _in_groups(trees: Iterable[_Tree]) -> list[list[_Tree]]:
     """Put together the trees that store chunks for each other, and so need the same locations."""
     groups: dict[object, list[_Tree]] = {}
     for number, tree in enumerate(trees):
-        groups.setdefault(tree[1].peers or number, []).append(tree)
+        _, node, _ = tree
+        groups.setdefault(node.peers or number, []).append(tree)  # a tree without peers is its own group
     return list(groups.values())
 
 
@@ -308,6 +319,9 @@ class _IndexSearch:
         self._entry = np.zeros(len(self._wanted), np.int32)
         self._health = np.full(len(self._wanted), len(PackHealth), np.uint8)
         self._nowhere: bool | None = None
+        """Whether the pass has seen every pack, so that a chunk that it did not find does not exist. None
+        until a chunk is missing.
+        """
         self._index_errors: list[IntegrityError] = []
         self._pass = IndexPass(packs.repository, self._index_errors.append)
         for batch in self._pass:
@@ -317,12 +331,19 @@ class _IndexSearch:
             on_damage(error)
 
     def _consider(self, packs: Sequence[IndexedPack]) -> None:
+        """Note the copies in these packs that are more reliable than the best ones so far."""
+        # The entries of all packs are looked up as one array. Candidates are the positions in that array of
+        # wanted chunks that have no live copy yet.
         rows = self._wanted.find(np.concatenate([pack.entries["id"] for pack in packs]))
-        open_ = np.flatnonzero((rows >= 0) & (self._health[rows] > PackHealth.LIVE))
+        candidates = np.flatnonzero((rows >= 0) & (self._health[rows] > PackHealth.LIVE))
         begins = np.cumsum([0, *(len(pack.entries) for pack in packs)])
-        hits = list(_by_value(np.searchsorted(begins, open_, "right") - 1))
-        for (number, at), health in zip(hits, self._stored.health([packs[n] for n, _ in hits]), strict=True):
-            better = open_[at][self._health[rows[open_[at]]] > health]
+        pack_numbers = np.searchsorted(begins, candidates, "right") - 1
+        hits = list(_by_value(pack_numbers))
+        healths = self._stored.health([packs[number] for number, _ in hits])
+
+        for (number, positions), health in zip(hits, healths, strict=True):
+            in_pack = candidates[positions]
+            better = in_pack[self._health[rows[in_pack]] > health]
             if len(better):
                 self._holder_of_row[rows[better]] = len(self._holders)
                 self._entry[rows[better]] = better - begins[number]
@@ -334,13 +355,19 @@ class _IndexSearch:
         rows = self._wanted.find(manifest.chunks[missing])
         may_be_elsewhere = self._stored.repository.folders not in (None, tree.node.folders)
         for holder, positions in _by_value(self._holder_of_row[rows]):
-            if may_be_elsewhere and (holder < 0 or self._holders[holder][1] is PackHealth.LOST):
-                tree.problems += self._index_errors  # "not in this folder" needs a whole search
-                continue
-            failed = [error for error in self._index_errors if isinstance(error, ObjectUnreadableError)]
-            if failed and (holder < 0 or self._holders[holder][1] is PackHealth.LOST):
-                tree.problems += failed  # the chunks may be there
-                continue
+            if not self._exists(holder):
+                # Another folder may have the chunks. But only a search without errors shows that this folder
+                # has no copy to keep.
+                if may_be_elsewhere:
+                    tree.problems += self._index_errors
+                    continue
+                # The chunks may be listed in an index object whose read has failed.
+                failed_reads = [
+                    error for error in self._index_errors if isinstance(error, ObjectUnreadableError)
+                ]
+                if failed_reads:
+                    tree.problems += failed_reads
+                    continue
             if holder < 0:
                 if self._nowhere is None:
                     self._nowhere = not self._pass.unseen()
@@ -357,10 +384,18 @@ class _IndexSearch:
             if health is PackHealth.LOST:
                 tree.problems.append(self._stored.repository.lost_pack_error(pack.digest, pack.size))
 
+    def _exists(self, holder: int) -> bool:
+        """Return whether the store has the pack at this position of `_holders`; -1 stands for no pack."""
+        if holder < 0:
+            return False
+        _, health = self._holders[holder]
+        return health is not PackHealth.LOST
+
 
 def _by_value(values: NDArray[np.integer]) -> Iterator[tuple[int, NDArray[np.int64]]]:
     """Yield each distinct value, with the ascending positions at which it occurs."""
     if len(values):
         order = np.argsort(values, kind="stable")
-        for at in np.split(order, np.flatnonzero(np.diff(values[order])) + 1):
-            yield int(values[at[0]]), at
+        boundaries = np.flatnonzero(np.diff(values[order])) + 1
+        for positions in np.split(order, boundaries):
+            yield int(values[positions[0]]), positions

@@ -107,6 +107,7 @@ def is_loss(problem: IntegrityError) -> bool:
     """Return whether this problem damages a snapshot beyond repair. Other problems may go away with another
     version of cw-snapshot, a healthy disk or a rebuilt chunk index.
     """
+    # `nowhere` says that all packs were searched, so a rebuilt index would not have the chunk either.
     if isinstance(problem, ChunkMissingError) and problem.fields.get("nowhere"):
         return True
     return not (_concerns_index(problem) or isinstance(problem, _MAYBE_REPAIRABLE))
@@ -135,38 +136,40 @@ def verify_snapshot(
         raise UsageError(what=f"A share of {share} is not between 0 and 1.")
     verification = Verification(repository, threads, worker_init, share=share, seed=seed)
     commit = verification.attempt(lambda: repository.read_commit(ref))
-    if commit is not None:
-        verification.check_indexes(commit)
-        entries = trash.read_trash(repository.backend, repository.cipher, folders=folders_of(commit.nodes))
-        packs = StoredPacks(repository, trash.named_packs(entries))
-        scan_usage(
-            [ref],
-            packs,
-            lambda _, tree: verification.check_tree(tree),
-            threads=1,
-            on_damage=verification.report,
+    if commit is None:
+        return verification.result(ref, None)
+
+    verification.check_indexes(commit)
+    entries = trash.read_trash(repository.backend, repository.cipher, folders=folders_of(commit.nodes))
+    packs = StoredPacks(repository, trash.named_packs(entries))
+    scan_usage(
+        [ref], packs, lambda _, tree: verification.check_tree(tree), threads=1, on_damage=verification.report
+    )
+    if verification.manifests < len(commit.nodes):
+        verification.attempt(lambda: repository.read_commit(ref))  # raises if it was deleted meanwhile
+
+    verification.expect(limits, progress)
+    _check_needed_packs(repository, verification)
+    if verification.problems:
+        verification.attempt(lambda: repository.read_commit(ref))  # raises if it was deleted meanwhile
+    return verification.result(ref, kind_of(commit))
+
+
+def _check_needed_packs(repository: Repository, verification: Verification) -> None:
+    """Check each pack that the trees need. The index is read only for packs that no locations list."""
+    unchecked = set(verification.needed) - verification.lost_packs
+    if not unchecked:
+        return
+    for batch in chain(verification.read_locations(), IndexPass(repository, verification.report)):
+        packs = [pack for pack in batch if pack.digest in unchecked]
+        unchecked.difference_update(pack.digest for pack in packs)
+        verification.check_packs(packs, [verification.needed.mask(pack) for pack in packs])
+        if not unchecked:
+            return
+    for digest in unchecked:
+        verification.report(
+            ObjectMissingError(name=layout.pack_name(digest), store=repository.backend.location)
         )
-        if verification.manifests < len(commit.nodes):
-            verification.attempt(lambda: repository.read_commit(ref))  # raises if it was deleted meanwhile
-        verification.expect(limits, progress)
-        left = set(verification.needed) - verification.lost_packs
-        for batch in (
-            chain(verification.read_locations(), IndexPass(repository, verification.report)) if left else ()
-        ):
-            chosen = [pack for pack in batch if pack.digest in left]
-            left.difference_update(pack.digest for pack in chosen)
-            verification.check_packs(chosen, [verification.needed.mask(pack) for pack in chosen])
-            if not left:
-                break
-        for digest in left:
-            verification.report(
-                ObjectMissingError(name=layout.pack_name(digest), store=repository.backend.location)
-            )
-        if verification.problems:
-            verification.attempt(
-                lambda: repository.read_commit(ref)
-            )  # raises if it was deleted and freed meanwhile
-    return verification.result(ref, kind_of(commit) if commit else None)
 
 
 class Verification:
@@ -202,8 +205,10 @@ class Verification:
         self.lost_packs: set[str] = set()
         """The digests of the needed packs that are known to be missing, or of the wrong size."""
         self.manifests = self.packs_checked = self.chunks_checked = self.chunks_read = self.bytes_read = 0
-        self.unreadable, self.lost_chunks = ChunkMarks(), ChunkMarks()
-        """The chunks that could not be read back, and those of them that are lost for good."""
+        self.unreadable = ChunkMarks()
+        """The chunks that could not be read back."""
+        self.lost_chunks = ChunkMarks()
+        """Those of the unreadable chunks that are lost for good."""
 
     def report(self, problem: IntegrityError, *, harms: bool = True) -> None:
         """Record a problem. `harms` says whether it would make a restore fail."""
@@ -257,7 +262,8 @@ class Verification:
         for problem in problems:
             self.report(problem)
             name = str(problem.fields.get("name"))
-            if name.startswith(layout.PACKS) and (digest := layout.digest_of(name)):
+            digest = layout.digest_of(name)
+            if name.startswith(layout.PACKS) and digest:
                 self.lost_packs.add(digest)
         return problems
 
@@ -290,8 +296,8 @@ class Verification:
         self._meter = ProgressCounter(progress, math.ceil(self.needed.raw_bytes * self._share))
 
     def check_packs(self, packs: Sequence[IndexedPack], masks: Sequence[EntryMask]) -> None:
-        """Check that the footers of these packs agree with what we were told of them, and read back the
-        sample of their flagged chunks.
+        """Check that the footers of these packs agree with the index or locations that list them, and read
+        back the sample of their flagged chunks.
         """
         if not packs:
             return
@@ -299,18 +305,19 @@ class Verification:
         table = table_of(packs, masks)
         self.packs_checked += len(packs)
         self.chunks_checked += len(table)
+        # The share applies to the running total, so that rounding up does not add a chunk for each batch.
         sample_size = math.ceil(self.chunks_checked * self._share) - self._sampled
         self._sampled += sample_size
         if sample_size:
-            self._read_back(
-                packs, select_rows(table, np.sort(self._random.permutation(len(table))[:sample_size]))
-            )
+            sample_rows = np.sort(self._random.permutation(len(table))[:sample_size])
+            self._read_back(packs, select_rows(table, sample_rows))
 
     def _check_footer(self, pack: IndexedPack) -> None:
         name = layout.pack_name(pack.digest)
         try:
             entries = read_footer(self._repository.backend, name, pack.size, self._repository.cipher).entries
         except IntegrityError as problem:
+            # A restore does not read footers, so a damaged footer does not harm it.
             self.report(problem, harms=not isinstance(problem, PackDamagedError))
             return
         if not all(np.array_equal(entries[key], pack.entries[key]) for key in ("id", "offset", "stored")):
@@ -338,6 +345,7 @@ class Verification:
             except IntegrityError as problem:  # the pack went away, or shrank, since it was listed
                 self.report(problem)
                 lost = is_loss(problem)
+            # A damaged chunk does no harm if another copy of it could be read.
             failed_ids = {id_hex(table.ids[row]) for row in failed_rows}
             for damage in damaged:
                 self.report(damage, harms=damage.fields["chunk"] in failed_ids)

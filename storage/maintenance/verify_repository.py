@@ -86,6 +86,7 @@ def verify_repository(
     scan_usage(refs, packs, check_tree, threads=threads, on_damage=verification.report)
     _check_all_packs(verification, packs)
     if verification.unreadable:
+        # A second scan finds the snapshots that need the unreadable chunks.
         scan_usage(refs, packs, note_unreadable_chunks, threads=threads)
     # A training frees the data of the checkpoints that it deletes at once, perhaps while we read them.
     for ref in [ref for ref, is_intact in intact.items() if not is_intact]:
@@ -131,14 +132,20 @@ def _check_all_packs(verification: Verification, stored: StoredPacks) -> None:
         packs = []
         masks = []
         for pack, health in zip(batch, stored.health(batch), strict=True):
-            if health is PackHealth.LIVE or (health is PackHealth.MARKED and pack.digest in unchecked):
+            is_live = health is PackHealth.LIVE
+            is_marked_but_needed = health is PackHealth.MARKED and pack.digest in unchecked
+            if is_live or is_marked_but_needed:
                 packs.append(pack)
-                masks.append(verification.needed.mask(pack) | (health is PackHealth.LIVE))
+                masks.append(verification.needed.mask(pack) | is_live)  # of a live pack, all chunks
                 unchecked.discard(pack.digest)
         verification.check_packs(packs, masks)
-    for batch in verification.read_locations() if unchecked else ():
+    if not unchecked:
+        return
+
+    # The index lacks these packs. Our restores find them through locations, but older releases would not.
+    for batch in verification.read_locations():
         packs = [pack for pack in batch if pack.digest in unchecked]
-        for pack in packs:  # restores find it, but those of older releases would not
+        for pack in packs:
             unchecked.discard(pack.digest)
             name = layout.pack_name(pack.digest)
             verification.report(

@@ -1,4 +1,5 @@
-"""Pruning all of a large repository that is in no folder of packs: commits, manifests and their shortcuts.
+"""Pruning a large repository's *catalog*, which is all that is in no folder of packs: commits, manifests,
+locations and metadata objects.
 
 This reads only commits. It also clears up after older releases, whose trash entries and index objects name
 packs of all folders.
@@ -26,7 +27,7 @@ from cw_snapshot.storage.maintenance.usage import StoredPacks, TreeUsage
 def _survey_commits(
     refs: Sequence[SnapshotRef],
     packs: StoredPacks,
-    each: Callable[[SnapshotRef, TreeUsage | IntegrityError], object],
+    on_tree: Callable[[SnapshotRef, TreeUsage | IntegrityError], object],
     *,
     threads: int,
 ) -> set[SnapshotRef]:
@@ -46,15 +47,15 @@ def _survey_commits(
             if outcome is None:
                 deleted.add(ref)
             elif isinstance(outcome, IntegrityError):
-                each(ref, outcome)
+                on_tree(ref, outcome)
             else:
                 for node in outcome.nodes:
-                    each(ref, TreeUsage(outcome, node))
+                    on_tree(ref, TreeUsage(outcome, node))
     return deleted
 
 
 class CatalogPrune(PruneRun):
-    """The prune of a view without packs."""
+    """The prune of the catalog. It runs the usual steps on a view of the repository that has no packs."""
 
     _survey = staticmethod(_survey_commits)
 
@@ -70,11 +71,13 @@ class CatalogPrune(PruneRun):
         super()._delete_orphans(scan)
         self._update_notes()
         has_fence = False
-        for key in [key for key in self._whole_repository.list_indexes() if "/" not in key]:
+        keys_without_folder = [key for key in self._whole_repository.list_indexes() if "/" not in key]
+        for key in keys_without_folder:
             with suppress(IntegrityError):  # `repo verify` reports it, and no folder's prune needs it
                 packs = self._whole_repository.read_index(key)
-                has_fence |= not packs
-                if packs and not self._any_exists(pack.digest for pack in packs):
+                if not packs:  # the fence, which keeps older releases from pruning
+                    has_fence = True
+                elif not self._any_exists(pack.digest for pack in packs):
                     self._delete_if_permitted([layout.index_name(key)])
         if not has_fence:
             with suppress(StoreFullError):
@@ -88,11 +91,13 @@ class CatalogPrune(PruneRun):
         self._delete_if_permitted(names - valid.keys())
 
         def write(ref: SnapshotRef) -> None:
-            with suppress(SnapshotNotFoundError, IntegrityError, StoreFullError):  # each folder reads it then
+            # Without a note, each folder's prune reads the commit itself.
+            with suppress(SnapshotNotFoundError, IntegrityError, StoreFullError):
                 self._whole_repository.note_folders(ref, commits[ref])
 
+        without_note = commits.keys() - {ref for ref, _ in valid.values()}
         with ThreadPoolExecutor(REQUEST_THREADS) as pool:
-            list(pool.map(write, commits.keys() - {ref for ref, _ in valid.values()}))
+            list(pool.map(write, without_note))
 
     def _any_exists(self, packs: Iterable[str]) -> bool:
         return any(self._backend.head(layout.pack_name(digest)) is not None for digest in packs)

@@ -63,20 +63,25 @@ class FooterReadingView(Repository):
         for packs in super().iter_indexes(on_damage, select, batch_bytes):
             indexed.update(pack.digest for pack in packs)
             yield packs
-        sizes = {
-            digest: found.size
-            for found in self.list_objects(layout.PACKS)
-            if (digest := layout.digest_of(found.name)) and digest not in indexed
-            if found.modified <= self._settled_before
-        }
+
+        sizes = {}
+        for listed in self.list_objects(layout.PACKS):
+            digest = layout.digest_of(listed.name)
+            if not digest or digest in indexed:
+                continue
+            if listed.modified <= self._settled_before:
+                sizes[digest] = listed.size
+
         unread = {digest: sizes[digest] for digest in sizes.keys() - self._footers.keys()}
-        read, errors = self.read_footers(unread)
+        new_packs, errors = self.read_footers(unread)
         if not all(isinstance(error, ObjectMissingError) for error in errors):
-            read += self._in_older_indexes(unread.keys() - {pack.digest for pack in read}, on_damage)
+            without_footer = unread.keys() - {pack.digest for pack in new_packs}
+            new_packs += self._in_older_indexes(without_footer, on_damage)
         for error in errors:
             if isinstance(error, ObjectUnreadableError):  # the pack may hold anything
                 on_damage(error)
-        self._footers.update((pack.digest, replace(pack, interim=True)) for pack in read)
+        # As interim packs, they are spared for the whole grace period: their take may still run.
+        self._footers.update((pack.digest, replace(pack, interim=True)) for pack in new_packs)
         yield select([self._footers[digest] for digest in sizes if digest in self._footers])
 
     def _in_older_indexes(self, digests: Set[str], on_damage: OnDamage) -> list[IndexedPack]:
@@ -105,7 +110,7 @@ class FolderView(FooterReadingView):
         self._listed: dict[SnapshotRef, StoredObject] = {}
 
     def list_snapshots(self, job: str | None = None) -> list[SnapshotRef]:
-        """Leave out the commits whose notes say that they have no data here (P12)."""
+        """List the snapshots, except those whose folder notes say that they have no data in this folder."""
         listed = self.list_commits(job)
         self._listed.update(listed)
         names = (note.name for note in self.backend.list(layout.in_folder(layout.FOLDER_NOTES, job or "")))
@@ -114,9 +119,10 @@ class FolderView(FooterReadingView):
 
     def read_commit(self, ref: SnapshotRef) -> Commit:
         version = (self._listed[ref].size, self._listed[ref].modified)
-        if ref not in self._commits or self._commits[ref][0] != version:
-            self._commits[ref] = version, replace(super().read_commit(ref), indexes=())
-        commit = self._commits[ref][1]
+        cached_version, commit = self._commits.get(ref, (None, None))
+        if commit is None or cached_version != version:
+            commit = replace(super().read_commit(ref), indexes=())
+            self._commits[ref] = version, commit
         nodes = [node for node in commit.nodes if node.folders is None or self.folder in node.folders]
         return replace(commit, nodes=tuple(nodes))
 
@@ -140,4 +146,4 @@ class FolderPrune(PruneRun):
         return []  # this scan knows only the trees of one folder
 
     def _delete_orphans(self, scan: RepositoryScan) -> None:
-        """Leave them to the catalog's prune, for the same reason."""
+        """Leave orphans to the catalog's prune, since this scan knows only the trees of one folder."""

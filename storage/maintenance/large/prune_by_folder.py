@@ -47,9 +47,8 @@ def prune_large(
         preview = CatalogPrune(repository, replace(options, dry_run=True), lambda _: None).run()
         if options.dry_run or preview.removed:
             # As in an ordinary repository, no snapshot goes while one that the rules keep is damaged.
-            preview.add(
-                _dry_run(repository, replace(folder_options, ignored=frozenset(preview.removed)), pruner)
-            )
+            without_expired = replace(folder_options, ignored=frozenset(preview.removed))
+            preview.add(_dry_run(repository, without_expired, pruner))
         if options.dry_run:
             return preview
     result = CatalogPrune(repository, options, log).run()
@@ -64,6 +63,8 @@ def prune_folders(
     folders = options.folders or ()
     total = PruneResult()
     commits: CommitCache = {}
+    # With `alone`, packs may be deleted without the usual grace period. A note in the trash then makes takes
+    # check their chunks before they commit. It counts for an hour, so it is renewed.
     is_hurried = bool(folders) and options.alone and not options.dry_run
     noted_at = -math.inf
     for number, folder in enumerate(folders, 1):
@@ -92,8 +93,11 @@ def _dry_run(repository: Repository, options: PruneOptions, pruner: FolderPruner
     """
     commits, _ = repository.read_commits(repository.list_snapshots())
     # A folder that commits name may have lost all its objects.
-    named = {folder for commit in commits for node in commit.nodes for folder in node.folders or ()}
-    result = pruner(replace(options, folders=tuple(sorted(named.union(options.folders or ()))), dry_run=True))
+    all_folders = set(options.folders or ())
+    for commit in commits:
+        for node in commit.nodes:
+            all_folders.update(node.folders or ())
+    result = pruner(replace(options, folders=tuple(sorted(all_folders)), dry_run=True))
     if result.problems:
         evidence = sorted({line for problem in result.problems for line in problem.evidence})
         raise PruneRefusedError(count=len(evidence), evidence=evidence)
@@ -107,8 +111,12 @@ def _check_trees_that_begin_in(view: FolderView, options: PruneOptions) -> None:
     """Check the trees of several folders whose first folder is this view's. So each tree is checked once, and
     the agents share that work.
     """
+
+    def begins_here(folders: frozenset[str] | None) -> bool:
+        return min(folders) == view.folder if folders else False
+
     commits, _ = view.read_commits(view.list_snapshots())
-    check_spread_trees(view, commits, lambda folders: min(folders or [""]) == view.folder, options)
+    check_spread_trees(view, commits, begins_here, options)
 
 
 def _folders_in_use(repository: Repository) -> tuple[str, ...]:

@@ -49,9 +49,11 @@ def check_spread_trees(
     """
     by_folders: dict[Folders, dict[SnapshotRef, Commit]] = {}
     for commit in commits:
+        if commit.ref in options.ignored:
+            continue
         for folders in {node.folders for node in commit.nodes}:
             is_spread = folders is None or len(folders) > 1
-            if is_spread and commit.ref not in options.ignored and chosen(folders):
+            if is_spread and chosen(folders):
                 by_folders.setdefault(folders, {})[commit.ref] = commit
     evidence: set[str] = set()
     for folders, their_commits in by_folders.items():

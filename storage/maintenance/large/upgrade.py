@@ -1,15 +1,20 @@
 """Making an ordinary repository large, in place.
 
-    fence    an index object that every ordinary prune refuses, of any release
-    spare    the new config's copy
-    config   who opens the repository now keeps to folders, and prunes folder by folder
+The upgrade writes three objects, in this order:
+
+    fence    an index object that makes the ordinary prune of any release refuse to run
+    spare    the backup copy of the new config
+    config   from now on, whoever opens the repository writes into folders, and prunes folder by folder
 
 Each step is one write, so the upgrade may be killed and repeated. No pack moves: a tree that names no folders
-counts in all of them. That also holds for a take that has opened the repository before.
+counts in all of them. So does the tree of a take that opened the repository before the upgrade.
 
-Nothing waits for a running prune. It reads the index after it has listed the commits, so one that has not met
-the fence knows only trees without folders. It deletes only what was marked before it began, on which no later
-take relies. Its own marks are in no folder, and everybody reads those.
+The upgrade need not wait for a running prune:
+
+- A prune reads the index after it has listed the commits. So if it has not seen the fence, it knows only
+  trees without folders.
+- It deletes only packs that were marked before it began, and no later take relies on those.
+- Its own trash entries are in no folder, and everybody reads such entries.
 """
 
 from __future__ import annotations
@@ -22,7 +27,7 @@ from cw_snapshot.storage.format.config import encode_config
 
 
 def upgrade(repository: Repository) -> bool:
-    """Return False if the repository is large already. Open it again afterwards."""
+    """Make the repository large, or return False if it already is. The caller must then open it again."""
     if repository.config.large:
         return False
     backend = repository.backend
