@@ -62,11 +62,11 @@ def split_runs(runs: Sequence[Run], at: int) -> tuple[list[Run], list[Run]]:
     before = []
     after = []
     for start, nbytes in runs:
-        here = min(max(at, 0), nbytes)
-        if here:
-            before.append((start, here))
-        if here < nbytes:
-            after.append((start + here, nbytes - here))
+        bytes_before = min(max(at, 0), nbytes)
+        if bytes_before:
+            before.append((start, bytes_before))
+        if bytes_before < nbytes:
+            after.append((start + bytes_before, nbytes - bytes_before))
         at -= nbytes
     return before, after
 
@@ -79,13 +79,13 @@ def read_units(runs: Sequence[Run], unit: int) -> Iterator[list[Run]]:
     room = unit
     for begin, nbytes in runs:
         start = begin
-        left = nbytes
-        while left:
-            take = min(left, room)
-            pieces.append((start, take))
-            start = start + take
-            left = left - take
-            room = room - take
+        remaining = nbytes
+        while remaining:
+            piece_size = min(remaining, room)
+            pieces.append((start, piece_size))
+            start = start + piece_size
+            remaining = remaining - piece_size
+            room = room - piece_size
             if not room:
                 yield pieces
                 pieces = []

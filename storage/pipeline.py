@@ -153,9 +153,9 @@ class WorkQueue(Generic[T]):
             return self._items.popleft() if self._items else None
 
     def _sleep(self) -> None:
-        own = self._monitor.condition()
-        self._idle.append(own)
-        self._monitor.wait(lambda: own not in self._idle, own)
+        wakeup = self._monitor.condition()
+        self._idle.append(wakeup)
+        self._monitor.wait(lambda: wakeup not in self._idle, wakeup)
 
 
 class Turns:
@@ -170,8 +170,8 @@ class Turns:
         """Wait until all turns before `turn` have ended."""
         with self._monitor.changed:
             if self._current < turn:
-                own = self._waiting.setdefault(turn, self._monitor.condition())
-                self._monitor.wait(lambda: self._current >= turn, own)
+                wakeup = self._waiting.setdefault(turn, self._monitor.condition())
+                self._monitor.wait(lambda: self._current >= turn, wakeup)
 
     def end(self) -> None:
         """End the current turn."""
@@ -339,16 +339,18 @@ def run_with_prefetch(
         return
     stage = _FetchStage(monitor, items, fetch, window or RequestWindow(fetchers), threads, name, worker_init)
 
-    def working() -> Callable[[U], None]:
+    def make_worker() -> Callable[[U], None]:
         work = worker()
 
-        def work_off(result: U) -> None:
+        def work_and_free_place(result: U) -> None:
             work(result)
             stage.room.give(None)
 
-        return work_off
+        return work_and_free_place
 
-    workers = WorkerPool(monitor, stage.fetched, working, name=name, threads=threads, worker_init=worker_init)
+    workers = WorkerPool(
+        monitor, stage.fetched, make_worker, name=name, threads=threads, worker_init=worker_init
+    )
     try:
         with monitor.reporting():
             stage.start(fetchers)
@@ -406,7 +408,7 @@ class _FetchStage(Generic[T, U]):
                 pool = WorkerPool(
                     self._monitor,
                     self._wanted,
-                    lambda: self._bring,
+                    lambda: self._fetch_item,
                     name=self._name,
                     threads=count,
                     worker_init=self._worker_init,
@@ -420,11 +422,11 @@ class _FetchStage(Generic[T, U]):
         while self._pools:  # a fetcher adds a pool only before it ends
             self._pools.pop().join()
 
-    def _bring(self, item: T) -> None:
+    def _fetch_item(self, item: T) -> None:
         self.room.take()
         self._in_flight.take()
-        begun = time.monotonic()
-        awaited = self.fetched.awaited_items
+        started_at = time.monotonic()
+        awaited_before = self.fetched.awaited_items
         try:
             result = self._fetch(item)
         finally:
@@ -434,10 +436,10 @@ class _FetchStage(Generic[T, U]):
             self._left -= 1
             if not self._left:
                 self.fetched.close()
-            more = 0
-            if self.fetched.awaited_items > awaited and not self._wanted.empty:
-                more = self._window.size if time.monotonic() - begun > _REMOTE_SECONDS else 1
-            self._add_fetchers(more)
+            more_fetchers = 0
+            if self.fetched.awaited_items > awaited_before and not self._wanted.empty:
+                more_fetchers = self._window.size if time.monotonic() - started_at > _REMOTE_SECONDS else 1
+            self._add_fetchers(more_fetchers)
             self._in_flight.give(None)
 
 

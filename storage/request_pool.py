@@ -38,12 +38,12 @@ class TimedRequestWindow(RequestWindow):
         """Time the block as one request that carries `nbytes`."""
         _current.retried = False
         with self._lock:
-            begun = self.begin(time.monotonic())
+            start = self.begin(time.monotonic())
         try:
             yield
         finally:
             with self._lock:
-                self.end(begun, nbytes, time.monotonic(), retried=_current.retried)
+                self.end(start, nbytes, time.monotonic(), retried=_current.retried)
 
 
 class RequestPool:

@@ -78,7 +78,7 @@ class RequestWindow:
     def __init__(self, most: int, first: int = 0) -> None:
         self.size = self._first = min(first or most, most)
         self._most = most
-        self._follows = first > 0
+        self._is_adaptive = first > 0
         self._in_flight = 0
         self._now = 0.0
         self._request_seconds = 0.0
@@ -108,17 +108,17 @@ class RequestWindow:
         self._longest = max(self._longest, nbytes)
         # A short request is slow because of its delay, however free the link is.
         comparable = 2 * nbytes > self._longest and now > request.time
-        if not (self._follows and comparable):
+        if not (self._is_adaptive and comparable):
             return
-        sums = self._round
-        sums.requests += 1
-        sums.retried += retried
-        sums.nbytes += nbytes
-        sums.seconds += now - request.time
-        sums.shared_seconds += self._request_seconds - request.request_seconds
-        if sums.requests >= max(_LEAST_SAMPLES, round(sums.in_flight)):
+        current_round = self._round
+        current_round.requests += 1
+        current_round.retried += retried
+        current_round.nbytes += nbytes
+        current_round.seconds += now - request.time
+        current_round.shared_seconds += self._request_seconds - request.request_seconds
+        if current_round.requests >= max(_LEAST_SAMPLES, round(current_round.in_flight)):
             self._round = _Round()
-            self.size = min(self._most, max(LEAST_REQUESTS, round(self._next_size(sums))))
+            self.size = min(self._most, max(LEAST_REQUESTS, round(self._next_size(current_round))))
 
     def _advance(self, now: float) -> None:
         self._request_seconds += self._in_flight * (now - self._now)
@@ -135,8 +135,8 @@ class RequestWindow:
         # Requests may have become slower for good, as after packs from a cache. But a link that others fill
         # looks the same, and processes that all believed it would outbid each other without end. So the
         # recent speed justifies no more than the first number.
-        hopeful = min(self._first, self._size_for(latest, self._recent_speed))
-        return max(hopeful, self._size_for(latest, self._best_speed))
+        size_by_recent_speed = min(self._first, self._size_for(latest, self._recent_speed))
+        return max(size_by_recent_speed, self._size_for(latest, self._best_speed))
 
     def _size_for(self, latest: _Round, unhindered_speed: float) -> float:
         share = latest.speed / unhindered_speed

@@ -100,7 +100,13 @@ class ChunkDecoder:
         )
         faults = (ctypes.c_char_p * len(raw))()
         with delivery.native() if delivery else nullcontext() as state:
-            faulty = _decode(self._context, frames, None if into is None else into.ctypes.data, state, faults)
-        if faulty < 0:
+            fault_count = _decode(
+                self._context, frames, None if into is None else into.ctypes.data, state, faults
+            )
+        if fault_count < 0:
             raise MemoryError
-        return {rows.start + at: fault.decode() for at, fault in enumerate(faults) if fault} if faulty else {}
+        return (
+            {rows.start + at: fault.decode() for at, fault in enumerate(faults) if fault}
+            if fault_count
+            else {}
+        )

@@ -50,21 +50,21 @@ class Delivery:
         self._destinations = [one for some in destinations for one in some]
         self._arrays: list[object] = []
         """All that the native plan points to."""
-        rows = [self._describe(one) for one in self._destinations]
-        firsts = [0, *accumulate(map(len, destinations))]
-        parts = (places.bounds, places.stream, places.start, firsts, rows)
+        rows = [self._describe(destination) for destination in self._destinations]
+        first_destinations = [0, *accumulate(map(len, destinations))]
+        parts = (places.bounds, places.stream, places.start, first_destinations, rows)
         self._plan = self._keep([self._keep(part) for part in parts])
 
-    def _describe(self, to: Destination) -> tuple[int, ...]:
+    def _describe(self, destination: Destination) -> tuple[int, ...]:
         """Return the fields of a `struct cw_destination`."""
-        if to.spans.shape[1:] != (3,) or len(to.policy) not in (0, 1 + POLICY_WORDS):
+        if destination.spans.shape[1:] != (3,) or len(destination.policy) not in (0, 1 + POLICY_WORDS):
             raise InternalError(what="a destination has malformed spans or a malformed policy")
-        starts = to.spans[:, 0]
-        sizes = to.spans[:, 1]
+        starts = destination.spans[:, 0]
+        sizes = destination.spans[:, 1]
         if len(starts) > 1 and ((starts[1:] < starts[:-1]) | (starts[1:] - starts[:-1] < sizes[:-1])).any():
             raise InternalError(what="the spans of a destination do not ascend")
-        policy = self._keep(np.array(to.policy, np.uint64)) if to.policy else 0
-        return self._keep(to.spans), len(to.spans), to.pid, to.fd, policy
+        policy = self._keep(np.array(destination.policy, np.uint64)) if destination.policy else 0
+        return self._keep(destination.spans), len(destination.spans), destination.pid, destination.fd, policy
 
     def _keep(self, numbers: NDArray[np.int64] | NDArray[np.uint64] | Sequence[object]) -> int:
         """Return the address of these numbers as an array of 64-bit words."""

@@ -56,7 +56,7 @@ class ChunkFetcher:
         :param key: the key of the hash that gives chunks their ids.
         :param others: replace a damaged chunk with an intact copy, if there is one.
         """
-        self._others = others
+        self._tries_other_copies = others
         self._backend = backend
         self._index = index
         self._table = table
@@ -85,19 +85,19 @@ class ChunkFetcher:
         stored = self._fetch(read)
         ends = np.cumsum(self._table.raw[read.rows], dtype=np.int64)
         first = read.first
-        before = 0
+        bytes_before = 0
         while first < read.last:
-            fits = int(np.searchsorted(ends, before + BATCH_BYTES, side="right"))
-            last = max(first + 1, read.first + fits)
-            bounds = [0, *(ends[first - read.first : last - read.first] - before).tolist()]
+            fitting_count = int(np.searchsorted(ends, bytes_before + BATCH_BYTES, side="right"))
+            last = max(first + 1, read.first + fitting_count)
+            bounds = [0, *(ends[first - read.first : last - read.first] - bytes_before).tolist()]
             if len(self._chunks) < bounds[-1]:
                 self._chunks = page_buffer(bounds[-1])
-            lost = self._decode(read, slice(first, last), stored, on_damage, into=self._chunks)
+            lost_rows = self._decode(read, slice(first, last), stored, on_damage, into=self._chunks)
             for row, begin, end in zip(range(first, last), bounds, bounds[1:], strict=False):
-                if row not in lost:
+                if row not in lost_rows:
                     yield row, self._chunks.data[begin:end]
             first = last
-            before = before + bounds[-1]
+            bytes_before = bytes_before + bounds[-1]
 
     def _fetch(self, read: PackRead) -> Bytes:
         if len(self._stored) < read.length:
@@ -118,25 +118,25 @@ class ChunkFetcher:
         the rows of those that have no intact copy.
         """
         table = self._table
-        pack = self._cipher.for_pack(self._index.pack_salts[read.pack])
-        faults = self._decoder.decode(rows, stored, read.offset, pack, into=into, delivery=delivery)
-        lost = []
+        pack_cipher = self._cipher.for_pack(self._index.pack_salts[read.pack])
+        faults = self._decoder.decode(rows, stored, read.offset, pack_cipher, into=into, delivery=delivery)
+        lost_rows = []
         for row, fault in faults.items():
             name = pack_name(self._index.packs[read.pack])
             size = int(table.raw[row])
             damage = ChunkDamagedError(name=name, chunk=id_hex(table.ids[row]), what=fault)
-            at = int(table.raw[rows.start : row].sum(dtype=np.int64))
-            place = np.empty(size, np.uint8) if into is None else into[at : at + size]
-            if self._others and self._read_other_copy(row, place.data):
+            offset = int(table.raw[rows.start : row].sum(dtype=np.int64))
+            place = np.empty(size, np.uint8) if into is None else into[offset : offset + size]
+            if self._tries_other_copies and self._read_other_copy(row, place.data):
                 if delivery:
                     delivery.write(slice(row, row + 1), place)
             elif on_damage is None:
                 raise damage
             else:
-                lost.append(row)
+                lost_rows.append(row)
             if on_damage is not None:
                 on_damage(damage)
-        return lost
+        return lost_rows
 
     def _read_other_copy(self, row: int, place: memoryview) -> bool:
         """Look for an intact copy of the damaged chunk in this `row` of the table of chunks to read, in
@@ -150,17 +150,17 @@ class ChunkFetcher:
 
     def _read_copy_in(self, index: ChunkIndex, row: int, place: memoryview) -> bool:
         chunk = self._table.ids[row : row + 1]
-        damaged = self._index.packs[self._table.pack[row]], self._table.offset[row]
-        for at in index.copies(chunk):
-            table = chunk_table(chunk, np.zeros(1, np.int64), at[None], index)
+        damaged_location = self._index.packs[self._table.pack[row]], self._table.offset[row]
+        for index_row in index.copies(chunk):
+            table = chunk_table(chunk, np.zeros(1, np.int64), index_row[None], index)
             if table.raw[0] != len(place):  # one of the two indexes lies
                 continue
             digest = index.packs[table.pack[0]]
-            same = (digest, table.offset[0]) == damaged
+            same = (digest, table.offset[0]) == damaged_location
             for backend in self._backend.replicas(pack_name(digest)) if same else [self._backend]:
-                other = ChunkFetcher(backend, index, table, self._key, self._cipher, others=False)
+                fetcher = ChunkFetcher(backend, index, table, self._key, self._cipher, others=False)
                 with suppress(IntegrityError):
-                    for _, data in other.chunks(plan_reads(table, ReadLimits())[0]):
+                    for _, data in fetcher.chunks(plan_reads(table, ReadLimits())[0]):
                         place[:] = data
                     return True
         return False

@@ -57,7 +57,7 @@ class PageDiff:
     gone_bytes: int = 0
 
     def plus(self, other: PageDiff) -> PageDiff:
-        return PageDiff(*(getattr(self, f.name) + getattr(other, f.name) for f in fields(self)))
+        return PageDiff(*(getattr(self, field.name) + getattr(other, field.name) for field in fields(self)))
 
 
 @dataclass(frozen=True)
@@ -83,11 +83,11 @@ def spans(extents: Extents, numbers: Numbers) -> PageSpans:
     between snapshots. `numbers` is the result of `number_chunks` for that manifest.
     """
     start = (extents["start"] // PAGE_SIZE).astype(np.int64)
-    zero = extents["chunk"] == ZERO
+    is_zero = extents["chunk"] == ZERO
     chunk = np.full(len(extents), _ZEROS, np.int64)
-    chunk[~zero] = numbers[extents["chunk"][~zero]]
+    chunk[~is_zero] = numbers[extents["chunk"][~is_zero]]
     end = start + extents["pages"].astype(np.int64)
-    return PageSpans(start, end, chunk, np.where(zero, 0, start))
+    return PageSpans(start, end, chunk, np.where(is_zero, 0, start))
 
 
 def relocate(found: PageSpans, places: list[Run]) -> PageSpans:
@@ -127,11 +127,15 @@ def compare_pages(first: PageSpans, second: PageSpans) -> PageDiff:
     """Compare the page ranges of two snapshots address by address, and count the bytes that are equal,
     changed, new and gone.
     """
-    a, b, start, end = _overlaps(first.start, first.end, second.start, second.end)
-    same = (first.chunk[a] == second.chunk[b]) & (first.base[a] == second.base[b])
-    both = int((end - start).sum()) * PAGE_SIZE
-    equal = int((end - start)[same].sum()) * PAGE_SIZE
-    return PageDiff(equal, both - equal, second.nbytes - both, first.nbytes - both)
+    in_first, in_second, start, end = _overlaps(first.start, first.end, second.start, second.end)
+    is_equal = (first.chunk[in_first] == second.chunk[in_second]) & (
+        first.base[in_first] == second.base[in_second]
+    )
+    common_bytes = int((end - start).sum()) * PAGE_SIZE
+    equal_bytes = int((end - start)[is_equal].sum()) * PAGE_SIZE
+    return PageDiff(
+        equal_bytes, common_bytes - equal_bytes, second.nbytes - common_bytes, first.nbytes - common_bytes
+    )
 
 
 def compare_chunks(first: list[PageSpans], second: list[PageSpans]) -> ChunkDiff:
@@ -146,12 +150,12 @@ def compare_chunks(first: list[PageSpans], second: list[PageSpans]) -> ChunkDiff
 
 def _chunk_sizes(parts: list[PageSpans]) -> dict[int, int]:
     """Return the size in bytes of each chunk that the page ranges in `parts` use, by chunk number."""
-    found: dict[int, int] = {}
+    size_by_chunk: dict[int, int] = {}
     for part in parts:
-        data = part.chunk != _ZEROS
-        sizes = (part.end - part.start)[data] * PAGE_SIZE
-        found.update(zip(part.chunk[data].tolist(), sizes.tolist(), strict=True))
-    return found
+        has_chunk = part.chunk != _ZEROS
+        sizes = (part.end - part.start)[has_chunk] * PAGE_SIZE
+        size_by_chunk.update(zip(part.chunk[has_chunk].tolist(), sizes.tolist(), strict=True))
+    return size_by_chunk
 
 
 def _in_pages(runs: list[Run]) -> tuple[Numbers, Numbers]:
@@ -169,12 +173,12 @@ def _overlaps(
     edges = np.unique(np.concatenate([a_start, a_end, b_start, b_end]))
     start = edges[:-1]
     end = edges[1:]
-    a = np.searchsorted(a_start, start, side="right") - 1
-    b = np.searchsorted(b_start, start, side="right") - 1
-    inside = (a >= 0) & (b >= 0)
-    a = a[inside]
-    b = b[inside]
+    a_index = np.searchsorted(a_start, start, side="right") - 1
+    b_index = np.searchsorted(b_start, start, side="right") - 1
+    inside = (a_index >= 0) & (b_index >= 0)
+    a_index = a_index[inside]
+    b_index = b_index[inside]
     start = start[inside]
     end = end[inside]
-    inside = (a_end[a] > start) & (b_end[b] > start)
-    return a[inside], b[inside], start[inside], end[inside]
+    inside = (a_end[a_index] > start) & (b_end[b_index] > start)
+    return a_index[inside], b_index[inside], start[inside], end[inside]

@@ -51,7 +51,7 @@ class Prefetcher:
         self._index = index
         self._table = table
         self._monitor = PipelineMonitor()
-        self._begun: PrefetchedReads = {}
+        self._started_reads: PrefetchedReads = {}
         self._thread = threading.Thread(target=self._run, args=(threads, memory), name="cw-head", daemon=True)
         self._thread.start()
 
@@ -90,12 +90,12 @@ class Prefetcher:
         def work(read: PackRead) -> None:
             with self._monitor.changed:  # so that no read begins after `hand_over`
                 self._monitor.check()
-                result = self._begun[read] = Future()
+                future = self._started_reads[read] = Future()
             chunks = None
             try:
                 chunks = decode(read)
             finally:
-                result.set_result(chunks)
+                future.set_result(chunks)
 
         return work
 
@@ -111,7 +111,7 @@ class Prefetcher:
         """
         self._monitor.fail(StoppedError(what="prefetching was cancelled"))
         self._thread.join(_LAST_READ_SECONDS)  # the process may exit next
-        self._begun = {}
+        self._started_reads = {}
 
     def hand_over(self, table: ChunkTable) -> PrefetchedReads:
         """Begin no more reads, and return those begun so far. It does not wait for the last of them, because
@@ -120,6 +120,6 @@ class Prefetcher:
         """
         self._monitor.fail(StoppedError(what="prefetching ended because the restore has begun"))
         with self._monitor.changed:
-            begun = self._begun
-            self._begun = {}
-        return begun if np.array_equal(table.ids, self._table.ids) else {}
+            started_reads = self._started_reads
+            self._started_reads = {}
+        return started_reads if np.array_equal(table.ids, self._table.ids) else {}

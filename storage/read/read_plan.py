@@ -100,15 +100,15 @@ def chunk_table(
     :param numbers: the positions in `ids` of the chunks to read.
     :param rows: the row of each of these chunks in `index`, the repository's chunk index.
     """
-    found = index.locations(rows)
-    order = np.lexsort((found.offset, found.pack))
+    locations = index.locations(rows)
+    order = np.lexsort((locations.offset, locations.pack))
     return ChunkTable(
         ids=ids[numbers][order],
-        pack=found.pack[order],
-        offset=found.offset[order],
-        stored=found.stored[order],
-        raw=found.raw[order],
-        codec=found.codec[order],
+        pack=locations.pack[order],
+        offset=locations.offset[order],
+        stored=locations.stored[order],
+        raw=locations.raw[order],
+        codec=locations.codec[order],
         number=numbers[order],
     )
 
@@ -135,11 +135,13 @@ def find_wrong_length(
     is_known = np.zeros(len(raw), dtype=np.bool_)
     is_known[known] = True
     for extents in streams:
-        data = _data_extents(extents)
-        data = data.compress(is_known[data["chunk"]])
-        wrong = np.flatnonzero(raw[data["chunk"]] != data["pages"].astype(np.uint64) * PAGE_SIZE)
+        data_extents = _data_extents(extents)
+        data_extents = data_extents.compress(is_known[data_extents["chunk"]])
+        wrong = np.flatnonzero(
+            raw[data_extents["chunk"]] != data_extents["pages"].astype(np.uint64) * PAGE_SIZE
+        )
         if len(wrong):
-            return int(data["chunk"][wrong[0]])
+            return int(data_extents["chunk"][wrong[0]])
     return None
 
 
@@ -151,14 +153,14 @@ def plan_reads(table: ChunkTable, limits: ReadLimits) -> list[PackRead]:
         return []
     offset = table.offset.astype(np.int64)
     end = offset + table.stored
-    apart = (table.pack[1:] != table.pack[:-1]) | (offset[1:] - end[:-1] > limits.gap)
-    firsts = np.flatnonzero(np.concatenate([[True], apart])).tolist()
+    needs_new_read = (table.pack[1:] != table.pack[:-1]) | (offset[1:] - end[:-1] > limits.gap)
+    firsts = np.flatnonzero(np.concatenate([[True], needs_new_read])).tolist()
     reads = []
     for first, stop in zip(firsts, [*firsts[1:], len(table)], strict=True):
         while first < stop:
             begin = int(offset[first])
-            fits = first + int(np.searchsorted(end[first:stop], begin + limits.longest, side="right"))
-            last = max(fits, first + 1)
+            fitting_end = first + int(np.searchsorted(end[first:stop], begin + limits.longest, side="right"))
+            last = max(fitting_end, first + 1)
             length = int(end[last - 1]) - begin
             reads.append(
                 PackRead(pack=int(table.pack[first]), offset=begin, length=length, first=first, last=last)
@@ -172,11 +174,14 @@ def wanted_chunks(streams: Sequence[Extents]) -> NDArray[np.int64]:
     the manifest's list of chunks.
     """
     numbers = [extents["chunk"][extents["chunk"] != ZERO] for extents in streams]
-    most = max((int(found.max()) + 1 for found in numbers if len(found)), default=0)
-    wanted = np.zeros(most, dtype=np.bool_)  # np.unique loads another part of numpy, for 50 ms
-    for found in numbers:
-        wanted[found] = True
-    return np.flatnonzero(wanted)
+    chunk_count = max(
+        (int(numbers_of_stream.max()) + 1 for numbers_of_stream in numbers if len(numbers_of_stream)),
+        default=0,
+    )
+    is_wanted = np.zeros(chunk_count, dtype=np.bool_)  # np.unique loads another part of numpy, for 50 ms
+    for numbers_of_stream in numbers:
+        is_wanted[numbers_of_stream] = True
+    return np.flatnonzero(is_wanted)
 
 
 def plan_places(streams: Sequence[Extents], table: ChunkTable, chunk_count: int) -> ChunkPlaces:
@@ -185,10 +190,10 @@ def plan_places(streams: Sequence[Extents], table: ChunkTable, chunk_count: int)
     """
     row_of = np.zeros(chunk_count, dtype=np.int64)
     row_of[table.number] = np.arange(len(table))
-    data = [_data_extents(extents) for extents in streams]
-    stream = np.repeat(np.arange(len(data)), [len(extents) for extents in data])
-    start = np.concatenate([np.zeros(0, np.uint64), *(extents["start"] for extents in data)])
-    chunk = np.concatenate([np.zeros(0, np.uint32), *(extents["chunk"] for extents in data)])
+    data_extents = [_data_extents(extents) for extents in streams]
+    stream = np.repeat(np.arange(len(data_extents)), [len(extents) for extents in data_extents])
+    start = np.concatenate([np.zeros(0, np.uint64), *(extents["start"] for extents in data_extents)])
+    chunk = np.concatenate([np.zeros(0, np.uint32), *(extents["chunk"] for extents in data_extents)])
     row = row_of[chunk]
     order = np.argsort(row, kind="stable")
     bounds = np.zeros(len(table) + 1, dtype=np.int64)
@@ -201,5 +206,5 @@ def page_runs(extents: Extents) -> tuple[RunArray, RunArray]:
     runs = np.empty((len(extents), 2), np.uint64)
     runs[:, 0], runs[:, 1] = extents["start"], extents["pages"]
     runs[:, 1] *= PAGE_SIZE
-    zero = extents["chunk"] == ZERO
-    return runs.compress(~zero, axis=0), runs.compress(zero, axis=0)
+    is_zero = extents["chunk"] == ZERO
+    return runs.compress(~is_zero, axis=0), runs.compress(is_zero, axis=0)

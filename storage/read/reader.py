@@ -207,20 +207,20 @@ class TreeReader:
         destinations = []
         zero_bytes = 0
         for sink, extents in zip(sinks.values(), streams, strict=True):
-            data, zeros = page_runs(extents)
-            destinations.append(sink.destinations(data))
-            if len(zeros):
-                sink.zero(zeros)
-                zero_bytes += int(zeros[:, 1].sum())
+            data_runs, zero_runs = page_runs(extents)
+            destinations.append(sink.destinations(data_runs))
+            if len(zero_runs):
+                sink.zero(zero_runs)
+                zero_bytes += int(zero_runs[:, 1].sum())
         delivery = Delivery(table, plan_places(streams, table, len(self._manifest.chunks)), destinations)
-        decoded = prefetcher.hand_over(table) if prefetcher else {}
+        prefetched = prefetcher.hand_over(table) if prefetcher else {}
         if limits is None:  # what was prefetched is of use only with the same reads
             limits = (
-                prefetcher.limits if decoded and prefetcher else self._read_limits(table, threads, memory)
+                prefetcher.limits if prefetched and prefetcher else self._read_limits(table, threads, memory)
             )
         reads = plan_reads(table, limits)
         # Decoded reads go first, so that their memory is free before the sinks need all of theirs.
-        tasks = sorted(reads, key=lambda read: read not in decoded)
+        tasks = sorted(reads, key=lambda read: read not in prefetched)
         meter = ProgressCounter(progress, zero_bytes + delivery.bytes_of(slice(0, len(table))))
         if zero_bytes:
             meter.add(zero_bytes)
@@ -231,32 +231,32 @@ class TreeReader:
 
         longest = max((read.length for read in reads), default=0)
         fetchers = max(threads, _MIN_FETCHERS)
-        rooms: list[NDArray[np.uint8]] = []  # the buffers that no read uses at present
+        free_buffers: list[NDArray[np.uint8]] = []  # the buffers that no read uses at present
         window = TimedRequestWindow(
             max(fetchers, min(downloads, memory // max(longest, 1) - threads)), first_downloads
         )
 
         def fetch(read: PackRead) -> _Fetched:
-            if read in decoded and (chunks := decoded.pop(read).result()) is not None:
+            if read in prefetched and (chunks := prefetched.pop(read).result()) is not None:
                 return read, chunks.data, None
             try:
-                room = rooms.pop()
+                buffer = free_buffers.pop()
             except IndexError:
-                room = page_buffer(longest)
+                buffer = page_buffer(longest)
             with window.request(read.length):
-                return read, read_stored(backend, index, read, room), room
+                return read, read_stored(backend, index, read, buffer), buffer
 
         def worker() -> Callable[[_Fetched], None]:
             fetcher = ChunkFetcher(backend, index, table, repository.config.key, repository.cipher)
 
             def work(fetched: _Fetched) -> None:
-                read, stored, room = fetched
-                if room is None:
+                read, stored, buffer = fetched
+                if buffer is None:
                     delivery.write(read.rows, np.frombuffer(stored, np.uint8))
                 else:
                     fetcher.deliver(read, stored, delivery)
-                    if len(rooms) < window.size + threads:  # the window may have shrunk
-                        rooms.append(room)
+                    if len(free_buffers) < window.size + threads:  # the window may have shrunk
+                        free_buffers.append(buffer)
                 meter.add(delivery.bytes_of(read.rows))
 
             return work
@@ -301,10 +301,10 @@ class TreeReader:
         repository = self._repository
         # By this machine's clock, because to read the store's a reader would have to write.
         soon = time.time() + trash.SHORTEST_GRACE.total_seconds()
-        ending = trash.MarkedPacks(
+        expiring_packs = trash.MarkedPacks(
             repository.backend, repository.cipher, lambda entry: entry.deletable_at < soon
         )
-        search = ChunkSearch(repository, self._manifest, ending)
+        search = ChunkSearch(repository, self._manifest, expiring_packs)
         search.in_locations(self._ref)
         search.in_index()
         if len(search.missing) and search.repository is not repository:
@@ -341,11 +341,11 @@ class TreeReader:
                 raise index.unread or self._repository.lost_pack_error(
                     index.packs[pack], index.pack_sizes[pack]
                 )
-        raw = np.zeros(len(ids), dtype=np.uint32)
-        raw[table.number] = table.raw
-        wrong = find_wrong_length(streams, numbers, raw)
-        if wrong is not None:
-            what = f"chunk {id_hex(ids[wrong])} has another length in its pack"
+        raw_sizes = np.zeros(len(ids), dtype=np.uint32)
+        raw_sizes[table.number] = table.raw
+        wrong_chunk = find_wrong_length(streams, numbers, raw_sizes)
+        if wrong_chunk is not None:
+            what = f"chunk {id_hex(ids[wrong_chunk])} has another length in its pack"
             raise ManifestDamagedError(name=self._name, what=what)
         return table
 

@@ -82,33 +82,33 @@ def plan_steps(
     bytes_of = sizes.tolist()
     last_use = last.tolist()
     steps: list[ReadAheadStep] = []
-    kept: set[int] = set()
-    room = limits.kept
-    at = 0
-    while at < len(order):
+    cached: set[int] = set()
+    cache_room = limits.kept
+    position = 0
+    while position < len(order):
         fetch: dict[int, None] = {}
         drop: list[int] = []
         nbytes = 0
-        while at < len(order) and nbytes < limits.step:
-            number = order[at]
-            if number in kept:
-                if last_use[number] == at:
+        while position < len(order) and nbytes < limits.step:
+            number = order[position]
+            if number in cached:
+                if last_use[number] == position:
                     drop.append(number)
             elif number not in fetch:
                 fetch[number] = None
                 nbytes += bytes_of[number]
-            at += 1
-        kept.difference_update(drop)
-        room += sum(bytes_of[number] for number in drop)
+            position += 1
+        cached.difference_update(drop)
+        cache_room += sum(bytes_of[number] for number in drop)
         stay = []
         for number in fetch:
-            if last_use[number] >= at and bytes_of[number] <= room:
+            if last_use[number] >= position and bytes_of[number] <= cache_room:
                 stay.append(number)
-                room -= bytes_of[number]
+                cache_room -= bytes_of[number]
             else:
                 drop.append(number)
-        kept.update(stay)
-        steps.append(ReadAheadStep(stop=at, fetch=list(fetch), stay=stay, drop=drop))
+        cached.update(stay)
+        steps.append(ReadAheadStep(stop=position, fetch=list(fetch), stay=stay, drop=drop))
     return steps
 
 
@@ -137,8 +137,8 @@ class SequentialReader:
         self._repository = repository
         self._stopped = threading.Event()
         self._backend = repository.backend.with_cancellation(self._stopped.is_set)
-        data = [stream.extents["chunk"] for stream in self._streams]
-        numbers = np.concatenate([np.zeros(0, np.uint32), *data])
+        numbers_by_stream = [stream.extents["chunk"] for stream in self._streams]
+        numbers = np.concatenate([np.zeros(0, np.uint32), *numbers_by_stream])
         self._uses = numbers[numbers != ZERO].astype(np.int64)
         count = int(self._uses.max(initial=-1)) + 1
         sizes = np.zeros(count, dtype=np.int64)
@@ -169,21 +169,21 @@ class SequentialReader:
         """Yield the bytes of the tree's chunks in address order, one file or process after the other, repeats
         included.
         """
-        held: dict[int, _Chunk] = {}
-        at = 0
-        coming = self._begin(self._steps[0]) if self._steps else []
+        in_memory: dict[int, _Chunk] = {}
+        position = 0
+        next_reads = self._begin(self._steps[0]) if self._steps else []
         for number, step in enumerate(self._steps):
-            arriving = coming
-            coming = self._begin(self._steps[number + 1]) if number + 1 < len(self._steps) else []
-            while arriving:  # nothing else holds what they bring
-                held.update(arriving.pop().result())
-            for use in self._uses[at : step.stop].tolist():
-                yield held[use]
-            at = step.stop
+            current_reads = next_reads
+            next_reads = self._begin(self._steps[number + 1]) if number + 1 < len(self._steps) else []
+            while current_reads:  # nothing else holds what they bring
+                in_memory.update(current_reads.pop().result())
+            for use in self._uses[position : step.stop].tolist():
+                yield in_memory[use]
+            position = step.stop
             for chunk in step.drop:
-                del held[chunk]
+                del in_memory[chunk]
             for chunk in step.stay:  # or it would keep all that were read with it
-                held[chunk] = held[chunk].copy()
+                in_memory[chunk] = in_memory[chunk].copy()
 
     def _begin(self, step: ReadAheadStep) -> list[Future[dict[int, _Chunk]]]:
         """Start reading one group of chunks (`step`) in the background, and return a future for
@@ -215,30 +215,32 @@ class _StreamPages:
         self._pieces = iter(zip(extents["pages"].tolist(), extents["chunk"].tolist(), strict=True))
         self._data: _Chunk | None = None
         """The chunk that is being delivered; None during a run of zero pages."""
-        self._at = self._end = 0
+        self._position = self._end = 0
         """How many bytes of the current chunk or run of zero pages were delivered; `_end` is its length."""
 
     def runs(self) -> list[Run]:
         start = self._extents["start"].astype(np.uint64)
         end = start + self._extents["pages"].astype(np.uint64) * np.uint64(PAGE_SIZE)
-        begins = np.ones(len(start), dtype=np.bool_)
-        begins[1:] = start[1:] != end[:-1]
-        first = np.flatnonzero(begins)
+        begins_run = np.ones(len(start), dtype=np.bool_)
+        begins_run[1:] = start[1:] != end[:-1]
+        first = np.flatnonzero(begins_run)
         ends = end[np.append(first[1:], len(end)) - 1] if len(first) else end
         return list(zip(start[first].tolist(), (ends - start[first]).tolist(), strict=True))
 
     def read_into(self, start: int, buffer: memoryview) -> None:
-        done, target = 0, np.frombuffer(buffer, np.uint8)  # numpy copies without the GIL
-        while done < len(buffer):
-            if self._at == self._end:
+        filled, target = 0, np.frombuffer(buffer, np.uint8)  # numpy copies without the GIL
+        while filled < len(buffer):
+            if self._position == self._end:
                 pages, chunk = next(self._pieces)
                 self._data = None if chunk == ZERO else next(self._chunks)
-                self._at = 0
+                self._position = 0
                 self._end = pages * PAGE_SIZE
-            count = min(self._end - self._at, len(buffer) - done)
-            target[done : done + count] = 0 if self._data is None else self._data[self._at : self._at + count]
-            self._at += count
-            done += count
+            count = min(self._end - self._position, len(buffer) - filled)
+            target[filled : filled + count] = (
+                0 if self._data is None else self._data[self._position : self._position + count]
+            )
+            self._position += count
+            filled += count
 
     def finish(self) -> None:
         """Release the last chunk. Nothing needs checking: every chunk was verified against its id."""

@@ -39,24 +39,26 @@ def divide(reader: TreeReader, ref: ManifestRef, names: Sequence[str], count: in
     :raises IntegrityError: a chunk is missing.
     """
     index, table = reader.locate()
-    pack_of = np.zeros(len(reader.chunks), np.int64)
-    pack_of[table.number] = table.pack
-    whole = {name: reader.streams[name].extents for name in names}
-    data = {name: extents[extents["chunk"] != ZERO] for name, extents in whole.items()}
-    pages = np.zeros(len(index.packs))
-    for extents in data.values():
-        pages += np.bincount(pack_of[extents["chunk"]], extents["pages"], len(pages))
-    part_of = ((np.cumsum(pages) - pages / 2) * count / max(pages.sum(), 1)).astype(np.int64)
+    pack_of_chunk = np.zeros(len(reader.chunks), np.int64)
+    pack_of_chunk[table.number] = table.pack
+    all_extents = {name: reader.streams[name].extents for name in names}
+    data_extents = {name: extents[extents["chunk"] != ZERO] for name, extents in all_extents.items()}
+    pages_by_pack = np.zeros(len(index.packs))
+    for extents in data_extents.values():
+        pages_by_pack += np.bincount(pack_of_chunk[extents["chunk"]], extents["pages"], len(pages_by_pack))
+    part_of_pack = (
+        (np.cumsum(pages_by_pack) - pages_by_pack / 2) * count / max(pages_by_pack.sum(), 1)
+    ).astype(np.int64)
     parts = []
-    for part in np.unique(part_of[pages > 0]):
-        own_packs = (part_of == part) & (pages > 0)
-        own_chunks = own_packs[pack_of]
-        numbers = np.cumsum(own_chunks) - 1
+    for part in np.unique(part_of_pack[pages_by_pack > 0]):
+        has_pack = (part_of_pack == part) & (pages_by_pack > 0)
+        has_chunk = has_pack[pack_of_chunk]
+        new_numbers = np.cumsum(has_chunk) - 1
         streams = {}
-        for name, extents in data.items():
-            own = extents[own_chunks[extents["chunk"]]]
-            own["chunk"] = numbers[own["chunk"]]
-            streams[name] = replace(reader.streams[name], extents=own)
-        manifest = Manifest({}, streams, reader.chunks[own_chunks])
-        parts.append(TreePart(ref, manifest, index.indexed_packs(np.flatnonzero(own_packs).tolist())))
+        for name, extents in data_extents.items():
+            part_extents = extents[has_chunk[extents["chunk"]]]
+            part_extents["chunk"] = new_numbers[part_extents["chunk"]]
+            streams[name] = replace(reader.streams[name], extents=part_extents)
+        manifest = Manifest({}, streams, reader.chunks[has_chunk])
+        parts.append(TreePart(ref, manifest, index.indexed_packs(np.flatnonzero(has_pack).tolist())))
     return parts

@@ -43,15 +43,15 @@ class BatchBuffer:
         self.data = page_buffer(params.maximum + unit).data
         """Its front is for an unfinished chunk from the end of the previous batch."""
         self.pages = self.data[params.maximum :]
-        most = unit // PAGE_SIZE + 1
-        self.extents = memoryview(bytearray(most * np.dtype(EXTENT).itemsize))
-        self.entries = memoryview(bytearray(most * ENTRY_SIZE))
+        most_extents = unit // PAGE_SIZE + 1
+        self.extents = memoryview(bytearray(most_extents * np.dtype(EXTENT).itemsize))
+        self.entries = memoryview(bytearray(most_extents * ENTRY_SIZE))
 
     def read(self, source: PageSource, runs: Sequence[Run]) -> None:
-        at = 0
+        offset = 0
         for start, nbytes in runs:
-            source.read_into(start, self.pages[at : at + nbytes])
-            at += nbytes
+            source.read_into(start, self.pages[offset : offset + nbytes])
+            offset += nbytes
 
 
 class Chunker:
@@ -110,15 +110,15 @@ def join_parts(parts: Sequence[StoredStream]) -> list[StoredStream]:
     for part in parts:
         by_name.setdefault(part.name, []).append(part)
     joined = []
-    for name, own in by_name.items():
-        if len(own) == 1:
-            joined.append(own[0])
+    for name, stream_parts in by_name.items():
+        if len(stream_parts) == 1:
+            joined.append(stream_parts[0])
             continue
-        extents = np.concatenate([part.extents for part in own])
+        extents = np.concatenate([part.extents for part in stream_parts])
         order = np.argsort(extents["start"], kind="stable")
         id_order = np.argsort(extents["start"][extents["chunk"] != ZERO], kind="stable")
-        ids = np.concatenate([part.ids for part in own])
-        joined.append(StoredStream(name, own[0].size, extents[order], ids[id_order]))
+        ids = np.concatenate([part.ids for part in stream_parts])
+        joined.append(StoredStream(name, stream_parts[0].size, extents[order], ids[id_order]))
     return joined
 
 

@@ -31,16 +31,16 @@ class ClaimedChunks:
 
     def add(self, ids: bytes) -> bytes:
         """Record concatenated ids. Return one byte for each: 1 if it is new, and 0 if it was there before."""
-        new = bytearray(len(ids) // ID_BYTES)
+        is_new = bytearray(len(ids) // ID_BYTES)
         with self._lock:
             count = len(self._ids) // ID_BYTES
-            wanted = 2 * (count + len(new))
-            if wanted > len(self._slots):
-                self._slots = np.zeros(1 << (wanted - 1).bit_length(), np.uint32)
+            needed_slots = 2 * (count + len(is_new))
+            if needed_slots > len(self._slots):
+                self._slots = np.zeros(1 << (needed_slots - 1).bit_length(), np.uint32)
                 self._add(0, count, None)
             self._ids += ids
-            del self._ids[self._add(count, len(new), address(new)) * ID_BYTES :]
-        return bytes(new)
+            del self._ids[self._add(count, len(is_new), address(is_new)) * ID_BYTES :]
+        return bytes(is_new)
 
     def _add(self, count: int, added: int, is_new: int | None) -> int:
         slots = self._slots

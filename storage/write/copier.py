@@ -84,37 +84,37 @@ class SnapshotCopier:
         """
         checks = NodeChecks(packs_exist=True)
         stats = WriteStats()
-        before = previous_commit(self._target, commit.job)
-        shared = self._shared_trees(commit, before)
+        previous = previous_commit(self._target, commit.job)
+        shared = self._shared_trees(commit, previous)
         groups = [group for group in _groups_of(commit) if group[0] not in shared]
-        made = {tree: copy for tree, (copy, _) in shared.items()}
+        manifest_by_tree = {tree: copy for tree, (copy, _) in shared.items()}
         is_take = kind_of(commit) is EntryKind.SNAPSHOT
         for number, group in enumerate(groups):
             claimed = LocalBroker(ChunkIndex(()))
             for tree in group:
                 history = TreeHistory(
-                    commit.job, tree, tree_of(before, tree), group, number if is_take else None
+                    commit.job, tree, tree_of(previous, tree), group, number if is_take else None
                 )
                 broker = KnownChunks(self._target, history, claimed)
                 reader = TreeReader(self._source, commit.nodes[tree].ref)
-                with self._open_writer(broker) as writer, self._open_sequential(reader) as ahead:
-                    for stream, pages in ahead.sources():
+                with self._open_writer(broker) as writer, self._open_sequential(reader) as sequential:
+                    for stream, pages in sequential.sources():
                         writer.add_stream(stream.name, pages, _LANE, stream.size)
-                    made[tree] = writer.finish(reader.metadata)
+                    manifest_by_tree[tree] = writer.finish(reader.metadata)
                 if not is_take:  # a training may free such packs at once
                     checks.packs_exist &= writer.packs_unmarked()
                 checks.packs_exist &= writer.packs_exist()
                 stats = stats.plus(writer.stats)
-        refs = [made[tree] for tree in sorted(made)]
+        refs = [manifest_by_tree[tree] for tree in sorted(manifest_by_tree)]
         nodes = node_manifests([node.node for node in commit.nodes], refs, groups)
-        copied = replace(commit, nodes=nodes, indexes=tuple(ref.index for ref in refs if ref.index))
+        new_commit = replace(commit, nodes=nodes, indexes=tuple(ref.index for ref in refs if ref.index))
         # No prune frees a shared tree while an entry names it.
         checks.packs_exist &= all(map(self._is_sound, {holder for _, holder in shared.values()}))
         # Before the commit, so that no retention meets the copy without its pin.
         self._copy_pin_and_mark(commit.ref)
         # False means that a concurrent copy finished first. Both are complete.
-        if add_commit_safely(self._target, copied, relied_on=checks):
-            self._note_copy(commit, copied)
+        if add_commit_safely(self._target, new_commit, relied_on=checks):
+            self._note_copy(commit, new_commit)
         # Once more, since a prune deletes the pins and marks that have no commit.
         self._copy_pin_and_mark(commit.ref)
         return stats
@@ -125,17 +125,17 @@ class SnapshotCopier:
                 self._target.backend.put(name, b"")
 
     def _shared_trees(
-        self, commit: Commit, before: Commit | None
+        self, commit: Commit, previous: Commit | None
     ) -> dict[int, tuple[ManifestRef, SnapshotRef]]:
         """Return by number the trees of `commit` that the target has already, as `_copies` holds them.
 
-        :param before: the target's last entry of that name, which an earlier run may have copied.
+        :param previous: the target's last entry of that name, which an earlier run may have copied.
         """
         if kind_of(commit) is not EntryKind.WEIGHTS:
             return {}
-        if before is not None and commit.nodes and commit.nodes[0].digest not in self._copies:
+        if previous is not None and commit.nodes and commit.nodes[0].digest not in self._copies:
             with suppress(IntegrityError, SnapshotNotFoundError):
-                self._note_copy(self._source.read_commit(before.ref), before)
+                self._note_copy(self._source.read_commit(previous.ref), previous)
         digests = enumerate(node.digest for node in commit.nodes)
         found = {tree: self._copies[digest] for tree, digest in digests if digest in self._copies}
         sound = set(filter(self._is_sound, {holder for _, holder in found.values()}))
@@ -144,8 +144,8 @@ class SnapshotCopier:
     def _note_copy(self, original: Commit, copy: Commit) -> None:
         names = [node.node for node in original.nodes]
         if kind_of(original) is EntryKind.WEIGHTS and names == [node.node for node in copy.nodes]:
-            for theirs, ours in zip(original.nodes, copy.nodes, strict=True):
-                self._copies[theirs.digest] = ours.ref, copy.ref
+            for original_tree, copied_tree in zip(original.nodes, copy.nodes, strict=True):
+                self._copies[original_tree.digest] = copied_tree.ref, copy.ref
 
     def _is_sound(self, ref: SnapshotRef) -> bool:
         """Return whether the target has this entry, and has not marked it as bad."""

@@ -107,6 +107,6 @@ class IndexWriter:
 
     def _try_to_delete(self, names: Sequence[str]) -> None:
         """Delete objects without retrying. A prune clears up what is left."""
-        impatient = self._backend.with_cancellation(lambda: True)
+        without_retries = self._backend.with_cancellation(lambda: True)
         with suppress(StoreError), ThreadPoolExecutor(REQUEST_THREADS) as pool:
-            list(pool.map(impatient.delete, names))
+            list(pool.map(without_retries.delete, names))

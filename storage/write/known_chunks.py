@@ -131,9 +131,13 @@ class KnownChunks:
         for name in hints:
             with suppress(IntegrityError):
                 hinted.update((pack.digest, pack) for pack in repository.read_pack_list(name))
-        more = [pack for digest, pack in hinted.items() if digest not in packs and digest not in marked]
-        found = [*packs.values(), *existing_packs(repository.backend, more)]
-        return [pack for pack in found if self._is_in_own_folder(pack) and not marked.is_retired(pack.digest)]
+        only_hinted = [
+            pack for digest, pack in hinted.items() if digest not in packs and digest not in marked
+        ]
+        candidates = [*packs.values(), *existing_packs(repository.backend, only_hinted)]
+        return [
+            pack for pack in candidates if self._is_in_own_folder(pack) and not marked.is_retired(pack.digest)
+        ]
 
     def _is_in_own_folder(self, pack: IndexedPack) -> bool:
         """What lies in a former folder is stored again, once. Else each prune there would read the tree."""
@@ -150,16 +154,18 @@ class KnownChunks:
         search = ChunkSearch(self._repository, manifest, marked)
         search.in_locations(previous)
         if len(search.missing):
-            at_stake = len(search.missing) * self._repository.config.chunker.average
-            if _index_is_within(search.repository, max(_SMALL_INDEX, at_stake // _STORED_PER_INDEX_BYTE)):
+            missing_bytes = len(search.missing) * self._repository.config.chunker.average
+            if _index_is_within(
+                search.repository, max(_SMALL_INDEX, missing_bytes // _STORED_PER_INDEX_BYTE)
+            ):
                 search.in_index()
         return search.packs
 
 
 def _index_is_within(repository: Repository, budget: int) -> bool:
     """Return whether all index objects have at most `budget` bytes. Lists no more than it must."""
-    for found in repository.list_objects(layout.INDEXES):
-        budget -= found.size
+    for listed in repository.list_objects(layout.INDEXES):
+        budget -= listed.size
         if budget < 0:
             return False
     return True

@@ -115,14 +115,14 @@ class PackUploader:
         while frames:
             with self._monitor.changed:
                 pack = self._pack_of(lane)
-                at, count = pack.builder.reserve(frames)
+                offset, count = pack.builder.reserve(frames)
                 pack.filling += 1
                 if pack.builder.full:
                     self._close_pack(lane)
             part, frames = frames.split(count)
             if not frames:
                 placed()
-            pack.builder.fill(at, part)
+            pack.builder.fill(offset, part)
             with self._monitor.changed:
                 pack.filling -= 1
                 if not pack.filling:

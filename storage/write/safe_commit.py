@@ -63,31 +63,31 @@ def commit_safely(
     :param fields: the other arguments of `Repository.commit`.
     :raises PrunedMeanwhileError: something that the snapshot needs is gone, or will be. There is no commit.
     """
-    made: list[Commit] = []
+    commits: list[Commit] = []
 
     def create() -> SnapshotRef:
-        made.append(repository.commit(nodes=nodes, **fields))
-        return made[0].ref
+        commits.append(repository.commit(nodes=nodes, **fields))
+        return commits[0].ref
 
     _create_safely(repository, relied_on, nodes, fields.get("indexes", ()), create)
-    return made[0]
+    return commits[0]
 
 
 def add_commit_safely(repository: Repository, commit: Commit, *, relied_on: ReliedOn) -> bool:
     """Commit a snapshot that already has an id (:meth:`Repository.add_commit`), after checking that no prune
     has removed what its manifests need.
     """
-    made = False
+    was_created = False
 
     def create() -> SnapshotRef | None:
-        nonlocal made
-        made = repository.add_commit(commit)
-        return commit.ref if made else None
+        nonlocal was_created
+        was_created = repository.add_commit(commit)
+        return commit.ref if was_created else None
 
     # A restored job may repeat a commit that its earlier incarnation has made, expired and freed since.
     may_be_freed = kind_of(commit) is not EntryKind.SNAPSHOT
     _create_safely(repository, relied_on, commit.nodes, commit.indexes, create, may_be_freed=may_be_freed)
-    return made
+    return was_created
 
 
 def _create_safely(
@@ -105,14 +105,14 @@ def _create_safely(
 
     :param may_be_freed: its data may go without a grace period, so any pause can have been too long.
     """
-    loaded = relied_on.loaded
+    trash_read_at = relied_on.loaded
     watch = trash.Stopwatch()
-    late = trash.boot_clock() - loaded > trash.trusted_seconds()
+    late = trash.boot_clock() - trash_read_at > trash.trusted_seconds()
     if late or not _seems_intact(repository, relied_on, nodes, indexes):
-        loaded = _recheck(repository, nodes)
+        trash_read_at = _recheck(repository, nodes)
     ref = create()
     # Everything may have been paused at exactly that moment, or taken and restored much later.
-    paused = watch.late or trash.boot_clock() - loaded > trash.trusted_seconds()
+    paused = watch.late or trash.boot_clock() - trash_read_at > trash.trusted_seconds()
     if ref is not None and (
         paused or (may_be_freed and not _seems_intact(repository, relied_on, nodes, indexes))
     ):
@@ -151,10 +151,10 @@ def _packs_exist(repository: Repository, index: ChunkIndex, indexes: Sequence[st
 
     with ThreadPoolExecutor(REQUEST_THREADS) as pool:
         try:
-            own = list(pool.map(packs_in, indexes))
+            written_packs = list(pool.map(packs_in, indexes))
         except IntegrityError:  # a prune has merged one with others, perhaps
             return False
-    needed = {*index.live_packs, *chain.from_iterable(own)}
+    needed = {*index.live_packs, *chain.from_iterable(written_packs)}
     return needed <= repository.list_packs().keys()
 
 
@@ -164,15 +164,15 @@ def _recheck(repository: Repository, nodes: Sequence[NodeManifest]) -> float:
 
     Returns when the check began, in seconds since boot.
     """
-    begun = trash.boot_clock()
+    started_at = trash.boot_clock()
     now = trash.store_clock(repository.backend)
     soon = now + trash.SHORTEST_GRACE.total_seconds()
-    ending = trash.MarkedPacks(
+    expiring = trash.MarkedPacks(
         repository.backend, repository.cipher, lambda entry: bool(entry.damage) or entry.deletable_at < soon
     )
-    ending.require_marks_of_manifests()
+    expiring.require_marks_of_manifests()
     for node in nodes:
-        if ending.has_manifest(node.digest):
+        if expiring.has_manifest(node.digest):
             raise PrunedMeanwhileError(
                 what=f"a prune has deleted the manifest of {node.node}, or is about to"
             )
@@ -181,12 +181,12 @@ def _recheck(repository: Repository, nodes: Sequence[NodeManifest]) -> float:
         except IntegrityError as error:
             raise PrunedMeanwhileError(what=error.message.rstrip(".")) from error
         # A copy in another folder does not count, because that folder's prune does not know of this tree.
-        search = ChunkSearch(repository.in_folders(node.folders), manifest, ending)
+        search = ChunkSearch(repository.in_folders(node.folders), manifest, expiring)
         search.in_locations(node.ref)
         search.in_index()
-        gone = len(search.missing)
-        if gone:
+        missing_count = len(search.missing)
+        if missing_count:
             raise PrunedMeanwhileError(
-                what=f"a prune has deleted {gone} chunks that {node.node} relied on, or is about to"
+                what=f"a prune has deleted {missing_count} chunks that {node.node} relied on, or is about to"
             )
-    return begun
+    return started_at

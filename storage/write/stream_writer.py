@@ -109,8 +109,8 @@ def _batch_cost(sizes: WriterSizes, params: ChunkerParams) -> int:
 
 def least_memory(sizes: WriterSizes, params: ChunkerParams) -> int:
     """Return the smallest budget with which a writer works, in bytes: two buffers of each kind."""
-    pack = pack_capacity(sizes.pack_target, params.maximum, sizes.pack_entries)
-    return 2 * (pack + _batch_cost(sizes, params))
+    pack_bytes = pack_capacity(sizes.pack_target, params.maximum, sizes.pack_entries)
+    return 2 * (pack_bytes + _batch_cost(sizes, params))
 
 
 def divide_memory(budget: int, sizes: WriterSizes, params: ChunkerParams, threads: int) -> BufferCounts:
@@ -122,15 +122,15 @@ def divide_memory(budget: int, sizes: WriterSizes, params: ChunkerParams, thread
 
     :raises MemoryBudgetError: not even the minimum fits.
     """
-    batch = _batch_cost(sizes, params)
-    pack = pack_capacity(sizes.pack_target, params.maximum, sizes.pack_entries)
-    packs = max(2, min(budget // 2, budget - 2 * batch) // pack)
-    batches = (budget - packs * pack) // batch
+    batch_bytes = _batch_cost(sizes, params)
+    pack_bytes = pack_capacity(sizes.pack_target, params.maximum, sizes.pack_entries)
+    packs = max(2, min(budget // 2, budget - 2 * batch_bytes) // pack_bytes)
+    batches = (budget - packs * pack_bytes) // batch_bytes
     if batches < 2:
         needed = least_memory(sizes, params)
         raise MemoryBudgetError(given=budget >> 20, needed=-(-needed >> 20))
     batches = min(batches, threads + _SPARE_BATCHES)
-    return BufferCounts(batches=batches, packs=(budget - batches * batch) // pack)
+    return BufferCounts(batches=batches, packs=(budget - batches * batch_bytes) // pack_bytes)
 
 
 @dataclass(frozen=True)
@@ -342,18 +342,20 @@ class StreamWriter:
         earlier, later = split_runs(runs, int(begin * pages) * PAGE_SIZE)
         unit = self._sizes.read_unit
         chunker = Chunker(self._params, pages * PAGE_SIZE)
-        by_workers = pages * PAGE_SIZE > unit and getattr(source, "reads_in_any_order", False)
+        workers_read = pages * PAGE_SIZE > unit and getattr(source, "reads_in_any_order", False)
         for part in (later, earlier):
             stream.wrapped = stream.submitted
             for pieces in read_units(part, unit):
                 buffer = self._buffers.take()
                 last = sum(pieces[-1]) == sum(part[-1])
-                if not by_workers:
+                if not workers_read:
                     buffer.read(source, pieces)
-                unread = source if by_workers else None
-                self._batches.put(_Batch(stream, stream.submitted, chunker, pieces, last, buffer, unread))
+                source_for_worker = source if workers_read else None
+                self._batches.put(
+                    _Batch(stream, stream.submitted, chunker, pieces, last, buffer, source_for_worker)
+                )
                 stream.submitted += 1
-        if by_workers:
+        if workers_read:
             stream.cutting.wait(stream.submitted)
 
     def _chunk_worker(self) -> Callable[[_Batch], None]:
@@ -378,17 +380,17 @@ class StreamWriter:
             raise ValueError(f"{len(claims)} answers came for {len(ids)} claimed chunks")
         frames = chunks.select(map(is_, claims, repeat(Claim.YOURS)))
         compressor.compress(frames, self._compression.effort(uploads_wait=self._lanes.backlogged))
-        seen = extent_bytes(extents)
-        data = sum(chunks.sizes("raw"))
-        new = sum(frames.sizes("raw"))
-        known = sum(compress(chunks.sizes("raw"), map(is_, claims, repeat(Claim.KNOWN))))
+        seen_bytes = extent_bytes(extents)
+        data_bytes = sum(chunks.sizes("raw"))
+        new_bytes = sum(frames.sizes("raw"))
+        known_bytes = sum(compress(chunks.sizes("raw"), map(is_, claims, repeat(Claim.KNOWN))))
         self._count(
             WriteStats(
-                seen_bytes=seen,
-                zero_bytes=seen - data,
-                known_bytes=known,
-                peer_bytes=data - known - new,
-                new_bytes=new,
+                seen_bytes=seen_bytes,
+                zero_bytes=seen_bytes - data_bytes,
+                known_bytes=known_bytes,
+                peer_bytes=data_bytes - known_bytes - new_bytes,
+                new_bytes=new_bytes,
                 stored_bytes=sum(frames.sizes("stored")),
                 chunks=len(chunks),
                 new_chunks=len(frames),
@@ -421,8 +423,8 @@ class StreamWriter:
                 stream.readers -= 1
                 self._read_ended.notify_all()
 
-    def _count(self, more: WriteStats) -> None:
+    def _count(self, batch_stats: WriteStats) -> None:
         with self._monitor.changed:
-            self._stats = self._stats.plus(more)
+            self._stats = self._stats.plus(batch_stats)
             if self._progress is not None:
                 self._progress(self._stats)

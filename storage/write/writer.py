@@ -211,20 +211,22 @@ class TreeWriter:
         ids = [stream.ids for stream in stored]
         chunks, numbers = unique_ids(np.concatenate(ids) if ids else np.zeros((0, 4), np.uint64))
         streams = {}
-        at = 0
+        position = 0
         for stream in stored:
             extents = stream.extents.copy()
-            extents["chunk"][extents["chunk"] != ZERO] = numbers[at : at + len(stream.ids)]
+            extents["chunk"][extents["chunk"] != ZERO] = numbers[position : position + len(stream.ids)]
             streams[stream.name] = ManifestStream(stream.name, stream.size, join_zero_extents(extents))
-            at += len(stream.ids)
+            position += len(stream.ids)
         packs = [*packs, *(self._known.packs_with(chunks) if self._known else ())]
         self.needed_packs = {layout.pack_name(pack.digest): pack.size for pack in packs}
         locations = self._indexes.write_locations(packs, self._known.old_hints if self._known else ())
-        short = None
+        metadata_digest = None
         if len(chunks) >= LARGE_MANIFEST:
-            short, _ = self._put(layout.metadata_name, Manifest(metadata, {}, chunks[:0]))
+            metadata_digest, _ = self._put(layout.metadata_name, Manifest(metadata, {}, chunks[:0]))
         digest, size = self._put(layout.manifest_name, Manifest(metadata, streams, chunks, locations))
-        return ManifestRef(digest, size, index, locations, short, folders=self._folders_of(packs, chunks))
+        return ManifestRef(
+            digest, size, index, locations, metadata_digest, folders=self._folders_of(packs, chunks)
+        )
 
     def _folders_of(self, packs: Sequence[IndexedPack], chunks: Ids) -> frozenset[str] | None:
         """Return `ManifestRef.folders`. Any broker but `KnownChunks` may have vouched for a chunk in a pack
