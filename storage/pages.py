@@ -48,7 +48,8 @@ def check_runs(runs: Sequence[Run]) -> None:
     """Raise `InternalError` unless `runs` are page-aligned, ascending and don't overlap."""
     end = 0
     for start, nbytes in runs:
-        if start % PAGE_SIZE or nbytes % PAGE_SIZE or nbytes <= 0:
+        is_aligned = start % PAGE_SIZE == 0 and nbytes % PAGE_SIZE == 0
+        if not is_aligned or nbytes <= 0:
             raise InternalError(what=f"page run ({start:#x}, {nbytes}) is not made of whole pages")
         if start < end or start + nbytes > ADDRESS_LIMIT:
             raise InternalError(what=f"page run ({start:#x}, {nbytes}) overlaps the one before or the end")
@@ -83,9 +84,9 @@ def read_units(runs: Sequence[Run], unit: int) -> Iterator[list[Run]]:
         while remaining:
             piece_size = min(remaining, room)
             pieces.append((start, piece_size))
-            start = start + piece_size
-            remaining = remaining - piece_size
-            room = room - piece_size
+            start += piece_size
+            remaining -= piece_size
+            room -= piece_size
             if not room:
                 yield pieces
                 pieces = []

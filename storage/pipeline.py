@@ -189,7 +189,7 @@ class BufferPool(Generic[T]):
         self._monitor = monitor
         self._make = make
         self._limit = limit
-        self._made = 0
+        self._created = 0
         self._free: list[T] = []
         self._freed = monitor.condition()
 
@@ -198,19 +198,19 @@ class BufferPool(Generic[T]):
         """Whether the pool can hand out a buffer now, without waiting for one to be returned. The caller must
         hold the lock `PipelineMonitor.changed`.
         """
-        return bool(self._free) or self._made < self._limit
+        return bool(self._free) or self._created < self._limit
 
     @property
     def taken(self) -> int:
         """The number of buffers in use. The caller must hold the lock `PipelineMonitor.changed`."""
-        return self._made - len(self._free)
+        return self._created - len(self._free)
 
     def take(self) -> T:
         with self._monitor.changed:
             self._monitor.wait(lambda: self.available, self._freed)
             if self._free:
                 return self._free.pop()
-            self._made += 1
+            self._created += 1
         return self._make()
 
     def give(self, item: T) -> None:
@@ -221,7 +221,7 @@ class BufferPool(Generic[T]):
     @property
     def capacity(self) -> int:
         """The most buffers that can exist until the next `resize`."""
-        return max(self._limit, self._made)
+        return max(self._limit, self._created)
 
     def resize(self, limit: int) -> None:
         """Change how many buffers the pool may have. Buffers beyond that are dropped as soon as they are
@@ -229,10 +229,10 @@ class BufferPool(Generic[T]):
         """
         with self._monitor.changed:
             self._limit = limit
-            while self._free and self._made > limit:
+            while self._free and self._created > limit:
                 self._free.pop()
-                self._made -= 1
-            self._freed.notify(len(self._free) + max(0, limit - self._made))
+                self._created -= 1
+            self._freed.notify(len(self._free) + max(0, limit - self._created))
 
 
 class WorkerPool(Generic[T]):
@@ -281,7 +281,10 @@ class WorkerPool(Generic[T]):
             if self._worker_init is not None:
                 self._worker_init()
             work = self._worker()
-            while (item := self._channel.get()) is not None:
+            while True:
+                item = self._channel.get()
+                if item is None:
+                    break
                 work(item)
         except BaseException as error:  # a thread has nobody to raise it to
             self._monitor.fail(error)
@@ -331,11 +334,11 @@ def run_with_prefetch(
     """
     if not items:
         return
-    if (
-        len(items) == 1 and worker_init is None
-    ):  # nothing can overlap, and threads cost more than a small read
+    # With one item nothing can overlap, and threads cost more than a small read.
+    if len(items) == 1 and worker_init is None:
         with monitor.reporting():
-            worker()(fetch(items[0]))
+            work = worker()
+            work(fetch(items[0]))
         return
     stage = _FetchStage(monitor, items, fetch, window or RequestWindow(fetchers), threads, name, worker_init)
 
@@ -380,12 +383,14 @@ class _FetchStage(Generic[T, U]):
         self._workers = workers
         self._name = f"{name}-fetch"
         self._worker_init = worker_init
-        self._wanted = WorkQueue(monitor, items)
-        self._wanted.close()
-        self._left = len(items)
+        self._to_fetch = WorkQueue(monitor, items)
+        self._to_fetch.close()
+        self._unfetched_count = len(items)
         self._pools: list[WorkerPool[T]] = []
         self._fetchers = 0
         self._answered = threading.Event()
+        # `_in_flight` and `room` hold no buffers. They are semaphores that can be resized, and whose waits
+        # end at the first failure.
         self._in_flight = BufferPool(monitor, object, 0)
         self.fetched: WorkQueue[U] = WorkQueue(monitor)
         self.room = BufferPool(monitor, object, 0)
@@ -400,14 +405,15 @@ class _FetchStage(Generic[T, U]):
     def _add_fetchers(self, count: int) -> None:
         """Start up to `count` more threads, as far as the window and the items left have use for them."""
         with self._monitor.changed:
-            count = max(0, min(count, min(self._window.size, self._left) - self._fetchers))
+            useful_fetchers = min(self._window.size, self._unfetched_count)
+            count = max(0, min(count, useful_fetchers - self._fetchers))
             self._fetchers += count
             self._in_flight.resize(self._window.size)
             self.room.resize(min(self._fetchers, self._window.size) + self._workers)
             if count:
                 pool = WorkerPool(
                     self._monitor,
-                    self._wanted,
+                    self._to_fetch,
                     lambda: self._fetch_item,
                     name=self._name,
                     threads=count,
@@ -433,12 +439,17 @@ class _FetchStage(Generic[T, U]):
             self._answered.set()
         with self._monitor.changed:
             self.fetched.put(result)
-            self._left -= 1
-            if not self._left:
+            self._unfetched_count -= 1
+            if not self._unfetched_count:
                 self.fetched.close()
+
+            # If a worker had to wait for a result, fetching is the bottleneck. A remote store then gets the
+            # whole window at once, and a local one gets one more thread.
             more_fetchers = 0
-            if self.fetched.awaited_items > awaited_before and not self._wanted.empty:
-                more_fetchers = self._window.size if time.monotonic() - started_at > _REMOTE_SECONDS else 1
+            worker_has_waited = self.fetched.awaited_items > awaited_before
+            if worker_has_waited and not self._to_fetch.empty:
+                is_remote = time.monotonic() - started_at > _REMOTE_SECONDS
+                more_fetchers = self._window.size if is_remote else 1
             self._add_fetchers(more_fetchers)
             self._in_flight.give(None)
 

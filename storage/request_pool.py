@@ -84,8 +84,11 @@ class RequestPool:
             thread.join()
 
     def _start_threads(self) -> None:
-        """Threads take their own work from the queue. So if a signal's exception interrupts a start, no
-        function runs twice. And no thread's arguments keep a function's buffer alive.
+        """Start as many threads as the window allows and there is work for.
+
+        A thread gets no function as an argument, but takes its work from the queue. So if a signal's
+        exception interrupts a start, no function runs twice. And no thread keeps a function's buffer alive
+        through its arguments.
         """
         while len(self._working) < min(self._window.size, self._unfinished):
             thread = threading.Thread(target=self._run, name=self._name)
@@ -100,7 +103,7 @@ class RequestPool:
 
     def _run(self) -> None:
         prepare = self._worker_init
-        while task := self._next_task():
+        for task in iter(self._next_task, None):
             work, future = task
             try:
                 if prepare is not None:

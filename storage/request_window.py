@@ -6,6 +6,9 @@ request has had. A server that refuses requests says so itself.
 
 The total rate alone would not do: on a link that page workers or nodes share, each of them would gain by
 sending more, at the cost of the others.
+
+The number is adjusted after each *round*: about as many finished requests as were in flight at once. *Speed*
+means the bytes a second of one request, and *rate* those of all requests together.
 """
 
 from __future__ import annotations
@@ -28,7 +31,8 @@ _NOISE = 1.15
 """Speeds and rates within this factor count as equal."""
 _THROTTLED = 0.05
 """The share of retried requests from which a server counts as throttling. S3 fails a few at any load."""
-_GROWTH, _CAUTIOUS_GROWTH = 2.0, 1.1
+_GROWTH = 2.0
+_CAUTIOUS_GROWTH = 1.1
 """The most by which a round multiplies the number: at first, and once the server has throttled."""
 _SLOW_SECONDS = 10
 """If the first requests take this long, fewer are tried before more. The largest pack takes S3 about 3 s."""
@@ -127,9 +131,12 @@ class RequestWindow:
     def _next_size(self, latest: _Round) -> float:
         self._look_for_fewer(latest)
         self._update_speeds(latest)
-        if latest.retried > max(1, _THROTTLED * latest.requests):
+        is_throttled = latest.retried > max(1, _THROTTLED * latest.requests)
+        if is_throttled:
+            # Shrink to the share of requests that the server has accepted, but at most by half.
             self._growth = _CAUTIOUS_GROWTH
-            return min(self.size, latest.in_flight * max(0.5, 1 - latest.retried / latest.requests))
+            accepted_share = 1 - latest.retried / latest.requests
+            return min(self.size, latest.in_flight * max(0.5, accepted_share))
         if self._fewest and self._descending:
             return self._fewest.in_flight / 2
         # Requests may have become slower for good, as after packs from a cache. But a link that others fill
@@ -139,24 +146,26 @@ class RequestWindow:
         return max(size_by_recent_speed, self._size_for(latest, self._best_speed))
 
     def _size_for(self, latest: _Round, unhindered_speed: float) -> float:
+        """Return the next number of requests, if one request on a free link has `unhindered_speed`."""
         share = latest.speed / unhindered_speed
         if share > _FULL:
             growth = min(self._growth, 1 + (share - _FULL) / (_FREE - _FULL))
             # From the number that was used, so that the window stays near what the caller can keep busy.
             return max(self.size, latest.in_flight * growth, latest.in_flight + 1)
-        # The one more evens out the windows of processes that share a link.
+        # The extra request evens out the windows of processes that share a link.
         return latest.in_flight * max(0.5, share / _FULL) + 1
 
     def _look_for_fewer(self, latest: _Round) -> None:
         """Find out whether even the first requests filled the link, so that their speed was not the best
         possible. If so, halve their number until the rate falls.
         """
-        if self._steady is None:
+        if self._steady is None:  # the first round
             self._fewest = latest
             self._descending = latest.seconds > _SLOW_SECONDS * latest.requests
         elif self._fewest and _differ(latest.in_flight, self._fewest.in_flight, _CHANGED):
-            few, many = sorted((latest, self._fewest), key=lambda one: one.in_flight)
-            self._fewest = None if many.rate > _NOISE * few.rate else few
+            few, many = sorted((latest, self._fewest), key=lambda measured: measured.in_flight)
+            more_were_faster = many.rate > _NOISE * few.rate
+            self._fewest = None if more_were_faster else few
             self._descending = True
         if self._fewest and self._fewest.in_flight < _CHANGED * LEAST_REQUESTS:
             self._fewest = None
@@ -175,5 +184,5 @@ class RequestWindow:
         self._best_speed = max(self._best_speed, latest.speed)
 
 
-def _differ(one: float, other: float, factor: float) -> bool:
-    return max(one, other) > factor * min(one, other)
+def _differ(first: float, second: float, factor: float) -> bool:
+    return max(first, second) > factor * min(first, second)

@@ -24,14 +24,24 @@ class _NativeFrames(ctypes.Structure):
 
     _fields_ = (
         ("data", ctypes.c_void_p),
-        *((name, ctypes.c_size_t) for name in ("size", "begin", "count", "row")),
-        *((name, ctypes.c_void_p) for name in ("offsets", "stored", "raw", "codecs", "ids")),
+        ("size", ctypes.c_size_t),
+        ("begin", ctypes.c_size_t),
+        ("count", ctypes.c_size_t),
+        ("row", ctypes.c_size_t),
+        ("offsets", ctypes.c_void_p),
+        ("stored", ctypes.c_void_p),
+        ("raw", ctypes.c_void_p),
+        ("codecs", ctypes.c_void_p),
+        ("ids", ctypes.c_void_p),
         ("key", ctypes.c_char_p),
         ("secret", ctypes.c_char_p),
         ("room", ctypes.c_void_p),
         ("longest", ctypes.c_size_t),
     )
 
+
+_SCRATCH_BUFFERS = 3
+"""The native code needs this many buffers in `room`, each as long as the longest chunk."""
 
 _decode = LIBRARY.cw_decode
 _decode.restype = ctypes.c_long
@@ -82,21 +92,32 @@ class ChunkDecoder:
         :param delivery: gets each chunk that is intact. A write that fails raises its error.
         """
         table = self._table
-        offsets, stored, raw = (
-            np.ascontiguousarray(column[rows], np.uint32)
-            for column in (table.offset, table.stored, table.raw)
-        )
+        offsets = np.ascontiguousarray(table.offset[rows], np.uint32)
+        stored = np.ascontiguousarray(table.stored[rows], np.uint32)
+        raw = np.ascontiguousarray(table.raw[rows], np.uint32)
         codecs = np.ascontiguousarray(table.codec[rows], np.uint8)
         ids = np.ascontiguousarray(table.ids[rows], "<u8")
         if into is not None and raw.sum(dtype=np.int64) > len(into):
             raise InternalError(what="there is no room for the decoded chunks")
         longest = round_up(int(np.maximum(stored, raw).max(initial=0)))
-        if len(self._room) < 3 * longest:
-            self._room = page_buffer(3 * longest)
+        if len(self._room) < _SCRATCH_BUFFERS * longest:
+            self._room = page_buffer(_SCRATCH_BUFFERS * longest)
+
         frames = _NativeFrames(
-            *(address(data), len(data), begin, len(raw), rows.start),
-            *(column.ctypes.data for column in (offsets, stored, raw, codecs, ids)),
-            *(self._key, pack_secret(cipher), self._room.ctypes.data, len(self._room) // 3),
+            data=address(data),
+            size=len(data),
+            begin=begin,
+            count=len(raw),
+            row=rows.start,
+            offsets=offsets.ctypes.data,
+            stored=stored.ctypes.data,
+            raw=raw.ctypes.data,
+            codecs=codecs.ctypes.data,
+            ids=ids.ctypes.data,
+            key=self._key,
+            secret=pack_secret(cipher),
+            room=self._room.ctypes.data,
+            longest=len(self._room) // _SCRATCH_BUFFERS,
         )
         faults = (ctypes.c_char_p * len(raw))()
         with delivery.native() if delivery else nullcontext() as state:
@@ -105,8 +126,6 @@ class ChunkDecoder:
             )
         if fault_count < 0:
             raise MemoryError
-        return (
-            {rows.start + at: fault.decode() for at, fault in enumerate(faults) if fault}
-            if fault_count
-            else {}
-        )
+        if fault_count == 0:
+            return {}
+        return {row: fault.decode() for row, fault in enumerate(faults, rows.start) if fault}

@@ -6,7 +6,7 @@ import ctypes
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from itertools import accumulate
+from itertools import accumulate, chain
 
 import numpy as np
 from numpy.typing import NDArray
@@ -32,7 +32,13 @@ class NativeDelivery(ctypes.Structure):
 
 _deliver = LIBRARY.cw_deliver
 _deliver.restype = None
-_deliver.argtypes = [ctypes.POINTER(NativeDelivery), *2 * [ctypes.c_size_t], *2 * [ctypes.c_void_p]]
+_deliver.argtypes = [
+    ctypes.POINTER(NativeDelivery),
+    ctypes.c_size_t,
+    ctypes.c_size_t,
+    ctypes.c_void_p,
+    ctypes.c_void_p,
+]
 
 
 class Delivery:
@@ -47,11 +53,12 @@ class Delivery:
     ) -> None:
         self._raw = table.raw
         self._bounds = places.bounds
-        self._destinations = [one for some in destinations for one in some]
+        self._destinations = list(chain.from_iterable(destinations))
         self._arrays: list[object] = []
-        """All that the native plan points to."""
+        """Keeps alive the arrays that the native plan points to."""
         rows = [self._describe(destination) for destination in self._destinations]
         first_destinations = [0, *accumulate(map(len, destinations))]
+        # The plan is an array of pointers to these arrays, in the order that deliver.c expects.
         parts = (places.bounds, places.stream, places.start, first_destinations, rows)
         self._plan = self._keep([self._keep(part) for part in parts])
 
@@ -61,8 +68,11 @@ class Delivery:
             raise InternalError(what="a destination has malformed spans or a malformed policy")
         starts = destination.spans[:, 0]
         sizes = destination.spans[:, 1]
-        if len(starts) > 1 and ((starts[1:] < starts[:-1]) | (starts[1:] - starts[:-1] < sizes[:-1])).any():
-            raise InternalError(what="the spans of a destination do not ascend")
+        if len(starts) > 1:
+            descends = starts[1:] < starts[:-1]
+            overlaps = starts[1:] - starts[:-1] < sizes[:-1]
+            if (descends | overlaps).any():
+                raise InternalError(what="the spans of a destination do not ascend")
         policy = self._keep(np.array(destination.policy, np.uint64)) if destination.policy else 0
         return self._keep(destination.spans), len(destination.spans), destination.pid, destination.fd, policy
 

@@ -87,6 +87,8 @@ class ChunkFetcher:
         first = read.first
         bytes_before = 0
         while first < read.last:
+            # A batch is the rows from `first` to before `last`: as many as fit, and at least one. `bounds`
+            # has their offsets in the buffer.
             fitting_count = int(np.searchsorted(ends, bytes_before + BATCH_BYTES, side="right"))
             last = max(first + 1, read.first + fitting_count)
             bounds = [0, *(ends[first - read.first : last - read.first] - bytes_before).tolist()]
@@ -97,7 +99,7 @@ class ChunkFetcher:
                 if row not in lost_rows:
                     yield row, self._chunks.data[begin:end]
             first = last
-            bytes_before = bytes_before + bounds[-1]
+            bytes_before += bounds[-1]
 
     def _fetch(self, read: PackRead) -> Bytes:
         if len(self._stored) < read.length:
@@ -152,12 +154,14 @@ class ChunkFetcher:
         chunk = self._table.ids[row : row + 1]
         damaged_location = self._index.packs[self._table.pack[row]], self._table.offset[row]
         for index_row in index.copies(chunk):
-            table = chunk_table(chunk, np.zeros(1, np.int64), index_row[None], index)
-            if table.raw[0] != len(place):  # one of the two indexes lies
+            table = chunk_table(chunk, np.zeros(1, np.int64), np.array([index_row]), index)
+            if table.raw[0] != len(place):  # one of the two indexes has a wrong size for this chunk
                 continue
             digest = index.packs[table.pack[0]]
-            same = (digest, table.offset[0]) == damaged_location
-            for backend in self._backend.replicas(pack_name(digest)) if same else [self._backend]:
+            # The damaged copy itself is worth reading again only from a replica of its pack.
+            is_damaged_copy = (digest, table.offset[0]) == damaged_location
+            backends = self._backend.replicas(pack_name(digest)) if is_damaged_copy else [self._backend]
+            for backend in backends:
                 fetcher = ChunkFetcher(backend, index, table, self._key, self._cipher, others=False)
                 with suppress(IntegrityError):
                     for _, data in fetcher.chunks(plan_reads(table, ReadLimits())[0]):

@@ -30,6 +30,6 @@ def _read(repository: Repository, name: str) -> Mapping[str, Any]:
     data = layout.read_verified(
         repository.backend, name, limit=MAX_MANIFEST_SIZE, damaged=ManifestDamagedError
     )
-    # Through the module: an agent that was upgraded while it ran holds one without this name, and must
-    # still be able to import this file.
+    # `decode_metadata` is not imported by name. An agent that was upgraded while it ran has an older
+    # `manifest` module without it, and must still be able to import this file.
     return manifest.decode_metadata(data, name, repository.cipher)

@@ -74,8 +74,11 @@ def number_chunks(ids: list[Ids]) -> list[Numbers]:
     """Replace the chunk ids of several manifests by small integers, so that equal chunks get equal integers
     across all of them. Takes one array of ids for each manifest, and returns one array of integers for each.
     """
-    _, numbers = unique_ids(np.concatenate([np.zeros((0, 4), np.uint64), *ids]))
-    return np.split(numbers, np.cumsum([len(own) for own in ids])[:-1]) if ids else []
+    if not ids:
+        return []
+    _, numbers = unique_ids(np.concatenate(ids))
+    ends = np.cumsum([len(manifest_ids) for manifest_ids in ids])
+    return np.split(numbers, ends[:-1])
 
 
 def spans(extents: Extents, numbers: Numbers) -> PageSpans:
@@ -90,35 +93,33 @@ def spans(extents: Extents, numbers: Numbers) -> PageSpans:
     return PageSpans(start, end, chunk, np.where(is_zero, 0, start))
 
 
-def relocate(found: PageSpans, places: list[Run]) -> PageSpans:
+def relocate(file_spans: PageSpans, places: list[Run]) -> PageSpans:
     """Translate ranges of pages from offsets in a stored file to the memory addresses that they were dumped
     from. The file holds the pages of the memory ranges `places`, each (address, bytes), back to back from
     offset 0.
     """
     address, size = _in_pages(places)
     offset = np.cumsum(size) - size
-    here, there, start, end = _overlaps(found.start, found.end, offset, offset + size)
-    shift = (address - offset)[there]
-    chunk = found.chunk[here]
-    base = np.where(chunk == _ZEROS, 0, found.base[here] + shift)
+    span_index, place_index, start, end = _overlaps(file_spans.start, file_spans.end, offset, offset + size)
+    shift = (address - offset)[place_index]
+    chunk = file_spans.chunk[span_index]
+    base = np.where(chunk == _ZEROS, 0, file_spans.base[span_index] + shift)
     return PageSpans(start + shift, end + shift, chunk, base)
 
 
-def restrict(found: PageSpans, runs: list[Run]) -> PageSpans:
-    """Clip the ranges of pages in `found` to the address ranges `runs`, which are (address, bytes) and
-    ascending.
-    """
+def restrict(page_spans: PageSpans, runs: list[Run]) -> PageSpans:
+    """Clip `page_spans` to the address ranges `runs`, which are (address, bytes) and ascending."""
     begin, size = _in_pages(runs)
-    here, _, start, end = _overlaps(found.start, found.end, begin, begin + size)
-    return PageSpans(start, end, found.chunk[here], found.base[here])
+    span_index, _, start, end = _overlaps(page_spans.start, page_spans.end, begin, begin + size)
+    return PageSpans(start, end, page_spans.chunk[span_index], page_spans.base[span_index])
 
 
 def merge_spans(parts: list[PageSpans]) -> PageSpans:
     """Merge several lists of page ranges, which do not overlap, into one list sorted by address."""
-    columns = {
-        f.name: np.concatenate([np.zeros(0, np.int64), *(getattr(p, f.name) for p in parts)])
-        for f in fields(PageSpans)
-    }
+    columns = {}
+    for field in fields(PageSpans):
+        arrays = [getattr(part, field.name) for part in parts]
+        columns[field.name] = np.concatenate([np.zeros(0, np.int64), *arrays])  # there may be no parts
     order = np.argsort(columns["start"])
     return PageSpans(**{name: column[order] for name, column in columns.items()})
 
@@ -134,7 +135,10 @@ def compare_pages(first: PageSpans, second: PageSpans) -> PageDiff:
     common_bytes = int((end - start).sum()) * PAGE_SIZE
     equal_bytes = int((end - start)[is_equal].sum()) * PAGE_SIZE
     return PageDiff(
-        equal_bytes, common_bytes - equal_bytes, second.nbytes - common_bytes, first.nbytes - common_bytes
+        equal_bytes=equal_bytes,
+        changed_bytes=common_bytes - equal_bytes,
+        new_bytes=second.nbytes - common_bytes,
+        gone_bytes=first.nbytes - common_bytes,
     )
 
 
@@ -160,7 +164,8 @@ def _chunk_sizes(parts: list[PageSpans]) -> dict[int, int]:
 
 def _in_pages(runs: list[Run]) -> tuple[Numbers, Numbers]:
     """Return the start addresses and the sizes of `runs`, both in pages."""
-    starts, sizes = ([run[column] // PAGE_SIZE for run in runs] for column in (0, 1))
+    starts = [start // PAGE_SIZE for start, _ in runs]
+    sizes = [nbytes // PAGE_SIZE for _, nbytes in runs]
     return np.array(starts, np.int64), np.array(sizes, np.int64)
 
 
@@ -170,6 +175,8 @@ def _overlaps(
     """Intersect two ascending sets of intervals. Return for each overlap its index in `a`, its index in `b`,
     its start and its end.
     """
+    # Cut the axis at every edge. For each piece, find the last interval of each set that starts at or before
+    # it.
     edges = np.unique(np.concatenate([a_start, a_end, b_start, b_end]))
     start = edges[:-1]
     end = edges[1:]
@@ -180,5 +187,6 @@ def _overlaps(
     b_index = b_index[inside]
     start = start[inside]
     end = end[inside]
+    # A piece is an overlap if neither of these intervals has ended before it.
     inside = (a_end[a_index] > start) & (b_end[b_index] > start)
     return a_index[inside], b_index[inside], start[inside], end[inside]

@@ -71,7 +71,10 @@ class Prefetcher:
         large one is rounded up to huge pages, because only then does the kernel align it for them.
         """
         size = int(self._table.raw[read.first : read.last].sum(dtype=np.int64))
-        return size if size < _HUGE_PAGE else size + -size % _HUGE_PAGE
+        if size < _HUGE_PAGE:
+            return size
+        padding = -size % _HUGE_PAGE
+        return size + padding
 
     def _worker(self) -> Callable[[PackRead], None]:
         repository = self._repository

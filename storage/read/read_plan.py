@@ -35,9 +35,9 @@ class ReadLimits:
         """Return the limits for reading `table` from a store that prefers reads of `read_size` bytes. Reads
         are longer than the default only if there are enough of them to keep many in flight.
         """
-        return cls(
-            min(read_size, max(cls.longest, int(table.stored.sum(dtype=np.int64)) // _LEAST_LONG_READS))
-        )
+        total_bytes = int(table.stored.sum(dtype=np.int64))
+        useful_size = max(cls.longest, total_bytes // _LEAST_LONG_READS)
+        return cls(longest=min(read_size, useful_size))
 
 
 @dataclass(frozen=True)
@@ -153,6 +153,8 @@ def plan_reads(table: ChunkTable, limits: ReadLimits) -> list[PackRead]:
         return []
     offset = table.offset.astype(np.int64)
     end = offset + table.stored
+    # Split the chunks at each new pack and each large gap. Then cut each group into reads of at most
+    # `limits.longest` bytes.
     needs_new_read = (table.pack[1:] != table.pack[:-1]) | (offset[1:] - end[:-1] > limits.gap)
     firsts = np.flatnonzero(np.concatenate([[True], needs_new_read])).tolist()
     reads = []
@@ -178,7 +180,8 @@ def wanted_chunks(streams: Sequence[Extents]) -> NDArray[np.int64]:
         (int(numbers_of_stream.max()) + 1 for numbers_of_stream in numbers if len(numbers_of_stream)),
         default=0,
     )
-    is_wanted = np.zeros(chunk_count, dtype=np.bool_)  # np.unique loads another part of numpy, for 50 ms
+    # A mask in place of np.unique, which loads another part of numpy and so takes 50 ms.
+    is_wanted = np.zeros(chunk_count, dtype=np.bool_)
     for numbers_of_stream in numbers:
         is_wanted[numbers_of_stream] = True
     return np.flatnonzero(is_wanted)
@@ -194,6 +197,8 @@ def plan_places(streams: Sequence[Extents], table: ChunkTable, chunk_count: int)
     stream = np.repeat(np.arange(len(data_extents)), [len(extents) for extents in data_extents])
     start = np.concatenate([np.zeros(0, np.uint64), *(extents["start"] for extents in data_extents)])
     chunk = np.concatenate([np.zeros(0, np.uint32), *(extents["chunk"] for extents in data_extents)])
+
+    # Sort the places by their chunk's row, and count how many each row has.
     row = row_of[chunk]
     order = np.argsort(row, kind="stable")
     bounds = np.zeros(len(table) + 1, dtype=np.int64)
@@ -204,7 +209,8 @@ def plan_places(streams: Sequence[Extents], table: ChunkTable, chunk_count: int)
 def page_runs(extents: Extents) -> tuple[RunArray, RunArray]:
     """Return the ranges of a stream's pages that hold data, and those that are all zeros."""
     runs = np.empty((len(extents), 2), np.uint64)
-    runs[:, 0], runs[:, 1] = extents["start"], extents["pages"]
+    runs[:, 0] = extents["start"]
+    runs[:, 1] = extents["pages"]
     runs[:, 1] *= PAGE_SIZE
     is_zero = extents["chunk"] == ZERO
     return runs.compress(~is_zero, axis=0), runs.compress(is_zero, axis=0)

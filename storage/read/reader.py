@@ -204,6 +204,7 @@ class TreeReader:
         streams = [self._stream(name).extents for name in sinks]
         index = self._load_index()
         table = self._locate(streams, index)
+
         destinations = []
         zero_bytes = 0
         for sink, extents in zip(sinks.values(), streams, strict=True):
@@ -213,14 +214,17 @@ class TreeReader:
                 sink.zero(zero_runs)
                 zero_bytes += int(zero_runs[:, 1].sum())
         delivery = Delivery(table, plan_places(streams, table, len(self._manifest.chunks)), destinations)
+
         prefetched = prefetcher.hand_over(table) if prefetcher else {}
-        if limits is None:  # what was prefetched is of use only with the same reads
-            limits = (
-                prefetcher.limits if prefetched and prefetcher else self._read_limits(table, threads, memory)
-            )
+        if limits is None:
+            if prefetcher and prefetched:  # what was prefetched is of use only with the same reads
+                limits = prefetcher.limits
+            else:
+                limits = self._read_limits(table, threads, memory)
         reads = plan_reads(table, limits)
-        # Decoded reads go first, so that their memory is free before the sinks need all of theirs.
+        # Prefetched reads go first, so that their memory is free before the sinks need all of theirs.
         tasks = sorted(reads, key=lambda read: read not in prefetched)
+
         meter = ProgressCounter(progress, zero_bytes + delivery.bytes_of(slice(0, len(table))))
         if zero_bytes:
             meter.add(zero_bytes)
@@ -231,14 +235,16 @@ class TreeReader:
 
         longest = max((read.length for read in reads), default=0)
         fetchers = max(threads, _MIN_FETCHERS)
-        free_buffers: list[NDArray[np.uint8]] = []  # the buffers that no read uses at present
-        window = TimedRequestWindow(
-            max(fetchers, min(downloads, memory // max(longest, 1) - threads)), first_downloads
-        )
+        free_buffers: list[NDArray[np.uint8]] = []
+        affordable_downloads = memory // max(longest, 1) - threads  # each worker thread holds a read too
+        most_downloads = max(fetchers, min(downloads, affordable_downloads))
+        window = TimedRequestWindow(most_downloads, first_downloads)
 
         def fetch(read: PackRead) -> _Fetched:
-            if read in prefetched and (chunks := prefetched.pop(read).result()) is not None:
-                return read, chunks.data, None
+            if read in prefetched:
+                chunks = prefetched.pop(read).result()
+                if chunks is not None:  # else the prefetch has failed, and the read is repeated
+                    return read, chunks.data, None
             try:
                 buffer = free_buffers.pop()
             except IndexError:
@@ -279,7 +285,8 @@ class TreeReader:
         """
         read_size = self._repository.backend.read_size
         if memory:
-            read_size = min(read_size, max(ReadLimits.longest, memory // (2 * max(threads, _MIN_FETCHERS))))
+            reads_in_memory = 2 * max(threads, _MIN_FETCHERS)
+            read_size = min(read_size, max(ReadLimits.longest, memory // reads_in_memory))
         return ReadLimits.of(table, read_size)
 
     def _stream(self, name: str) -> ManifestStream:
@@ -308,7 +315,7 @@ class TreeReader:
         search.in_locations(self._ref)
         search.in_index()
         if len(search.missing) and search.repository is not repository:
-            # Rather the marked packs of the tree's own folders than the index of a whole large repository.
+            # Try the marked packs of the tree's own folders before loading a large repository's whole index.
             search = ChunkSearch(search.repository, self._manifest)
             search.in_index()
         if len(search.missing):
@@ -331,10 +338,12 @@ class TreeReader:
         numbers = wanted_chunks(streams)
         rows = index.find(ids[numbers])
         missing = numbers[rows < 0]
-        if len(missing) and index.unread:  # the snapshot may be whole, and must not be marked as bad
+        # If a read of the index has failed, the snapshot may be intact, and must not be marked as bad.
+        if len(missing) and index.unread:
             raise index.unread
         if len(missing):
             raise ChunkMissingError(name=self._name, count=len(missing), chunk=id_hex(ids[missing[0]]))
+
         table = chunk_table(ids, numbers, rows, index)
         for pack in sorted(set(table.pack.tolist())):
             if index.is_lost(pack):

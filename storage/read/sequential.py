@@ -86,6 +86,7 @@ def plan_steps(
     cache_room = limits.kept
     position = 0
     while position < len(order):
+        # Gather the next group. `fetch` is an ordered set of its chunks that are not cached.
         fetch: dict[int, None] = {}
         drop: list[int] = []
         nbytes = 0
@@ -100,6 +101,8 @@ def plan_steps(
             position += 1
         cached.difference_update(drop)
         cache_room += sum(bytes_of[number] for number in drop)
+
+        # Cache the fetched chunks that a later group needs, as far as there is room.
         stay = []
         for number in fetch:
             if last_use[number] >= position and bytes_of[number] <= cache_room:
@@ -175,14 +178,14 @@ class SequentialReader:
         for number, step in enumerate(self._steps):
             current_reads = next_reads
             next_reads = self._begin(self._steps[number + 1]) if number + 1 < len(self._steps) else []
-            while current_reads:  # nothing else holds what they bring
+            while current_reads:  # popped, so that no future keeps its chunks alive
                 in_memory.update(current_reads.pop().result())
             for use in self._uses[position : step.stop].tolist():
                 yield in_memory[use]
             position = step.stop
             for chunk in step.drop:
                 del in_memory[chunk]
-            for chunk in step.stay:  # or it would keep all that were read with it
+            for chunk in step.stay:  # a view would keep the buffer of its whole read alive
                 in_memory[chunk] = in_memory[chunk].copy()
 
     def _begin(self, step: ReadAheadStep) -> list[Future[dict[int, _Chunk]]]:
@@ -219,6 +222,7 @@ class _StreamPages:
         """How many bytes of the current chunk or run of zero pages were delivered; `_end` is its length."""
 
     def runs(self) -> list[Run]:
+        """Return the stream's ranges of pages, with adjacent extents joined."""
         start = self._extents["start"].astype(np.uint64)
         end = start + self._extents["pages"].astype(np.uint64) * np.uint64(PAGE_SIZE)
         begins_run = np.ones(len(start), dtype=np.bool_)
@@ -228,7 +232,8 @@ class _StreamPages:
         return list(zip(start[first].tolist(), (ends - start[first]).tolist(), strict=True))
 
     def read_into(self, start: int, buffer: memoryview) -> None:
-        filled, target = 0, np.frombuffer(buffer, np.uint8)  # numpy copies without the GIL
+        target = np.frombuffer(buffer, np.uint8)  # numpy copies without the GIL
+        filled = 0
         while filled < len(buffer):
             if self._position == self._end:
                 pages, chunk = next(self._pieces)

@@ -46,13 +46,16 @@ def divide(reader: TreeReader, ref: ManifestRef, names: Sequence[str], count: in
     pages_by_pack = np.zeros(len(index.packs))
     for extents in data_extents.values():
         pages_by_pack += np.bincount(pack_of_chunk[extents["chunk"]], extents["pages"], len(pages_by_pack))
-    part_of_pack = (
-        (np.cumsum(pages_by_pack) - pages_by_pack / 2) * count / max(pages_by_pack.sum(), 1)
-    ).astype(np.int64)
+
+    # Lay the packs end to end, and cut that line into `count` equal parts. A pack goes where its middle is.
+    middles = np.cumsum(pages_by_pack) - pages_by_pack / 2
+    part_of_pack = (middles * count / max(pages_by_pack.sum(), 1)).astype(np.int64)
+
     parts = []
     for part in np.unique(part_of_pack[pages_by_pack > 0]):
         has_pack = (part_of_pack == part) & (pages_by_pack > 0)
         has_chunk = has_pack[pack_of_chunk]
+        # A part's manifest lists only its own chunks, so they get new numbers.
         new_numbers = np.cumsum(has_chunk) - 1
         streams = {}
         for name, extents in data_extents.items():

@@ -30,10 +30,19 @@ Buffer = NDArray[np.uint8]
 
 _cut = LIBRARY.cw_cut
 _cut.restype = ctypes.c_size_t
-_cut.argtypes = [*3 * [ctypes.c_void_p], ctypes.c_size_t, ctypes.c_bool, *3 * [ctypes.c_void_p]]
+_cut.argtypes = [
+    ctypes.c_void_p,  # the chunker's state
+    ctypes.c_void_p,  # the batch's buffer
+    ctypes.c_void_p,  # its runs of pages
+    ctypes.c_size_t,  # their number
+    ctypes.c_bool,  # whether no adjacent pages follow
+    ctypes.c_void_p,  # out: the extents
+    ctypes.c_void_p,  # out: the chunks' entries
+    ctypes.c_void_p,  # out: the number of chunks
+]
 _hash = LIBRARY.cw_hash
 _hash.restype = ctypes.c_bool
-_hash.argtypes = [*3 * [ctypes.c_void_p], ctypes.c_size_t]
+_hash.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t]
 
 
 class BatchBuffer:
@@ -59,8 +68,11 @@ class Chunker:
 
     def __init__(self, params: ChunkerParams, nbytes: int = 0) -> None:
         self._carry = page_buffer(params.maximum)
-        sizes = params.average_for(nbytes) // PAGE_SIZE, params.maximum // PAGE_SIZE
-        self._state = (ctypes.c_uint64 * 6)(params.seed, *sizes, 0, 0, self._carry.ctypes.data)
+        average_pages = params.average_for(nbytes) // PAGE_SIZE
+        maximum_pages = params.maximum // PAGE_SIZE
+        self._state = (ctypes.c_uint64 * 6)(
+            params.seed, average_pages, maximum_pages, 0, 0, self._carry.ctypes.data
+        )
         """`struct cw_chunker` of native/storage/cut.c."""
 
     def cut(self, buffer: BatchBuffer, runs: Sequence[Run], *, last: bool) -> tuple[bytes, Frames]:
@@ -69,14 +81,15 @@ class Chunker:
 
         :param last: no adjacent pages follow. Otherwise an unfinished chunk is left to the next call.
         """
-        table = array("Q", chain.from_iterable(runs))
-        chunks = ctypes.c_size_t()
-        if sum(table[1::2]) > len(buffer.pages):
+        run_table = array("Q", chain.from_iterable(runs))  # address, size, address, size, ...
+        if sum(run_table[1::2]) > len(buffer.pages):
             raise InternalError(what="a batch does not fit into its buffer")
-        results = address(buffer.extents), address(buffer.entries), ctypes.byref(chunks)
-        found = _cut(self._state, address(buffer.data), table.buffer_info()[0], len(runs), last, *results)
-        extents = bytes(buffer.extents[: found * np.dtype(EXTENT).itemsize])
-        return extents, Frames(buffer.data, buffer.entries[: chunks.value * ENTRY_SIZE])
+        runs_address, _ = run_table.buffer_info()
+        chunk_count = ctypes.c_size_t()
+        outputs = address(buffer.extents), address(buffer.entries), ctypes.byref(chunk_count)
+        extent_count = _cut(self._state, address(buffer.data), runs_address, len(runs), last, *outputs)
+        extents = bytes(buffer.extents[: extent_count * np.dtype(EXTENT).itemsize])
+        return extents, Frames(buffer.data, buffer.entries[: chunk_count.value * ENTRY_SIZE])
 
 
 def compute_ids(chunks: Frames, key: bytes) -> list[bytes]:
@@ -88,6 +101,7 @@ def compute_ids(chunks: Frames, key: bytes) -> list[bytes]:
 
 def extent_bytes(extents: bytes) -> int:
     """Return the size of all pages in `extents`, as `Chunker.cut` returns them."""
+    # An extent is four 32-bit words, of which the third is its number of pages.
     return sum(memoryview(extents).cast("I")[2::4]) * PAGE_SIZE
 
 
@@ -147,8 +161,9 @@ class StreamState:
 
     def stored(self) -> StoredStream:
         """Return the stream's runs of pages and chunk ids in address order. Call it once all is in packs."""
-        extents, ids = (
-            bytearray().join(parts[self.wrapped :] + parts[: self.wrapped])
-            for parts in (self.extents, self.ids)
-        )
+        extents = self._in_address_order(self.extents)
+        ids = self._in_address_order(self.ids)
         return StoredStream(self.name, self.size, np.frombuffer(extents, EXTENT), ids_from_bytes(ids))
+
+    def _in_address_order(self, by_batch: list[bytes]) -> bytearray:
+        return bytearray().join(by_batch[self.wrapped :] + by_batch[: self.wrapped])

@@ -13,8 +13,12 @@ from cw_snapshot.storage.format.native import LIBRARY, address
 from cw_snapshot.storage.interfaces import Claim
 
 _add_ids = LIBRARY.cw_add_ids
-_add_ids.restype = _SIZE = ctypes.c_size_t
+_SIZE = ctypes.c_size_t
+_add_ids.restype = _SIZE
 _add_ids.argtypes = (ctypes.c_void_p, _SIZE, ctypes.c_void_p, _SIZE, _SIZE, ctypes.c_void_p)
+
+_CLAIM_BY_FLAG = (Claim.PEER, Claim.YOURS)
+"""The answer for an id that was there before (0), and for a new one (1)."""
 
 
 class ClaimedChunks:
@@ -34,15 +38,22 @@ class ClaimedChunks:
         is_new = bytearray(len(ids) // ID_BYTES)
         with self._lock:
             count = len(self._ids) // ID_BYTES
+            # The table is kept at most half full. It grows to a power of two, and all ids are entered again.
             needed_slots = 2 * (count + len(is_new))
             if needed_slots > len(self._slots):
                 self._slots = np.zeros(1 << (needed_slots - 1).bit_length(), np.uint32)
                 self._add(0, count, None)
             self._ids += ids
-            del self._ids[self._add(count, len(is_new), address(is_new)) * ID_BYTES :]
+            distinct_count = self._add(count, len(is_new), address(is_new))
+            del self._ids[distinct_count * ID_BYTES :]
         return bytes(is_new)
 
     def _add(self, count: int, added: int, is_new: int | None) -> int:
+        """Enter into the hash table the `added` ids that follow the first `count` of `_ids`. The new ones
+        move up to close the gaps of the others. Return the number of distinct ids.
+
+        :param is_new: the address of one byte for each added id, or None.
+        """
         slots = self._slots
         return int(_add_ids(address(slots.data), len(slots), address(self._ids), count, added, is_new))
 
@@ -52,4 +63,4 @@ class ClaimedChunks:
 
 def to_claims(new: bytes) -> list[Claim]:
     """Convert the result of `ClaimedChunks.add` to a broker's answers."""
-    return list(map((Claim.PEER, Claim.YOURS).__getitem__, new))
+    return [_CLAIM_BY_FLAG[flag] for flag in new]

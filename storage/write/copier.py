@@ -89,6 +89,7 @@ class SnapshotCopier:
         groups = [group for group in _groups_of(commit) if group[0] not in shared]
         manifest_by_tree = {tree: copy for tree, (copy, _) in shared.items()}
         is_take = kind_of(commit) is EntryKind.SNAPSHOT
+
         for number, group in enumerate(groups):
             claimed = LocalBroker(ChunkIndex(()))
             for tree in group:
@@ -105,6 +106,7 @@ class SnapshotCopier:
                     checks.packs_exist &= writer.packs_unmarked()
                 checks.packs_exist &= writer.packs_exist()
                 stats = stats.plus(writer.stats)
+
         refs = [manifest_by_tree[tree] for tree in sorted(manifest_by_tree)]
         nodes = node_manifests([node.node for node in commit.nodes], refs, groups)
         new_commit = replace(commit, nodes=nodes, indexes=tuple(ref.index for ref in refs if ref.index))
@@ -133,15 +135,26 @@ class SnapshotCopier:
         """
         if kind_of(commit) is not EntryKind.WEIGHTS:
             return {}
-        if previous is not None and commit.nodes and commit.nodes[0].digest not in self._copies:
+        if not commit.nodes:
+            return {}
+        if previous is not None and commit.nodes[0].digest not in self._copies:
             with suppress(IntegrityError, SnapshotNotFoundError):
                 self._note_copy(self._source.read_commit(previous.ref), previous)
-        digests = enumerate(node.digest for node in commit.nodes)
-        found = {tree: self._copies[digest] for tree, digest in digests if digest in self._copies}
-        sound = set(filter(self._is_sound, {holder for _, holder in found.values()}))
-        return {tree: copy for tree, copy in found.items() if copy[1] in sound}
+
+        copies = {
+            tree: self._copies[node.digest]
+            for tree, node in enumerate(commit.nodes)
+            if node.digest in self._copies
+        }
+        # A copy counts only while the entry that holds it exists, and is not marked as bad.
+        holders = {holder for _, holder in copies.values()}
+        sound_holders = {holder for holder in holders if self._is_sound(holder)}
+        return {
+            tree: (manifest, holder) for tree, (manifest, holder) in copies.items() if holder in sound_holders
+        }
 
     def _note_copy(self, original: Commit, copy: Commit) -> None:
+        """Remember the trees of a copied version of weights, so that later versions can share them."""
         names = [node.node for node in original.nodes]
         if kind_of(original) is EntryKind.WEIGHTS and names == [node.node for node in copy.nodes]:
             for original_tree, copied_tree in zip(original.nodes, copy.nodes, strict=True):
@@ -160,7 +173,8 @@ class SnapshotCopier:
 
 def _groups_of(commit: Commit) -> list[list[int]]:
     """Return the numbers of the trees that share their chunks in the copy: as in the take, if known."""
-    if kind_of(commit) is not EntryKind.SNAPSHOT:  # each is read, and in weights kept, without the others
+    # A tree of a checkpoint or of weights is read without the others. In weights it may also outlive them.
+    if kind_of(commit) is not EntryKind.SNAPSHOT:
         return [[tree] for tree in range(len(commit.nodes))]
     groups: dict[object, list[int]] = {}
     for tree, node in enumerate(commit.nodes):

@@ -80,7 +80,7 @@ class IndexWriter:
         if not packs:
             return None
         digest = self._put(encode_index(packs, self._cipher), self._prefix)
-        # Only now: other snapshots may rely on these packs already.
+        # The interim objects go only after that write, since other snapshots may already rely on their packs.
         self._try_to_delete([self._prefix + interim for interim in self._interim])
         return digest
 

@@ -35,6 +35,8 @@ searches the index for chunks that have moved only if that is faster than to sto
 """
 _SMALL_INDEX = 1 << 20
 """The size in bytes of all index objects up to which a search is always worth it."""
+_USUAL_GROUP_SIZE = 8
+_FOLDER_PRIME = 257
 
 
 @dataclass(frozen=True)
@@ -55,10 +57,15 @@ class TreeHistory:
         """The folder for the tree's new packs in a large repository. The trees of a group have the same
         folder, because they rely on each other's packs.
         """
-        # As if the groups were of consecutive trees. The first trees of replicas crowd into few folders.
-        first = min(self.group, default=self.tree) if self.group_number is None else 8 * self.group_number
+        if self.group_number is None:
+            first_tree = min(self.group, default=self.tree)
+        else:
+            # Count as if each group had consecutive trees. With groups of replicas, the real first trees
+            # would crowd into few folders.
+            first_tree = _USUAL_GROUP_SIZE * self.group_number
+        job_offset = blake3(self.job.encode()).digest()[0]
         # Modulo a prime, so that groups of eight consecutive trees get different folders.
-        number = blake3(self.job.encode()).digest()[0] + first % 257
+        number = job_offset + first_tree % _FOLDER_PRIME
         return layout.FOLDERS[number % len(layout.FOLDERS)]
 
 
@@ -68,10 +75,13 @@ def previous_commit(repository: Repository, job: str, preferred: str = "") -> Co
     id: to know the true order, all the job's commits would have to be read.
     """
     refs = repository.list_snapshots(job)
-    for ref in [ref for ref in refs if ref.snapshot == preferred] or refs[-1:]:
-        with suppress(IntegrityError, SnapshotNotFoundError):
-            return repository.read_commit(ref)
-    return None
+    if not refs:
+        return None
+    chosen = next((ref for ref in refs if ref.snapshot == preferred), refs[-1])
+    try:
+        return repository.read_commit(chosen)
+    except (IntegrityError, SnapshotNotFoundError):
+        return None
 
 
 def tree_of(commit: Commit | None, tree: int) -> ManifestRef | None:
@@ -105,14 +115,16 @@ class KnownChunks:
             return self._others.claim(ids)
         answers = [Claim.KNOWN] * len(ids)
         if unknown:
-            for at, answer in zip(unknown, self._others.claim([ids[at] for at in unknown]), strict=True):
-                answers[at] = answer
+            other_answers = self._others.claim([ids[position] for position in unknown])
+            for position, answer in zip(unknown, other_answers, strict=True):
+                answers[position] = answer
         return answers
 
     def packs_with(self, chunks: Ids) -> list[IndexedPack]:
         """Return the packs on which a tree with these chunks relies."""
         rows = self._index.find(chunks)
-        return self._index.indexed_packs(np.unique(self._index.locations(rows[rows >= 0]).pack).tolist())
+        pack_numbers = np.unique(self._index.locations(rows[rows >= 0]).pack)
+        return self._index.indexed_packs(pack_numbers.tolist())
 
     def _reusable_packs(self, history: TreeHistory) -> list[IndexedPack]:
         # The trash first: a prune deletes packs before their entry, so a pack that was marked is either in
@@ -127,6 +139,7 @@ class KnownChunks:
                 packs = self._packs_of(previous, marked)
                 committed = {previous.locations, *previous.peers}
                 hints = [name for name in hints if layout.digest_of(name) not in committed]
+
         hinted: dict[str, IndexedPack] = {}
         for name in hints:
             with suppress(IntegrityError):
@@ -140,12 +153,19 @@ class KnownChunks:
         ]
 
     def _is_in_own_folder(self, pack: IndexedPack) -> bool:
-        """What lies in a former folder is stored again, once. Else each prune there would read the tree."""
+        """Return whether a pack is in the tree's present folder, or the repository is not large.
+
+        Chunks in a former folder are stored again, once. Otherwise each prune of that folder would have to
+        read this tree.
+        """
         return not self._repository.config.large or layout.folder_of_pack(pack.digest) == self.folder
 
     def _list_hints(self, history: TreeHistory) -> list[str]:
-        prefixes = (layout.hints_prefix(history.job, tree) for tree in {history.tree, *history.group})
-        names = [found.name for prefix in prefixes for found in self._repository.backend.list(prefix)]
+        """Return the names of the whole group's hints, and note this tree's own in `old_hints`."""
+        names: list[str] = []
+        for tree in {history.tree, *history.group}:
+            prefix = layout.hints_prefix(history.job, tree)
+            names += [hint.name for hint in self._repository.backend.list(prefix)]
         self.old_hints = [name for name in names if name.startswith(self.hints_prefix)]
         return names
 

@@ -29,6 +29,7 @@ _SLOW_UPLOAD_SECONDS = 1.0
 """An upload that takes longer shows that the link to the store is saturated. On a free link, a pack of 32 MiB
 takes 0.4 s to reach S3. Larger packs get more time in proportion.
 """
+_USUAL_PACK_SIZE = 32 << 20
 _READY_SHARE = 0.25
 """Full packs that may wait for each upload in flight, so that the next begins when one ends."""
 
@@ -90,7 +91,7 @@ class PackUploader:
         self._buffers = buffers
         self._cipher = cipher
         self._target = target
-        self._slow_seconds = _SLOW_UPLOAD_SECONDS * max(1, target / (32 << 20))
+        self._slow_seconds = _SLOW_UPLOAD_SECONDS * max(1, target / _USUAL_PACK_SIZE)
         self._max_entries = max_entries
         self._open: dict[str, _OpenPack] = {}
         self._stored: list[IndexedPack] = []
@@ -134,11 +135,13 @@ class PackUploader:
         buffers, or they slow each other down.
         """
         with self._monitor.changed:
-            return len(self._pending) > 1 and (
-                len(self._pending) > self._window.size
-                or not self._may_open()
-                or time.monotonic() - next(iter(self._pending.values())) > self._slow_seconds
-            )
+            if len(self._pending) <= 1:
+                return False
+            packs_wait_for_uploader = len(self._pending) > self._window.size
+            if packs_wait_for_uploader or not self._may_open():
+                return True
+            oldest_closed_at = next(iter(self._pending.values()))
+            return time.monotonic() - oldest_closed_at > self._slow_seconds
 
     def finish(self) -> list[IndexedPack]:
         """Close the open packs, wait until all packs are durable, and return them."""
@@ -163,7 +166,9 @@ class PackUploader:
                 filled = self._monitor.condition()
                 self._open[lane] = _OpenPack(buffer, self._cipher, self._target, self._max_entries, filled)
             elif self._no_upload_pending():
-                self._close_pack(max(self._open, key=lambda other: self._open[other].builder.size))
+                # Open packs hold all buffers, so waiting would never end.
+                fullest_lane = max(self._open, key=lambda other: self._open[other].builder.size)
+                self._close_pack(fullest_lane)
             else:
                 self._monitor.wait(
                     lambda: lane in self._open or self._may_open() or self._no_upload_pending()
@@ -172,11 +177,12 @@ class PackUploader:
 
     def _may_open(self) -> bool:
         """Return whether there is a buffer for another pack, and the backlog or the link has use for it."""
-        return self._buffers.available and (
-            self._backlog is None
-            or self._pending_bytes < self._backlog
-            or len(self._pending) <= self._window.size * (1 + _READY_SHARE)
-        )
+        if not self._buffers.available:
+            return False
+        if self._backlog is None or self._pending_bytes < self._backlog:
+            return True
+        # Beyond the backlog, only as many packs as keep the uploads busy.
+        return len(self._pending) <= self._window.size * (1 + _READY_SHARE)
 
     def _no_upload_pending(self) -> bool:
         return self._buffers.taken == len(self._open)

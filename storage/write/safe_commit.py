@@ -110,12 +110,16 @@ def _create_safely(
     late = trash.boot_clock() - trash_read_at > trash.trusted_seconds()
     if late or not _seems_intact(repository, relied_on, nodes, indexes):
         trash_read_at = _recheck(repository, nodes)
+
     ref = create()
     # Everything may have been paused at exactly that moment, or taken and restored much later.
-    paused = watch.late or trash.boot_clock() - trash_read_at > trash.trusted_seconds()
-    if ref is not None and (
-        paused or (may_be_freed and not _seems_intact(repository, relied_on, nodes, indexes))
-    ):
+    was_paused = watch.late or trash.boot_clock() - trash_read_at > trash.trusted_seconds()
+    if ref is None:  # the commit is somebody else's, and not ours to delete
+        return
+    must_recheck = was_paused
+    if may_be_freed and not was_paused:
+        must_recheck = not _seems_intact(repository, relied_on, nodes, indexes)
+    if must_recheck:
         try:
             _recheck(repository, nodes)
         except CwError as error:
@@ -133,7 +137,7 @@ def _seems_intact(
     if not relied_on.packs_exist:
         return False
     # A prune that has deleted packs since a node looked has also marked or deleted the node's manifest.
-    # That of a folder touches no manifest, and leaves a note instead.
+    # The prune of a single folder touches no manifest, and leaves a note instead (`trash.note_hurry`).
     digests = {node.digest for node in nodes}
     marked = trash.MarkedPacks(repository.backend, repository.cipher)
     if any(map(marked.has_manifest, digests)) or marked.was_hurried():
@@ -152,7 +156,7 @@ def _packs_exist(repository: Repository, index: ChunkIndex, indexes: Sequence[st
     with ThreadPoolExecutor(REQUEST_THREADS) as pool:
         try:
             written_packs = list(pool.map(packs_in, indexes))
-        except IntegrityError:  # a prune has merged one with others, perhaps
+        except IntegrityError:  # a prune may have merged the index object with others
             return False
     needed = {*index.live_packs, *chain.from_iterable(written_packs)}
     return needed <= repository.list_packs().keys()

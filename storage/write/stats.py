@@ -29,4 +29,5 @@ class WriteStats:
     new_chunks: int = 0
 
     def plus(self, other: WriteStats) -> WriteStats:
+        """Return the sum of both, field by field."""
         return WriteStats(*map(add, vars(self).values(), vars(other).values()))

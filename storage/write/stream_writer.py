@@ -13,6 +13,7 @@ manifest.
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -119,7 +120,6 @@ def divide_memory(budget: int, sizes: WriterSizes, params: ChunkerParams, thread
     compressing threads can't use that many buffers. The rest goes to packs, which queue up when the store is
     slow.
 
-
     :raises MemoryBudgetError: not even the minimum fits.
     """
     batch_bytes = _batch_cost(sizes, params)
@@ -127,10 +127,20 @@ def divide_memory(budget: int, sizes: WriterSizes, params: ChunkerParams, thread
     packs = max(2, min(budget // 2, budget - 2 * batch_bytes) // pack_bytes)
     batches = (budget - packs * pack_bytes) // batch_bytes
     if batches < 2:
-        needed = least_memory(sizes, params)
-        raise MemoryBudgetError(given=budget >> 20, needed=-(-needed >> 20))
+        needed_mib = math.ceil(least_memory(sizes, params) / (1 << 20))
+        raise MemoryBudgetError(given=budget >> 20, needed=needed_mib)
     batches = min(batches, threads + _SPARE_BATCHES)
     return BufferCounts(batches=batches, packs=(budget - batches * batch_bytes) // pack_bytes)
+
+
+def _end_address(runs: Sequence[Run]) -> int:
+    start, nbytes = runs[-1]
+    return start + nbytes
+
+
+def _flags_of(claims: Sequence[Claim], answer: Claim) -> Iterator[bool]:
+    """Yield for each claim whether it is `answer`. Built-in iterators do that without a loop in Python."""
+    return map(is_, claims, repeat(answer))
 
 
 @dataclass(frozen=True)
@@ -140,7 +150,7 @@ class _Batch:
     chunker: Chunker
     runs: Sequence[Run]
     last: bool
-    """Whether the pages that are read next are not the ones behind these."""
+    """Whether this batch ends the stream, or the part before reading wraps around. No chunk continues."""
     buffer: BatchBuffer
     source: PageSource | None
     """Where the worker must read the pages; None if they are in `buffer` already."""
@@ -210,7 +220,7 @@ class StreamWriter:
         self._packs: BufferPool[Buffer] = BufferPool(
             monitor, lambda: np.empty(pack_size, np.uint8), counts.packs
         )
-        self._lanes = PackUploader(
+        self._uploader = PackUploader(
             monitor,
             repository.backend.with_cancellation(monitor.failed),
             self._packs,
@@ -283,6 +293,7 @@ class StreamWriter:
                     self._read(stream, source, begin)
                 source.finish()
             except StoppedError:
+                # If our own source has failed in a worker, raise that error and not the `StoppedError`.
                 error = stream.read_error
                 if error and error is self._monitor.failure:
                     raise error from error.__cause__
@@ -308,7 +319,7 @@ class StreamWriter:
                 self._batches.close()
                 self._workers.join()
                 self._monitor.check()
-                packs = self._lanes.finish()
+                packs = self._uploader.finish()
                 return StoredStreams([stream.stored() for stream in self._streams], packs)
         finally:
             self.close()
@@ -319,7 +330,7 @@ class StreamWriter:
             self._monitor.fail(StoppedError(what="storing the tree was aborted."), reported=True)
             self._finished = True
         self._workers.join()
-        self._lanes.join()
+        self._uploader.join()
 
     # --- the stages -------------------------------------------------------------------------
 
@@ -344,10 +355,10 @@ class StreamWriter:
         chunker = Chunker(self._params, pages * PAGE_SIZE)
         workers_read = pages * PAGE_SIZE > unit and getattr(source, "reads_in_any_order", False)
         for part in (later, earlier):
-            stream.wrapped = stream.submitted
+            stream.wrapped = stream.submitted  # in the end, the number of batches of `later`
             for pieces in read_units(part, unit):
                 buffer = self._buffers.take()
-                last = sum(pieces[-1]) == sum(part[-1])
+                last = _end_address(pieces) == _end_address(part)
                 if not workers_read:
                     buffer.read(source, pieces)
                 source_for_worker = source if workers_read else None
@@ -355,7 +366,7 @@ class StreamWriter:
                     _Batch(stream, stream.submitted, chunker, pieces, last, buffer, source_for_worker)
                 )
                 stream.submitted += 1
-        if workers_read:
+        if workers_read:  # a batch is cut only after it has been read
             stream.cutting.wait(stream.submitted)
 
     def _chunk_worker(self) -> Callable[[_Batch], None]:
@@ -378,12 +389,13 @@ class StreamWriter:
         claims = self._broker.claim(ids) if ids else ()
         if len(claims) != len(ids):
             raise ValueError(f"{len(claims)} answers came for {len(ids)} claimed chunks")
-        frames = chunks.select(map(is_, claims, repeat(Claim.YOURS)))
-        compressor.compress(frames, self._compression.effort(uploads_wait=self._lanes.backlogged))
+        frames = chunks.select(_flags_of(claims, Claim.YOURS))
+        compressor.compress(frames, self._compression.effort(uploads_wait=self._uploader.backlogged))
+
         seen_bytes = extent_bytes(extents)
         data_bytes = sum(chunks.sizes("raw"))
         new_bytes = sum(frames.sizes("raw"))
-        known_bytes = sum(compress(chunks.sizes("raw"), map(is_, claims, repeat(Claim.KNOWN))))
+        known_bytes = sum(compress(chunks.sizes("raw"), _flags_of(claims, Claim.KNOWN)))
         self._count(
             WriteStats(
                 seen_bytes=seen_bytes,
@@ -400,17 +412,17 @@ class StreamWriter:
         stream.packing.wait(batch.turn)
         stream.extents.append(extents)
         stream.ids.append(b"".join(ids))
-        self._lanes.append(stream.lane, frames, placed=stream.packing.end)
+        self._uploader.append(stream.lane, frames, placed=stream.packing.end)
         self._buffers.give(batch.buffer)
 
     @contextmanager
     def _using_source(self, stream: StreamState) -> Iterator[None]:
         """Keep `add_stream` from returning during the block, since its caller then closes the source.
 
-        :raises StoppedError: the writer has failed, so it may have returned already.
+        :raises StoppedError: the writer has failed, so `add_stream` may have returned already.
         """
         with self._monitor.changed:
-            self._monitor.wait(lambda: True)
+            self._monitor.wait(lambda: True)  # raises after a failure
             stream.readers += 1
         try:
             yield

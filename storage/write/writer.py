@@ -90,14 +90,14 @@ class TreeWriter:
         if probe:
             self._backend.check_writable()
         self._repository = repository
-        self._begun = trash.boot_clock()
+        self._started_at = trash.boot_clock()
         sizes = sizes or WriterSizes()
-        self._known = broker if isinstance(broker, KnownChunks) else None
-        hints = self._known.hints_prefix if self._known else ""
+        self._known_chunks = broker if isinstance(broker, KnownChunks) else None
+        hints = self._known_chunks.hints_prefix if self._known_chunks else ""
         self.folder = ""
         """In a large repository, the folder of the tree's new packs."""
         if repository.config.large:
-            self.folder = self._known.folder if self._known else secrets.choice(layout.FOLDERS)
+            self.folder = self._known_chunks.folder if self._known_chunks else secrets.choice(layout.FOLDERS)
         self._indexes = IndexWriter(
             self._backend, repository.cipher, least=2 * sizes.pack_target, hints=hints, folder=self.folder
         )
@@ -173,13 +173,15 @@ class TreeWriter:
         or 0 if that is not known. Call it after `finish` and before `packs_exist`, because a deleted pack has
         no mark either.
         """
-        seconds = trash.boot_clock() - self._begun
+        seconds = trash.boot_clock() - self._started_at
         if seconds < _SLOW_SECONDS:
             return 0.0
         return seconds if self.packs_unmarked() else 0.0
 
     def packs_unmarked(self) -> bool:
-        """Return whether none of the tree's packs is marked for deletion. Call it as `unmarked_after`."""
+        """Return whether none of the tree's packs is marked for deletion. Call it after `finish` and before
+        `packs_exist`.
+        """
         marked = trash.MarkedPacks(self._backend, self._repository.cipher)
         return not any(layout.digest_of(name) in marked for name in self.needed_packs)
 
@@ -208,6 +210,7 @@ class TreeWriter:
         packs: Sequence[IndexedPack],
         index: str | None,
     ) -> ManifestRef:
+        # The manifest lists each chunk once, and the extents refer to it by its number in that list.
         ids = [stream.ids for stream in stored]
         chunks, numbers = unique_ids(np.concatenate(ids) if ids else np.zeros((0, 4), np.uint64))
         streams = {}
@@ -217,9 +220,14 @@ class TreeWriter:
             extents["chunk"][extents["chunk"] != ZERO] = numbers[position : position + len(stream.ids)]
             streams[stream.name] = ManifestStream(stream.name, stream.size, join_zero_extents(extents))
             position += len(stream.ids)
-        packs = [*packs, *(self._known.packs_with(chunks) if self._known else ())]
+
+        if self._known_chunks:
+            packs = [*packs, *self._known_chunks.packs_with(chunks)]
         self.needed_packs = {layout.pack_name(pack.digest): pack.size for pack in packs}
-        locations = self._indexes.write_locations(packs, self._known.old_hints if self._known else ())
+        locations = self._indexes.write_locations(
+            packs, self._known_chunks.old_hints if self._known_chunks else ()
+        )
+
         metadata_digest = None
         if len(chunks) >= LARGE_MANIFEST:
             metadata_digest, _ = self._put(layout.metadata_name, Manifest(metadata, {}, chunks[:0]))
@@ -229,10 +237,11 @@ class TreeWriter:
         )
 
     def _folders_of(self, packs: Sequence[IndexedPack], chunks: Ids) -> frozenset[str] | None:
-        """Return `ManifestRef.folders`. Any broker but `KnownChunks` may have vouched for a chunk in a pack
-        of which we know nothing.
-        """
-        if not self.folder or not (self._known or ChunkIndex(packs).contains(chunks).all()):
+        """Return the folders that the tree relies on, or None if they are unknown (`ManifestRef.folders`)."""
+        if not self.folder:  # not a large repository
+            return None
+        # Any broker but `KnownChunks` may have vouched for a chunk in a pack of which we know nothing.
+        if not self._known_chunks and not ChunkIndex(packs).contains(chunks).all():
             return None
         return frozenset(layout.folder_of_pack(pack.digest) for pack in packs)
 
