@@ -75,8 +75,8 @@ class Chain:
     def keyframe_due(self) -> bool:
         """Whether the patches weigh half of a keyframe, or are too many."""
         keyframe, *patches = self.links
-        most = min(MAX_PATCHES, _MAX_MANIFESTS // len(keyframe.nodes))
-        return len(patches) >= most or 2 * sum(patch.nbytes for patch in patches) > keyframe.nbytes
+        max_patches = min(MAX_PATCHES, _MAX_MANIFESTS // len(keyframe.nodes))
+        return len(patches) >= max_patches or 2 * sum(patch.nbytes for patch in patches) > keyframe.nbytes
 
     def after(self, state: str) -> tuple[Link, ...] | None:
         """Return the patches that lead from `state` to the end, or None if no link has that state."""

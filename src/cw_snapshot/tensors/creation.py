@@ -53,8 +53,8 @@ def init_repository(
     backend = open_backend(os.fspath(repository), create=True)
     # The conditional write of the config decides a race. Waiting only saves requests, and the key objects
     # that each loser would leave behind.
-    first = alone or os.getenv("RANK", "0") == "0"
-    if not _appears(backend, 0 if first else _HEAD_START):
+    creates_at_once = alone or os.getenv("RANK", "0") == "0"
+    if not _wait_for_config(backend, 0 if creates_at_once else _HEAD_START):
         backend.check_writable()
         if not alone and not supports_conditional_writes(backend):
             raise CreationRaceError(store=backend.location)
@@ -62,12 +62,12 @@ def init_repository(
             Repository.init(backend, keys=keys)
             return
         except RepositoryExistsError:
-            if not _appears(backend, 0):  # the data of a repository that has lost its config
+            if not _wait_for_config(backend, 0):  # the data of a repository that has lost its config
                 raise
     Repository.open(backend, keys)
 
 
-def _appears(backend: Backend, seconds: float) -> bool:
+def _wait_for_config(backend: Backend, seconds: float) -> bool:
     """Return whether the backend has a repository's config within `seconds`."""
     deadline = time.monotonic() + seconds
     while backend.head(layout.CONFIG) is None:

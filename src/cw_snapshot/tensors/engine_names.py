@@ -57,10 +57,10 @@ class EngineNames:
         parts = {}
         for row in map(JsonFields, fields.sequence("tensors")):
             name, shape = _parse_part(row)
-            found = [_parse_part(JsonFields(part)) for part in row.sequence("parts")]
-            if sum(math.prod(part_shape) for _, part_shape in found) != math.prod(shape):
+            tensor_parts = [_parse_part(JsonFields(part)) for part in row.sequence("parts")]
+            if sum(math.prod(part_shape) for _, part_shape in tensor_parts) != math.prod(shape):
                 raise ValueError(f"the parts of {name[:200]!r} do not add up to the whole tensor")
-            parts[name, shape] = found
+            parts[name, shape] = tensor_parts
         return cls(parts, [str(name) for name in fields.sequence("unconverted")])
 
     def parts_of(self, tensor: Piece) -> Sequence[Part]:
@@ -76,7 +76,10 @@ def is_adapter(files: Iterable[str]) -> bool:
 def adapter_names(tensors: Sequence[Piece]) -> EngineNames:
     """Return the names that PEFT saves for a LoRA adapter: in memory they include the adapter's own name."""
     return EngineNames(
-        {(one.name, one.shape): [(_ADAPTER_NAME.sub(r"\1", one.name), one.shape)] for one in tensors}
+        {
+            (tensor.name, tensor.shape): [(_ADAPTER_NAME.sub(r"\1", tensor.name), tensor.shape)]
+            for tensor in tensors
+        }
     )
 
 
@@ -84,10 +87,10 @@ def unmerged_adapter_name(names: Iterable[str], files: Iterable[str]) -> str | N
     """Return a name that shows a model with an adapter in it, which no engine reads, or else None."""
     only_adapter = MODEL_CONFIG not in set(files)
     for name in names:
-        found = _ADAPTER_PART.search(name)
+        adapter_part = _ADAPTER_PART.search(name)
         # PEFT also saves a whole embedding layer with an adapter.
         is_embedding = "embed" in name or "lm_head" in name
-        if found and (not only_adapter or (found[1] == "base_layer" and not is_embedding)):
+        if adapter_part and (not only_adapter or (adapter_part[1] == "base_layer" and not is_embedding)):
             return name
     return None
 

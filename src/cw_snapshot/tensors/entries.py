@@ -43,8 +43,8 @@ class Entry:
         :raises TensorMismatchError: there is no such tensor, or it has another dtype or shape.
         """
         by_name: dict[str, list[Piece]] = {}
-        for piece, data in wanted.items():
-            if self.tensors.get(piece.name) != piece.whole or len(data) != piece.nbytes:
+        for piece, target in wanted.items():
+            if self.tensors.get(piece.name) != piece.whole or len(target) != piece.nbytes:
                 evidence = [f"wanted: {piece}", f"stored: {self.tensors.get(piece.name)}"]
                 raise TensorMismatchError(
                     what=self.name,
@@ -56,29 +56,29 @@ class Entry:
             self._read_rank(rank, wanted, by_name)
 
     def _read_rank(
-        self, rank: RankReader, wanted: Mapping[Piece, ByteArray], by_name: Mapping[str, Sequence[Piece]]
+        self, rank: RankReader, targets: Mapping[Piece, ByteArray], by_name: Mapping[str, Sequence[Piece]]
     ) -> None:
         spans: list[Span] = []
         scattered: list[tuple[Piece, Piece, Piece, ByteArray]] = []
-        for stored, (at, size) in rank.places.items():
+        for stored_piece, (stream_offset, size) in rank.places.items():
             with parsing(self.name):
-                if size != stored.nbytes:
+                if size != stored_piece.nbytes:
                     raise ValueError(
-                        f"a piece of {stored.name[:200]!r} has {size} bytes, not {stored.nbytes}"
+                        f"a piece of {stored_piece.name[:200]!r} has {size} bytes, not {stored_piece.nbytes}"
                     )
-            for piece in by_name.get(stored.name, ()):
-                common = stored.overlap(piece)
-                if common is None:
+            for piece in by_name.get(stored_piece.name, ()):
+                overlap = stored_piece.overlap(piece)
+                if overlap is None:
                     continue
-                rows = stored.rows(common)
-                if rows == common == piece.rows(common):
-                    data = wanted[piece][piece.start_of(rows) :][: rows.nbytes]
+                rows = stored_piece.rows(overlap)
+                if rows == overlap == piece.rows(overlap):
+                    buffer = targets[piece][piece.start_of(rows) :][: rows.nbytes]
                 else:
-                    data = np.empty(rows.nbytes, np.uint8)
-                    scattered.append((piece, common, rows, data))
-                spans.append((at + stored.start_of(rows), data))
+                    buffer = np.empty(rows.nbytes, np.uint8)
+                    scattered.append((piece, overlap, rows, buffer))
+                spans.append((stream_offset + stored_piece.start_of(rows), buffer))
         if scattered:
-            require_memory(sum(len(data) for *_, data in scattered), "dividing tensors in another way")
+            require_memory(sum(len(buffer) for *_, buffer in scattered), "dividing tensors in another way")
         rank.read(spans)
-        for piece, common, rows, data in scattered:
-            piece.view(wanted[piece], common)[...] = rows.view(data, common)
+        for piece, overlap, rows, buffer in scattered:
+            piece.view(targets[piece], overlap)[...] = rows.view(buffer, overlap)

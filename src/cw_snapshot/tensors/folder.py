@@ -66,9 +66,9 @@ def is_small_file(name: str) -> bool:
 def read_version(file: Path) -> WeightsVersion | None:
     """Return what the header says; None if there is no such file, or it is not ours."""
     with suppress(FileNotFoundError, ValueError), file.open("rb") as stream:
-        found = _METADATA.match(stream.read(_LENGTH.size + _METADATA_ROOM), _LENGTH.size)
-        if found:
-            fields = JsonFields(parse_object(found[1]))
+        match = _METADATA.match(stream.read(_LENGTH.size + _METADATA_ROOM), _LENGTH.size)
+        if match:
+            fields = JsonFields(parse_object(match[1]))
             name, id_, number, state = (
                 fields.text(f"cw_snapshot_{key}") for key in ("name", "id", "version", "state")
             )
@@ -83,17 +83,17 @@ class SafetensorsLayout:
 
     def __init__(self, tensors: Sequence[Piece]) -> None:
         ordered = sorted(tensors, key=lambda tensor: (-tensor.width, tensor.name))
-        ends = list(accumulate((tensor.nbytes for tensor in ordered), initial=0))
-        self._places = dict(zip(ordered, ends, strict=False))
+        boundaries = list(accumulate((tensor.nbytes for tensor in ordered), initial=0))
+        self._offsets = dict(zip(ordered, boundaries, strict=False))
         self.tensors = ordered
         """In the order of their bytes."""
-        self.data_size = ends[-1]
+        self.data_size = boundaries[-1]
 
     def new_header(self, names: EngineNames) -> bytes:
         """Return a header that names no version yet. Raises ValueError if two tensors get one name."""
         table: dict[str, Any] = {"__metadata__": {"format": "pt"}}
-        for tensor, at in self._places.items():
-            start = at
+        for tensor, offset in self._offsets.items():
+            start = offset
             for name, shape in names.parts_of(tensor):
                 if name in table:
                     raise ValueError(f"two tensors would be called {name[:200]!r}")
@@ -115,7 +115,7 @@ class SafetensorsLayout:
     def map(self, stream: BinaryIO, access: int) -> Arrays:
         start = _header_size(stream)
         data = np.frombuffer(mmap.mmap(stream.fileno(), start + self.data_size, access=access), np.uint8)
-        return {tensor: data[start + at :][: tensor.nbytes] for tensor, at in self._places.items()}
+        return {tensor: data[start + offset :][: tensor.nbytes] for tensor, offset in self._offsets.items()}
 
 
 def _header_size(stream: BinaryIO) -> int:
@@ -127,14 +127,14 @@ def _write_version(stream: BinaryIO, version: WeightsVersion) -> None:
     """Replace the metadata in a file's header. The table of tensors stays as the keyframe has made it."""
     size = _header_size(stream)
     text = os.pread(stream.fileno(), size - _LENGTH.size, _LENGTH.size)
-    found = _METADATA.match(text)
-    assert found
+    match = _METADATA.match(text)
+    assert match
     metadata = {
         f"cw_snapshot_{key}": "" if value is None else str(value) for key, value in vars(version).items()
     }
-    changed = text[: found.start(1)] + _json({"format": "pt", **metadata}) + text[found.end(1) :].rstrip()
+    new_text = text[: match.start(1)] + _json({"format": "pt", **metadata}) + text[match.end(1) :].rstrip()
     stream.seek(_LENGTH.size)
-    stream.write(changed.ljust(len(text)))
+    stream.write(new_text.ljust(len(text)))
     stream.flush()
 
 
@@ -168,9 +168,9 @@ class FolderCopy:
         self._name = name
         self._readers = FolderReaders.named(readers)
         self._for_engine = for_engine
-        self._admitted = False
+        self._readers_admitted = False
         self._files: Mapping[str, bytes] = {}
-        self._held: Path | None = None
+        self._locked_folder: Path | None = None
         """Within `locked`, a path to the folder that was checked, whatever happens to its name."""
 
     @contextmanager
@@ -181,7 +181,7 @@ class FolderCopy:
         """
         try:
             with self._opened(create=True) as folder:
-                self._held = folder
+                self._locked_folder = folder
                 self._refuse_other_weights()
                 with _open(folder / _LOCK, "ab") as lock:
                     fcntl.flock(lock, fcntl.LOCK_EX)
@@ -197,7 +197,7 @@ class FolderCopy:
                 fix = "give a folder with room for two copies of the weights"
             raise WeightsFolderError(folder=self.path, what=error.strerror or str(error), fix=fix) from error
         finally:
-            self._held = None
+            self._locked_folder = None
 
     @property
     def version(self) -> WeightsVersion | None:
@@ -224,21 +224,21 @@ class FolderCopy:
         header = self._new_header(layout, tensors, files) if state is None else b""
         self._files = files
         spare = self._file(_SPARE)
-        following = self._file(_NEXT)
-        following.unlink(missing_ok=True)
+        next_file = self._file(_NEXT)
+        next_file.unlink(missing_ok=True)
         spare_version = read_version(spare)
         # Once it has another name, a process that is killed leaves nothing that passes for a version.
         if spare_version and spare_version.state == state and _is_unused(spare):
-            spare.rename(following)
+            spare.rename(next_file)
         else:
             spare.unlink(missing_ok=True)
-            if file_system_of(following.parent) == "tmpfs":
+            if file_system_of(next_file.parent) == "tmpfs":
                 require_memory(layout.data_size, f"the weights in {self.path}")
-            with _open(following, "xb") as stream:
+            with _open(next_file, "xb") as stream:
                 stream.write(header)
             if state is not None:
-                shutil.copyfile(self._file(MODEL), following)
-        with _open(following, "r+b") as stream:
+                shutil.copyfile(self._file(MODEL), next_file)
+        with _open(next_file, "r+b") as stream:
             if state is not None and not layout.fits(stream):
                 raise TensorsDamagedError(entry=str(self.path), what="the file of weights has a wrong size")
             # A full disk would otherwise kill the process with SIGBUS.
@@ -247,8 +247,8 @@ class FolderCopy:
 
     def finish(self, version: WeightsVersion) -> None:
         model = self._file(MODEL)
-        following = self._file(_NEXT)
-        with _open(following, "r+b") as stream:
+        next_file = self._file(_NEXT)
+        with _open(next_file, "r+b") as stream:
             _write_version(stream, version)
             self._readers.admit(stream.fileno())
             os.fsync(stream.fileno())
@@ -260,7 +260,7 @@ class FolderCopy:
         if version.version is not None and file_system_of(model.parent) in _WITH_LEASES:
             with suppress(FileNotFoundError):  # the first version
                 os.link(model, self._file(_SPARE))
-        following.rename(model)
+        next_file.rename(model)
 
     @contextmanager
     def _opened(self, *, create: bool) -> Iterator[Path]:
@@ -271,15 +271,15 @@ class FolderCopy:
             os.close(descriptor)
 
     def _file(self, name: str) -> Path:
-        assert self._held, "the folder is not locked"
-        return self._held / name
+        assert self._locked_folder, "the folder is not locked"
+        return self._locked_folder / name
 
     def _new_header(
         self, layout: SafetensorsLayout, tensors: Sequence[Piece], files: Mapping[str, bytes]
     ) -> bytes:
-        odd = next((tensor for tensor in tensors if not DTYPES[tensor.dtype].safetensors), None)
-        if odd:
-            what = f"safetensors has no {odd.dtype}, the dtype of {odd.name!r}"
+        unsupported = next((tensor for tensor in tensors if not DTYPES[tensor.dtype].safetensors), None)
+        if unsupported:
+            what = f"safetensors has no {unsupported.dtype}, the dtype of {unsupported.name!r}"
             raise WeightsFolderError(
                 folder=self.path,
                 what=what,
@@ -316,7 +316,7 @@ class FolderCopy:
 
     def _admit_readers(self) -> None:
         """Open the folder to the readers, and what a follower without them has left in it."""
-        if self._readers.private or self._admitted:
+        if self._readers.private or self._readers_admitted:
             return
         folder = self._file(MODEL).parent
         for file in (folder, *folder.iterdir()):
@@ -326,7 +326,7 @@ class FolderCopy:
                     self._readers.admit(descriptor)
                 finally:
                     os.close(descriptor)
-        self._admitted = True
+        self._readers_admitted = True
 
     def _refuse_other_weights(self) -> None:
         for file in self._file(MODEL).parent.iterdir():

@@ -67,13 +67,13 @@ def open_own_folder(path: Path, *, create: bool) -> int:
     folder = os.open(path.anchor, _FOLDER_FLAGS)
     try:
         for depth, name in enumerate(path.parts[1:], 2):
-            around = descriptor_path(folder)
-            if create and not os.path.lexists(around / name):
+            parent = descriptor_path(folder)
+            if create and not os.path.lexists(parent / name):
                 with suppress(FileExistsError):
-                    _make_folder(around, name, 0o700 if depth == len(path.parts) else 0o755)
-            inner = _open_folder_in(around, name, path)
+                    _make_folder(parent, name, 0o700 if depth == len(path.parts) else 0o755)
+            child = _open_folder_in(parent, name, path)
             os.close(folder)
-            folder = inner
+            folder = child
         _refuse_other_users(os.fstat(folder), path)
     except BaseException:
         os.close(folder)
@@ -81,31 +81,31 @@ def open_own_folder(path: Path, *, create: bool) -> int:
     return folder
 
 
-def _make_folder(around: Path, name: str, mode: int) -> None:
+def _make_folder(parent: Path, name: str, mode: int) -> None:
     """Make a folder with exactly this mode: a strict umask must not keep the named readers from passing."""
-    (around / name).mkdir(mode)
-    made = os.open(around / name, _FOLDER_FLAGS | os.O_NOFOLLOW)
+    (parent / name).mkdir(mode)
+    descriptor = os.open(parent / name, _FOLDER_FLAGS | os.O_NOFOLLOW)
     try:
         # Whoever can write to the folder around may have put another in its place.
-        if not os.listdir(descriptor_path(made)) and os.fstat(made).st_uid == os.geteuid():
-            descriptor_path(made).chmod(mode)
+        if not os.listdir(descriptor_path(descriptor)) and os.fstat(descriptor).st_uid == os.geteuid():
+            descriptor_path(descriptor).chmod(mode)
     finally:
-        os.close(made)
+        os.close(descriptor)
 
 
-def _open_folder_in(around: Path, name: str, path: Path) -> int:
+def _open_folder_in(parent: Path, name: str, path: Path) -> int:
     if os.geteuid() != 0:  # the kernel lets a link lead us only where we may go anyway
-        return os.open(around / name, _FOLDER_FLAGS)
+        return os.open(parent / name, _FOLDER_FLAGS)
     try:
-        return open_in(around, name, _FOLDER_FLAGS)
+        return open_in(parent, name, _FOLDER_FLAGS)
     except StoreLinkError as error:
         what = f"{error.fields['path']} is a link that another user may have made"
         raise WeightsFolderError(folder=path, what=what, fix="give the folder's real path") from None
 
 
-def _refuse_other_users(seen: os.stat_result, path: Path) -> None:
+def _refuse_other_users(status: os.stat_result, path: Path) -> None:
     fix = "give a folder that does not exist yet, for example a subfolder of this folder"
-    if seen.st_uid not in (0, os.geteuid()):
-        raise WeightsFolderError(folder=path, what=f"it belongs to uid {seen.st_uid}", fix=fix)
-    if os.geteuid() == 0 and seen.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+    if status.st_uid not in (0, os.geteuid()):
+        raise WeightsFolderError(folder=path, what=f"it belongs to uid {status.st_uid}", fix=fix)
+    if os.geteuid() == 0 and status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
         raise WeightsFolderError(folder=path, what="other users than root can write to it", fix=fix)

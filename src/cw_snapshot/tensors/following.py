@@ -101,12 +101,12 @@ class VersionReader:
             self._chain = Chain.of(commit)
             number = JsonFields(commit.summary).number("version")
             self.version = WeightsVersion(commit.job, commit.snapshot, number, self._chain.links[-1].state)
-            self._last = Entry(series.repository, commit, self._chain.links[-1].nodes)
-            self.tensors = list(self._last.tensors.values())
-            aliases = JsonFields(JsonFields(self._last.metadata[0]).mapping("aliases"))
-            self.aliases = {name: aliases.text(name) for name in self._last.metadata[0]["aliases"]}
+            self._last_entry = Entry(series.repository, commit, self._chain.links[-1].nodes)
+            self.tensors = list(self._last_entry.tensors.values())
+            aliases = JsonFields(JsonFields(self._last_entry.metadata[0]).mapping("aliases"))
+            self.aliases = {name: aliases.text(name) for name in self._last_entry.metadata[0]["aliases"]}
             """For each tied tensor, the name under which it is stored."""
-            if not set(self.aliases.values()) <= self._last.tensors.keys():
+            if not set(self.aliases.values()) <= self._last_entry.tensors.keys():
                 raise ValueError("a tensor is tied to another tensor that this version lacks")
 
     def update(self, copy: WeightsCopy) -> None:
@@ -148,7 +148,7 @@ class VersionReader:
     def _build(self, copy: WeightsCopy, state: str | None, patches: Sequence[Link]) -> None:
         batches = _batches(patches)
         # Before the copy is touched, so that a store which does not answer costs no keyframe later.
-        fetched = self._fetch(next(batches))
+        fetched_patches = self._fetch(next(batches))
         if state is None:
             keyframe = self._entry(self._chain.links[0])
             arrays = copy.begin(None, self.tensors, keyframe.ranks[0].files())
@@ -156,17 +156,17 @@ class VersionReader:
         else:
             arrays = copy.begin(state, self.tensors, {})
         for batch in batches:
-            self._patch(arrays, fetched)
-            fetched.clear()
-            fetched = self._fetch(batch)
-        self._check(arrays, fetched)
+            self._patch(arrays, fetched_patches)
+            fetched_patches.clear()
+            fetched_patches = self._fetch(batch)
+        self._check(arrays, fetched_patches)
         copy.finish(self.version)
 
     def _entry(self, link: Link) -> Entry:
         if link == self._chain.links[-1]:
-            return self._last
+            return self._last_entry
         entry = Entry(self._series.repository, self._commit, link.nodes)
-        if set(entry.pieces) != set(self._last.pieces):
+        if set(entry.pieces) != set(self._last_entry.pieces):
             raise TensorsDamagedError(
                 entry=self._name, what="its keyframe and patches have different tensors"
             )
@@ -176,9 +176,11 @@ class VersionReader:
         """Return each piece's patches, in their order."""
 
         def read(rank: RankReader) -> dict[Piece, ByteArray]:
-            data = np.empty(max((at + size for at, size in rank.places.values()), default=0), np.uint8)
+            data = np.empty(
+                max((offset + size for offset, size in rank.places.values()), default=0), np.uint8
+            )
             rank.read([(0, data)], threads=1)
-            return {piece: data[at : at + size] for piece, (at, size) in rank.places.items()}
+            return {piece: data[offset : offset + size] for piece, (offset, size) in rank.places.items()}
 
         nbytes = sum(link.nbytes for link in links)
         if nbytes > PATCH_MEMORY:
@@ -186,8 +188,8 @@ class VersionReader:
         patches: dict[Piece, list[ByteArray]] = {}
         with ThreadPoolExecutor(REQUEST_THREADS) as pool:
             ranks = [rank for entry in pool.map(self._entry, links) for rank in entry.ranks]
-            for found in pool.map(read, ranks):
-                for piece, patch in found.items():
+            for rank_patches in pool.map(read, ranks):
+                for piece, patch in rank_patches.items():
                     patches.setdefault(piece, []).append(patch)
         return patches
 
@@ -204,11 +206,11 @@ class VersionReader:
 
         with parsing(self._name), ThreadPoolExecutor(THREADS) as pool:
             digests = [
-                one for values in self._last.metadata for one in JsonFields(values).sequence("digests")
+                one for values in self._last_entry.metadata for one in JsonFields(values).sequence("digests")
             ]
-            if len(digests) != len(self._last.pieces):
+            if len(digests) != len(self._last_entry.pieces):
                 raise ValueError("the number of checksums differs from the number of tensor shards")
-            list(pool.map(check, self._last.pieces, digests))
+            list(pool.map(check, self._last_entry.pieces, digests))
 
 
 def _batches(links: Sequence[Link]) -> Iterator[Sequence[Link]]:
@@ -224,9 +226,9 @@ def _batches(links: Sequence[Link]) -> Iterator[Sequence[Link]]:
 def _patch_piece(arrays: Arrays, piece: Piece, patches: Sequence[ByteArray]) -> ByteArray:
     """Apply a piece's patches within its whole tensor, and return the piece's bytes."""
     box = piece.whole.view(arrays[piece.whole], piece)
-    data = np.ascontiguousarray(box).reshape(-1)
+    piece_bytes = np.ascontiguousarray(box).reshape(-1)
     for patch in patches:
-        apply_patch(data, patch, piece.width)
+        apply_patch(piece_bytes, patch, piece.width)
     if patches and not box.flags.c_contiguous:
-        box[...] = data.reshape(box.shape)
-    return data
+        box[...] = piece_bytes.reshape(box.shape)
+    return piece_bytes

@@ -34,9 +34,11 @@ def file_system_of(folder: Path) -> str:
     memory.
     """
     device = folder.stat().st_dev
-    own = f"{os.major(device)}:{os.minor(device)}"
+    device_number = f"{os.major(device)}:{os.minor(device)}"
     mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
-    return next((line.partition(" - ")[2].split()[0] for line in mounts if line.split()[2] == own), "")
+    return next(
+        (line.partition(" - ")[2].split()[0] for line in mounts if line.split()[2] == device_number), ""
+    )
 
 
 def _free_bytes(root: Path) -> Iterator[tuple[int, str]]:
@@ -45,15 +47,15 @@ def _free_bytes(root: Path) -> Iterator[tuple[int, str]]:
         _, controllers, path = line.split(":", 2)
         if controllers and "memory" not in controllers.split(","):
             continue
-        mount, limit, usage, prefix = _V1 if controllers else _V2
+        mount, limit_file, usage_file, prefix = _V1 if controllers else _V2
         for group in (Path(path), *Path(path).parents):
             folder = root / mount / group.relative_to("/")
             # A container does not see its parents, and "max" is no limit.
             with suppress(OSError, ValueError, KeyError):
                 stat = _numbers(folder / "memory.stat")
-                cache = stat[f"{prefix}active_file"] + stat[f"{prefix}inactive_file"]
-                used = int((folder / usage).read_text()) - cache
-                yield int((folder / limit).read_text()) - used, f"the cgroup {group}"
+                reclaimable = stat[f"{prefix}active_file"] + stat[f"{prefix}inactive_file"]
+                used = int((folder / usage_file).read_text()) - reclaimable
+                yield int((folder / limit_file).read_text()) - used, f"the cgroup {group}"
 
 
 def _numbers(file: Path) -> dict[str, int]:

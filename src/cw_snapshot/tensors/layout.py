@@ -95,12 +95,12 @@ class Piece:
 
     def start_of(self, rows: Piece) -> int:
         """Return where among this piece's bytes those of `rows` begin."""
-        first = rows.offsets[0] - self.offsets[0] if self.shape else 0
-        return first * math.prod(self.sizes[1:]) * self.width
+        first_row = rows.offsets[0] - self.offsets[0] if self.shape else 0
+        return first_row * math.prod(self.sizes[1:]) * self.width
 
     def view(self, data: ByteArray, part: Piece) -> NDArray[np.uint8]:
         """Return the elements of `part` in `data`, this piece's bytes. The last dimension is their bytes."""
-        starts = (offset - own for offset, own in zip(part.offsets, self.offsets, strict=True))
+        starts = (offset - origin for offset, origin in zip(part.offsets, self.offsets, strict=True))
         box = tuple(slice(start, start + size) for start, size in zip(starts, part.sizes, strict=True))
         return data.reshape(*self.sizes, self.width)[box]
 
@@ -115,7 +115,7 @@ def unwrapped_names(names: Collection[str]) -> dict[str, str]:
     """
     plain = {name: _WRAPPERS.sub("", name) for name in names}
     while plain and all(name.startswith("module.") for name in plain.values()):
-        plain = {name: one.removeprefix("module.") for name, one in plain.items()}
+        plain = {name: plain_name.removeprefix("module.") for name, plain_name in plain.items()}
     return plain if len(set(plain.values())) == len(plain) else {name: name for name in names}
 
 
@@ -142,7 +142,9 @@ def parse_piece(fields: JsonFields) -> Piece:
 
 def parse_shape(fields: JsonFields, key: str) -> Shape:
     values = fields.sequence(key)
-    if len(values) > MAX_DIMENSIONS or not all(type(n) is int and 0 <= n <= MAX_TENSOR_SIZE for n in values):
+    if len(values) > MAX_DIMENSIONS or not all(
+        type(size) is int and 0 <= size <= MAX_TENSOR_SIZE for size in values
+    ):
         raise ValueError(f'field "{key}" is not a tensor shape')
     return tuple(values)
 
@@ -153,13 +155,15 @@ def whole_tensors(pieces: Iterable[Piece]) -> dict[str, Piece]:
     :raises ValueError: the pieces of a tensor disagree about it, or have more or fewer elements than it.
     """
     tensors: dict[str, Piece] = {}
-    found: dict[str, int] = {}
+    covered_bytes: dict[str, int] = {}
     for piece in pieces:
-        known = tensors.get(piece.name) or tensors.setdefault(piece.name, piece.whole)
-        if (known.dtype, known.shape) != (piece.dtype, piece.shape):
+        whole = tensors.get(piece.name) or tensors.setdefault(piece.name, piece.whole)
+        if (whole.dtype, whole.shape) != (piece.dtype, piece.shape):
             raise ValueError(f"the ranks disagree about the dtype or shape of {piece.name[:200]!r}")
-        found[piece.name] = found.get(piece.name, 0) + piece.nbytes
+        covered_bytes[piece.name] = covered_bytes.get(piece.name, 0) + piece.nbytes
     for name, tensor in tensors.items():
-        if found[name] != tensor.nbytes:
-            raise ValueError(f"the pieces of {name[:200]!r} have {found[name]} bytes, not {tensor.nbytes}")
+        if covered_bytes[name] != tensor.nbytes:
+            raise ValueError(
+                f"the pieces of {name[:200]!r} have {covered_bytes[name]} bytes, not {tensor.nbytes}"
+            )
     return tensors

@@ -27,8 +27,8 @@ from cw_snapshot.tensors.layout import ByteArray
 
 BLOCK_WORDS = 1 << 22
 _GAP_PLANES = 4
-_WIDEST = 8
-_STRIDE = BLOCK_WORDS + 320
+_MAX_WORD_BYTES = 8
+_PLANE_STRIDE = BLOCK_WORDS + 320
 """Not a power of two, or all planes would compete for the same sets of the CPU's cache."""
 _ENTROPY_ONLY = zstandard.ZstdCompressionParameters.from_level(1, min_match=7, hash_log=6)
 """Short matches occur by chance here, and cost more bits than Huffman codes of their bytes."""
@@ -50,7 +50,7 @@ class PatchEncoder:
     """Makes patches, with buffers that it keeps. For one thread."""
 
     def __init__(self) -> None:
-        self._planes = np.empty((_GAP_PLANES + _WIDEST, _STRIDE), np.uint8)
+        self._planes = np.empty((_GAP_PLANES + _MAX_WORD_BYTES, _PLANE_STRIDE), np.uint8)
         self._compress = zstandard.ZstdCompressor(compression_params=_ENTROPY_ONLY).compress
 
     def advance(self, old: ByteArray, new: ByteArray, width: int) -> ByteArray:
@@ -59,16 +59,21 @@ class PatchEncoder:
         :param width: the bytes of an element.
         """
         assert len(old) == len(new)
-        width = min(width, _WIDEST)
+        width = min(width, _MAX_WORD_BYTES)
         parts = []
-        for at in range(0, len(new), BLOCK_WORDS * width):
-            words = min(BLOCK_WORDS, (len(new) - at) // width)
-            count = _find(
-                old.ctypes.data + at, new.ctypes.data + at, words, width, self._planes.ctypes.data, _STRIDE
+        for offset in range(0, len(new), BLOCK_WORDS * width):
+            words = min(BLOCK_WORDS, (len(new) - offset) // width)
+            change_count = _find(
+                old.ctypes.data + offset,
+                new.ctypes.data + offset,
+                words,
+                width,
+                self._planes.ctypes.data,
+                _PLANE_STRIDE,
             )
-            planes = self._planes[: _GAP_PLANES + width, :count]
+            planes = self._planes[: _GAP_PLANES + width, :change_count]
             frames = [self._compress(plane.data) if plane.max(initial=0) else b"" for plane in planes]
-            parts += [struct.pack(f"<{1 + len(frames)}I", count, *map(len, frames)), *frames]
+            parts += [struct.pack(f"<{1 + len(frames)}I", change_count, *map(len, frames)), *frames]
         return np.frombuffer(b"".join(parts), np.uint8)
 
 
@@ -77,23 +82,23 @@ def apply_patch(data: ByteArray, patch: ByteArray, width: int) -> None:
 
     :raises ValueError: it is no patch for so many bytes. A part of it may have been applied.
     """
-    width = min(width, _WIDEST)
+    width = min(width, _MAX_WORD_BYTES)
     header = struct.Struct(f"<{1 + _GAP_PLANES + width}I")
     decompressor = zstandard.ZstdDecompressor()
     rest = patch.data
-    for at in range(0, len(data), BLOCK_WORDS * width):
-        words = min(BLOCK_WORDS, (len(data) - at) // width)
+    for offset in range(0, len(data), BLOCK_WORDS * width):
+        words = min(BLOCK_WORDS, (len(data) - offset) // width)
         if len(rest) < header.size:
             raise ValueError("a patch is too short")
-        (count, *sizes), rest = header.unpack_from(rest), rest[header.size :]
-        if count > words or sum(sizes) > len(rest):
+        (change_count, *sizes), rest = header.unpack_from(rest), rest[header.size :]
+        if change_count > words or sum(sizes) > len(rest):
             raise ValueError("a patch has more changes than it can hold")
-        planes = np.zeros((len(sizes), count), np.uint8)
+        planes = np.zeros((len(sizes), change_count), np.uint8)
         for plane, size in zip(planes, sizes, strict=True):
             if size:
-                plane[:] = np.frombuffer(decompress_exact(decompressor, rest[:size], count), np.uint8)
+                plane[:] = np.frombuffer(decompress_exact(decompressor, rest[:size], change_count), np.uint8)
             rest = rest[size:]
-        if not _apply(data.ctypes.data + at, words, width, planes.ctypes.data, count):
+        if not _apply(data.ctypes.data + offset, words, width, planes.ctypes.data, change_count):
             raise ValueError("a patch reaches beyond its tensor")
     if len(rest):
         raise ValueError("a patch is too long")

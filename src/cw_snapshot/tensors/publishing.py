@@ -70,7 +70,7 @@ def divide(layouts: Sequence[RankLayout]) -> tuple[list[list[Piece]], dict[str, 
 
     :raises TensorMismatchError: the pieces do not make up whole tensors.
     """
-    aliases = {name: other for layout in layouts for name, other in layout.aliases.items()}
+    aliases = {name: stored_name for layout in layouts for name, stored_name in layout.aliases.items()}
     holders: dict[Piece, list[int]] = {}
     for rank, layout in enumerate(layouts):
         for piece in layout.pieces:
@@ -82,11 +82,11 @@ def divide(layouts: Sequence[RankLayout]) -> tuple[list[list[Piece]], dict[str, 
         fix = "call publish on every rank of the group, each with its state_dict of the same model."
         raise TensorMismatchError(what=f"together: {error}", fix=fix) from None
     shares: list[list[Piece]] = [[] for _ in layouts]
-    loads = [0] * len(layouts)
+    share_bytes = [0] * len(layouts)
     for piece, ranks in holders.items():
-        rank = min(ranks, key=loads.__getitem__)
+        rank = min(ranks, key=share_bytes.__getitem__)
         shares[rank].append(piece)
-        loads[rank] += piece.nbytes
+        share_bytes[rank] += piece.nbytes
     return shares, aliases
 
 
@@ -130,7 +130,7 @@ class VersionWriter:
         self._version = 0
         self._chain_packs: set[str] = set()
         """On rank 0, the names of the packs that the chain needs."""
-        self._marks_read = Stopwatch()
+        self._since_marks_read = Stopwatch()
         """On rank 0, runs since the chain was last known not to be marked for deletion."""
         self._encoders = [PatchEncoder() for _ in range(THREADS)]
 
@@ -142,26 +142,26 @@ class VersionWriter:
         base = self._base
         self._base = None
         pieces: dict[Piece, ByteArray] = {}
-        watch = Stopwatch()
+        stopwatch = Stopwatch()
 
         def write_patch() -> tuple[int, RankManifest | None]:
             pieces.update(get_pieces())
-            fits = base is not None and RankLayout.of(pieces) == self._layout
-            return version, self._write_patch(pieces) if fits else None
+            can_patch = base is not None and RankLayout.of(pieces) == self._layout
+            return version, self._write_patch(pieces) if can_patch else None
 
         with ThreadPoolExecutor(1) as pool:
             listing = pool.submit(self._series.ids if self._rank == 0 else list)
-            versions, written = zip(*self._on_all(write_patch), strict=True)
+            versions, patch_manifests = zip(*self._on_all_ranks(write_patch), strict=True)
         if len(set(versions)) > 1:
             what = f"together: the ranks publish the versions {sorted(set(versions))[:5]}"
             raise TensorMismatchError(what=what, fix="call publish on every rank, with the same version.")
         self._version = version
         published = None
-        if base and all(written):
-            published = self._on_first(
-                lambda: self._commit_patch(base, written, version, listing.result(), watch)
+        if base and all(patch_manifests):
+            published = self._on_rank0(
+                lambda: self._commit_patch(base, patch_manifests, version, listing.result(), stopwatch)
             )
-        if base and published and self._on_first(partial(self._withdraw_if_unsafe, base.id, published.id)):
+        if base and published and self._on_rank0(partial(self._withdraw_if_unsafe, base.id, published.id)):
             published = None
         if published is None:
             self._copy_pieces(pieces)
@@ -175,10 +175,10 @@ class VersionWriter:
         base = self._base
         self._base = None
         assert base is not None
-        self._on_first(lambda: self._series.retention.keep_last(self._ids, self._keep_last))
+        self._on_rank0(lambda: self._series.retention.keep_last(self._ids, self._keep_last))
         if base.chain.keyframe_due:
             since = Stopwatch()
-            ranks = self._on_all(partial(self._write_keyframe, base))
+            ranks = self._on_all_ranks(partial(self._write_keyframe, base))
             keyframe = _link(ranks, _tensor_bytes(ranks), base.chain.links[-1].state)
             base = _Base(base.id, Chain((keyframe,), base.id), ranks, since)
             self._begin_chain(ranks, since)
@@ -186,22 +186,22 @@ class VersionWriter:
 
     def _write_patch(self, pieces: Mapping[Piece, ByteArray]) -> RankManifest | None:
         """Return None if the patches might not fit into memory. A keyframe needs no more than the copies."""
-        total = sum(piece.nbytes for piece in self._copies)
-        room = free_memory() // 2 if total >= _CHECKED_PATCH else total
+        total_bytes = sum(piece.nbytes for piece in self._copies)
+        memory_limit = free_memory() // 2 if total_bytes >= _CHECKED_PATCH else total_bytes
         # A patch counts with its piece's size until it is made.
-        sizes = dict.fromkeys(self._copies, 0)
-        taken = 0
+        reservations = dict.fromkeys(self._copies, 0)
+        reserved_bytes = 0
         lock = threading.Lock()
 
-        def take(piece: Piece, nbytes: int) -> bool:
-            nonlocal taken
+        def reserve(piece: Piece, nbytes: int) -> bool:
+            nonlocal reserved_bytes
             with lock:
-                taken += nbytes - sizes[piece]
-                sizes[piece] = nbytes
-                return total <= room or taken <= room
+                reserved_bytes += nbytes - reservations[piece]
+                reservations[piece] = nbytes
+                return total_bytes <= memory_limit or reserved_bytes <= memory_limit
 
         def encode(piece: Piece) -> tuple[ByteArray, str] | None:
-            if not take(piece, piece.nbytes):
+            if not reserve(piece, piece.nbytes):
                 return None
             encoder = self._encoders.pop()
             copy = self._copies[piece]
@@ -209,27 +209,27 @@ class VersionWriter:
                 patch = encoder.advance(copy, pieces[piece], piece.width)
             finally:
                 self._encoders.append(encoder)
-            take(piece, len(patch))
+            reserve(piece, len(patch))
             return patch, digest(pieces[piece])
 
         with ThreadPoolExecutor(THREADS) as pool:
-            results = list(filter(None, pool.map(encode, self._copies)))
-        if len(results) < len(self._copies):
+            encoded = list(filter(None, pool.map(encode, self._copies)))
+        if len(encoded) < len(self._copies):
             return None
-        patches = {piece: patch for piece, (patch, _) in zip(self._copies, results, strict=True)}
-        values = self._values([found for _, found in results])
+        patches = {piece: patch for piece, (patch, _) in zip(self._copies, encoded, strict=True)}
+        values = self._values([piece_digest for _, piece_digest in encoded])
         return write_rank(self._series.repository, self._rank, patches, values, history=None)
 
     def _commit_patch(
-        self, base: _Base, ranks: Sequence[RankManifest], version: int, ids: list[str], watch: Stopwatch
+        self, base: _Base, ranks: Sequence[RankManifest], version: int, ids: list[str], stopwatch: Stopwatch
     ) -> _Base | None:
         """Return None if a prune may have deleted a part of the chain."""
         if base.id not in ids or self._chain_is_marked(base.chain):
             return None
         self._chain_packs.update(*(rank.packs for rank in ranks))
         checks = None
-        if base.since or watch.late:
-            intact = all(rank.intact for rank in base.keyframe) and not (base.since or watch).late
+        if base.since or stopwatch.late:
+            intact = all(rank.intact for rank in base.keyframe) and not (base.since or stopwatch).late
             checks = NodeChecks(packs_exist=intact)
         patch = _link(ranks, _stored_bytes(ranks))
         chain = replace(base.chain, links=(*base.chain.links, patch))
@@ -244,9 +244,9 @@ class VersionWriter:
         A prune that has missed our commits may do so. It deletes no sooner than an hour later, so the marks
         are read only from time to time.
         """
-        if not self._marks_read.late:
+        if not self._since_marks_read.late:
             return False
-        self._marks_read = Stopwatch()
+        self._since_marks_read = Stopwatch()
         repository = self._series.repository
         marked = trash.MarkedPacks(repository.backend, repository.cipher)
         if any(marked.has_manifest(node.digest) for node in chain.nodes):
@@ -255,42 +255,42 @@ class VersionWriter:
 
     def _begin_chain(self, keyframe: Sequence[RankManifest], since: Stopwatch) -> None:
         self._chain_packs = {pack for rank in keyframe for pack in rank.packs} if self._rank == 0 else set()
-        self._marks_read = since
+        self._since_marks_read = since
 
     def _copy_pieces(self, pieces: Mapping[Piece, ByteArray]) -> None:
         """Divide the pieces among the ranks, and make this rank's copies equal to its share."""
         self._layout = RankLayout.of(pieces)
         shares, self._aliases = divide(self._all_gather(self._layout))
-        own = shares[self._rank]
+        share = shares[self._rank]
 
-        def copy_own() -> None:
-            if list(self._copies) != own:
+        def copy_share() -> None:
+            if list(self._copies) != share:
                 self._copies = {}
-                require_memory(sum(piece.nbytes for piece in own), "a copy of the weights last published")
-                self._copies = {piece: np.empty(piece.nbytes, np.uint8) for piece in own}
+                require_memory(sum(piece.nbytes for piece in share), "a copy of the weights last published")
+                self._copies = {piece: np.empty(piece.nbytes, np.uint8) for piece in share}
             for piece, copy in self._copies.items():
                 copy[:] = pieces[piece]
 
-        self._on_all(copy_own)
+        self._on_all_ranks(copy_share)
 
     def _publish_keyframe(self, base: _Base | None) -> _Base:
         """Store the copies as a version. If a prune takes them before the commit, as while the job waited to
         be restored, store them again.
         """
         for _ in range(_KEYFRAME_TRIES):
-            watch = Stopwatch()
-            ranks = self._on_all(partial(self._write_keyframe, base))
-            published = self._on_first(partial(self._commit_keyframe, ranks, watch))
+            stopwatch = Stopwatch()
+            ranks = self._on_all_ranks(partial(self._write_keyframe, base))
+            published = self._on_rank0(partial(self._commit_keyframe, ranks, stopwatch))
             if published:
-                self._begin_chain(ranks, watch)
+                self._begin_chain(ranks, stopwatch)
                 return published
         raise PrunedMeanwhileError(
             what=f"a prune deleted the stored data in each of {_KEYFRAME_TRIES} attempts"
         )
 
-    def _commit_keyframe(self, ranks: Sequence[RankManifest], watch: Stopwatch) -> _Base | None:
+    def _commit_keyframe(self, ranks: Sequence[RankManifest], stopwatch: Stopwatch) -> _Base | None:
         ids = self._series.ids()
-        checks = NodeChecks(packs_exist=all(rank.intact for rank in ranks) and not watch.late)
+        checks = NodeChecks(packs_exist=all(rank.intact for rank in ranks) and not stopwatch.late)
         chain = Chain((_link(ranks, _tensor_bytes(ranks)),))
         try:
             return self._commit(ids, chain, ranks, self._version, checks)
@@ -313,13 +313,13 @@ class VersionWriter:
         """Store the copies, without the chunks that the last keyframe has, such as frozen layers."""
         previous = self._series.previous()  # also refuses a name that holds something else
         nodes = base.chain.nodes if base else previous.nodes if previous else ()
-        own = next((node.ref for node in nodes if node.node == f"k.{self._rank}"), None)
+        last_keyframe = next((node.ref for node in nodes if node.node == f"k.{self._rank}"), None)
         return write_rank(
             self._series.repository,
             self._rank,
             self._copies,
             self._values([digest(copy) for copy in self._copies.values()]),
-            history=TreeHistory(self._series.name, self._rank, own),
+            history=TreeHistory(self._series.name, self._rank, last_keyframe),
             files=self._files if self._rank == 0 else None,
         )
 
@@ -345,7 +345,7 @@ class VersionWriter:
         self._ids = [*ids, commit.snapshot]
         return _Base(commit.snapshot, chain)
 
-    def _on_all(self, work: Callable[[], _Result]) -> list[_Result]:
+    def _on_all_ranks(self, work: Callable[[], _Result]) -> list[_Result]:
         """Return each rank's result. If one fails, all raise, and none waits for it."""
         try:
             result = work()
@@ -358,10 +358,10 @@ class VersionWriter:
                 raise OtherRankError(rank=rank, evidence=[cause])
         return [result for result, _ in outcomes]
 
-    def _on_first(self, work: Callable[[], _Result]) -> _Result:
-        results: list[Any] = self._on_all(lambda: work() if self._rank == 0 else None)
-        first: _Result = results[0]
-        return first
+    def _on_rank0(self, work: Callable[[], _Result]) -> _Result:
+        results: list[Any] = self._on_all_ranks(lambda: work() if self._rank == 0 else None)
+        rank0_result: _Result = results[0]
+        return rank0_result
 
 
 def _link(ranks: Sequence[RankManifest], nbytes: int, state: str | None = None) -> Link:

@@ -89,11 +89,11 @@ def export_checkpoint(
         entry = series.open(commit)
     stem = prefix.removesuffix(".") + "." if prefix else ""
     names = unwrapped_names([name.removeprefix(stem) for name in entry.tensors if name.startswith(stem)])
-    chosen = {
+    stored_tensors = {
         replace(entry.tensors[stem + name], name=plain): entry.tensors[stem + name]
         for name, plain in names.items()
     }
-    if prefix is None or not chosen:
+    if prefix is None or not stored_tensors:
         keys = ", ".join(sorted({name.partition(".")[0][:80] for name in entry.tensors})[:10])
         raise UsageError(
             what=(
@@ -103,7 +103,7 @@ def export_checkpoint(
         )
     version = WeightsVersion(commit.job, commit.snapshot, None, "checkpoint")
     with folder.locked(), series.reading(commit):
-        arrays = folder.begin(None, list(chosen), {})
-        entry.read({chosen[tensor]: data for tensor, data in arrays.items()})
+        arrays = folder.begin(None, list(stored_tensors), {})
+        entry.read({stored_tensors[tensor]: data for tensor, data in arrays.items()})
         folder.finish(version)
     return version

@@ -44,14 +44,14 @@ class SeriesRetention:
         """Delete those of these entries that are older than the last `count` sound ones."""
         if count is None or len(ids) <= count:
             return
-        known = self._is_own
-        self._is_own = {id_: known.get(id_) or self._read_own(id_) is not None for id_ in ids}
-        own = [id_ for id_ in ids if self._is_own[id_]]
+        was_own = self._is_own
+        self._is_own = {id_: was_own.get(id_) or self._read_own(id_) is not None for id_ in ids}
+        own_ids = [id_ for id_ in ids if self._is_own[id_]]
         # A damaged checkpoint must not take the place of one that can be loaded.
-        bad = {ref.snapshot for ref in bad_snapshots(self._repository, self._name)}
-        kept = [id_ for id_ in own if id_ not in bad][-count:]
-        if kept:
-            self.delete([id_ for id_ in own if id_ < kept[0]])
+        bad_ids = {ref.snapshot for ref in bad_snapshots(self._repository, self._name)}
+        kept_ids = [id_ for id_ in own_ids if id_ not in bad_ids][-count:]
+        if kept_ids:
+            self.delete([id_ for id_ in own_ids if id_ < kept_ids[0]])
 
     def delete(self, ids: Sequence[str]) -> None:
         """Delete entries and free their space, unless they are pinned or our credentials may not."""
@@ -86,18 +86,20 @@ class SeriesRetention:
 
     def _free(self, deleted: Sequence[Commit]) -> None:
         """Free the manifests of these entries that no other entry names: versions of weights share them."""
-        expired = {node.digest: node for commit in deleted for node in commit.nodes}
+        expired_manifests = {node.digest: node for commit in deleted for node in commit.nodes}
         # A damaged version of weights may name any manifest of the name, but a checkpoint only its own.
         harmless = (SnapshotNotFoundError, *([IntegrityError] if self._kind is EntryKind.CHECKPOINT else ()))
-        read: set[SnapshotRef] = set()
+        read_refs: set[SnapshotRef] = set()
         # Until a listing has nothing new: an entry that is gone may have been replaced by one with its chain.
-        while expired and (unread := sorted(set(self._repository.list_snapshots(self._name)) - read)):
-            read.update(unread)
+        while expired_manifests and (
+            unread := sorted(set(self._repository.list_snapshots(self._name)) - read_refs)
+        ):
+            read_refs.update(unread)
             for ref in unread:
                 with suppress(*harmless):
                     for node in self._repository.read_commit(ref).nodes:
-                        expired.pop(node.digest, None)
-                if not expired:
+                        expired_manifests.pop(node.digest, None)
+                if not expired_manifests:
                     return
         indexes = {index for commit in deleted for index in commit.indexes}
-        free_at_once(self._repository, list(expired.values()), indexes, own_entries=len(read))
+        free_at_once(self._repository, list(expired_manifests.values()), indexes, own_entries=len(read_refs))

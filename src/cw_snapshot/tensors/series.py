@@ -50,9 +50,9 @@ _log = logging.getLogger("cw_snapshot")
 
 def next_id(newest: str | None, now: datetime) -> str:
     """Return a new id that sorts after `newest`. It has the time `now`, unless the clock is behind."""
-    fresh = new_snapshot_id(now)
-    if newest is None or snapshot_time(fresh) > snapshot_time(newest):
-        return fresh[:-8] + "0" + fresh[-7:]  # leaves room for more within this second
+    new_id = new_snapshot_id(now)
+    if newest is None or snapshot_time(new_id) > snapshot_time(newest):
+        return new_id[:-8] + "0" + new_id[-7:]  # leaves room for more within this second
     number = int(newest[-8:], 16) + 1 + secrets.randbelow(_ID_STEP)
     if number >> 32:
         return next_id(None, snapshot_time(newest) + timedelta(seconds=1))
@@ -137,16 +137,16 @@ class Series:
                 raise NoEntryError(name=self.name, what=f"no {which!r}") from None
         ids = self.ids()
         damage: IntegrityError | None = None
-        for found in self.newest_first(ids):
-            if isinstance(found, IntegrityError):
+        for entry in self.newest_first(ids):
+            if isinstance(entry, IntegrityError):
                 # To resume from an older step is the operator's decision, which `verify --mark` records.
                 if which == LATEST:
-                    raise found
-                damage = damage or found
-            elif which == found.summary.get("label") or (which == LATEST and not self._is_bad(found)):
+                    raise entry
+                damage = damage or entry
+            elif which == entry.summary.get("label") or (which == LATEST and not self._is_bad(entry)):
                 if damage:
                     _log.warning("A newer entry may have the label %r too. %s", which, damage.message)
-                return found
+                return entry
         if damage:
             raise damage
         if which != LATEST:
@@ -160,7 +160,7 @@ class Series:
         :raises WrongKindError: all are of another kind.
         """
         other_kind: WrongKindError | None = None
-        found_own = False
+        has_right_kind = False
         for id_ in reversed(ids):
             try:
                 commit = self.read(id_)
@@ -172,9 +172,9 @@ class Series:
                 if not self._is_marked(id_):
                     yield error
             else:
-                found_own = True
+                has_right_kind = True
                 yield commit
-        if other_kind and not found_own:
+        if other_kind and not has_right_kind:
             raise other_kind
 
     @contextmanager
@@ -210,7 +210,7 @@ class Series:
 
         :raises WrongKindError: the name holds only something else.
         """
-        return next((found for found in self.newest_first(self.ids()) if isinstance(found, Commit)), None)
+        return next((entry for entry in self.newest_first(self.ids()) if isinstance(entry, Commit)), None)
 
     def write(
         self, rank: int, pieces: Mapping[Piece, PieceBytes], metadata: Mapping[str, Any]
@@ -218,8 +218,10 @@ class Series:
         """Store one rank's part of a checkpoint, without what its part of the last one has already."""
         self._written = Stopwatch()
         previous = self.previous()
-        own = [node.ref for node in previous.nodes if node.node == f"rank{rank}"] if previous else []
-        history = TreeHistory(self.name, rank, own[0] if own else None)
+        previous_manifests = (
+            [node.ref for node in previous.nodes if node.node == f"rank{rank}"] if previous else []
+        )
+        history = TreeHistory(self.name, rank, previous_manifests[0] if previous_manifests else None)
         stored = write_rank(self.repository, rank, pieces, metadata, history=history)
         if not stored.intact:  # as in a job that was restored meanwhile; what is still there is reused
             self._written = Stopwatch()
@@ -273,8 +275,8 @@ class Series:
                 summary={**totals, **summary},
             )
             if checks is None:
-                made = self.repository.add_commit(commit, probe=False)
+                is_added = self.repository.add_commit(commit, probe=False)
             else:
-                made = add_commit_safely(self.repository, commit, relied_on=checks)
-            if made:
+                is_added = add_commit_safely(self.repository, commit, relied_on=checks)
+            if is_added:
                 return commit

@@ -102,14 +102,14 @@ def write_rank(
         and compressed already; they are stored with the fewest requests.
     :param files: small files to store with them.
     """
-    watch = trash.Stopwatch()
+    stopwatch = trash.Stopwatch()
     broker: ChunkBroker = LocalBroker(ChunkIndex([]))
     if history is not None:
         broker = KnownChunks(repository, history, broker)
     source = _Concatenation(list(pieces.values()), PAGE_SIZE if history else 1)
     table = [
-        {**encode_piece(piece), "at": at, "size": len(data)}
-        for (piece, data), at in zip(pieces.items(), source.starts, strict=True)
+        {**encode_piece(piece), "at": offset, "size": len(data)}
+        for (piece, data), offset in zip(pieces.items(), source.starts, strict=True)
     ]
     memory, sizes = _writer_budget(repository, source.size)
     with TreeWriter(
@@ -126,11 +126,13 @@ def write_rank(
             writer.add_stream(_FILES + name, BytesSource(data), _STREAM, len(data))
         ref = writer.finish({"schema": SCHEMA, "pieces": table, "values": dict(metadata)})
         # The marks are read after the manifest is stored: `free_at_once` relies on that order.
-        intact = history is not None and writer.packs_unmarked() and writer.packs_exist() and not watch.late
-    count = len({piece.name for piece in pieces if not any(piece.offsets)})
+        intact = (
+            history is not None and writer.packs_unmarked() and writer.packs_exist() and not stopwatch.late
+        )
+    tensor_count = len({piece.name for piece in pieces if not any(piece.offsets)})
     nbytes = sum(piece.nbytes for piece in pieces)
     packs = frozenset(writer.needed_packs)
-    return RankManifest(rank, ref, count, nbytes, writer.stats.stored_bytes, intact, packs)
+    return RankManifest(rank, ref, tensor_count, nbytes, writer.stats.stored_bytes, intact, packs)
 
 
 def _writer_budget(repository: Repository, nbytes: int) -> tuple[int, WriterSizes]:
@@ -143,10 +145,10 @@ def _writer_budget(repository: Repository, nbytes: int) -> tuple[int, WriterSize
     memory = min(WRITER_MEMORY, free_memory() // _WRITERS_OF_A_NODE)
     if memory >= least_memory(WriterSizes(), chunker):
         return memory, WriterSizes()
-    least = least_memory(_SMALL_SIZES, chunker)
+    minimum = least_memory(_SMALL_SIZES, chunker)
     # Only the part of a buffer that is written takes memory: once as pages, and once in a pack.
-    require_memory(min(least, 2 * nbytes) + _WRITER_TABLES, "the buffers of a save")
-    return max(memory, least), _SMALL_SIZES
+    require_memory(min(minimum, 2 * nbytes) + _WRITER_TABLES, "the buffers of a save")
+    return max(memory, minimum), _SMALL_SIZES
 
 
 class _Concatenation:
@@ -169,13 +171,13 @@ class _Concatenation:
         target = np.frombuffer(buffer, np.uint8)
         filled = 0
         for number in range(bisect_right(self.starts, start) - 1, len(self.starts)):
-            at = self.starts[number] - start
-            if at >= len(target):
+            offset = self.starts[number] - start
+            if offset >= len(target):
                 break
-            part = self._arrays[number][max(-at, 0) : len(target) - at]
-            target[filled : max(at, 0)] = 0
-            filled = max(at, 0) + len(part)
-            target[max(at, 0) : filled] = part
+            part = self._arrays[number][max(-offset, 0) : len(target) - offset]
+            target[filled : max(offset, 0)] = 0
+            filled = max(offset, 0) + len(part)
+            target[max(offset, 0) : filled] = part
         target[filled:] = 0
 
     def finish(self) -> None:
@@ -195,14 +197,14 @@ class _SpanSink:
     spans: Sequence[Span]
 
     def destinations(self, data: RunArray) -> Sequence[Destination]:
-        return _destinations([(at, len(array), array.ctypes.data) for at, array in self.spans])
+        return _destinations([(offset, len(array), array.ctypes.data) for offset, array in self.spans])
 
     def zero(self, runs: RunArray) -> None:
         starts = runs[:, 0].astype(np.int64)
         ends = starts + runs[:, 1].astype(np.int64)
-        for at, array in self.spans:
-            for row in range(ends.searchsorted(at, "right"), starts.searchsorted(at + len(array))):
-                array[max(starts[row] - at, 0) : ends[row] - at] = 0
+        for offset, array in self.spans:
+            for row in range(ends.searchsorted(offset, "right"), starts.searchsorted(offset + len(array))):
+                array[max(starts[row] - offset, 0) : ends[row] - offset] = 0
 
 
 def _destinations(routes: Sequence[Route], descriptor: int = -1) -> list[Destination]:
@@ -250,10 +252,10 @@ class RankReader:
             self.places = {parse_piece(row): (row.number("at"), row.number("size")) for row in rows}
             """For each piece, the position and size of its bytes, or of its patch, in the stream."""
             stream = self._manifest.streams.get(_STREAM)
-            stored = PAGE_SIZE * int(stream.extents["pages"].sum()) if stream else 0
-            if stream is None or stored != round_up(stream.size or 0):
+            stored_bytes = PAGE_SIZE * int(stream.extents["pages"].sum()) if stream else 0
+            if stream is None or stored_bytes != round_up(stream.size or 0):
                 raise ValueError("its stream is missing or has a hole")
-            if any(at + size > stored for at, size in self.places.values()):
+            if any(offset + size > stored_bytes for offset, size in self.places.values()):
                 raise ValueError("a piece lies outside its stream")
 
     def read(self, spans: Sequence[Span], threads: int = THREADS) -> None:
@@ -263,12 +265,12 @@ class RankReader:
             return
         if not all(array.flags.c_contiguous and array.flags.writeable for _, array in spans):
             raise InternalError(what="tensors can be read only into contiguous, writable arrays")
-        part = self._part([(at, len(array)) for at, array in spans])
+        part = self._part([(offset, len(array)) for offset, array in spans])
         self._with_tree(part, lambda tree: tree.restore_pages({_STREAM: _SpanSink(spans)}, threads=threads))
 
     def plan(self, routes: Iterable[Route]) -> PlannedCopy:
         """Plan the reads for a later :meth:`fill_holes` with these routes."""
-        part = self._part([(at, size) for at, size, _ in routes])
+        part = self._part([(offset, size) for offset, size, _ in routes])
         return self._with_tree(part, lambda tree: PlannedCopy(self._repository, tree))
 
     def fill_holes(self, plan: PlannedCopy, holes: Mapping[int, Sequence[Route]]) -> None:
@@ -280,7 +282,7 @@ class RankReader:
         try:
             plan.run(destinations)
         except IntegrityError:  # a prune may have moved the chunks
-            part = self._part([(at, size) for routes in holes.values() for at, size, _ in routes])
+            part = self._part([(offset, size) for routes in holes.values() for offset, size, _ in routes])
             tree = TreeReader(self._repository, self._ref, manifest=part)
             PlannedCopy(self._repository, tree).run(destinations)
 
@@ -288,19 +290,19 @@ class RankReader:
         """Return a manifest with only the chunks that these ranges touch. Each is a position and a size."""
         stream = self._manifest.streams[_STREAM]
         starts = stream.extents["start"].astype(np.int64)
-        wanted = np.zeros(len(starts), np.bool_)
+        is_touched = np.zeros(len(starts), np.bool_)
         # Two searches for all ranges: each search hands the GIL to another thread, which costs more than it.
-        firsts = starts.searchsorted([at for at, _ in ranges], "right") - 1
-        lasts = starts.searchsorted([at + size for at, size in ranges])
+        firsts = starts.searchsorted([offset for offset, _ in ranges], "right") - 1
+        lasts = starts.searchsorted([offset + size for offset, size in ranges])
         for first, last in zip(firsts.tolist(), lasts.tolist(), strict=True):
-            wanted[first:last] = True
-        return replace(self._manifest, streams={_STREAM: replace(stream, extents=stream.extents[wanted])})
+            is_touched[first:last] = True
+        return replace(self._manifest, streams={_STREAM: replace(stream, extents=stream.extents[is_touched])})
 
     def files(self) -> dict[str, bytes]:
         """Return the small files that were stored with the pieces, by name."""
         names = [name for name in self._manifest.streams if name.startswith(_FILES)]
-        found = self._with_tree(self._manifest, lambda tree: tree.read_files(names)) if names else {}
-        return {name.removeprefix(_FILES): data for name, data in found.items()}
+        contents = self._with_tree(self._manifest, lambda tree: tree.read_files(names)) if names else {}
+        return {name.removeprefix(_FILES): data for name, data in contents.items()}
 
     def _own_packs(self) -> ChunkIndex | None:
         with suppress(IntegrityError):

@@ -58,14 +58,16 @@ class ArchiveWriter:
         """Add a record. For a piece, leave a gap."""
         size = data.nbytes if isinstance(data, Piece) else len(data)
         path = f"archive/{name}".encode()
-        at = self._file.tell() - self._start
-        wide = max(size, at) >= _WIDE
-        short = _ESCAPE if wide else 0
-        extra = struct.pack("<2H2Q", 1, 16, 0, 0) if wide else b""
-        padding = -(at + _LOCAL.size + len(path) + len(extra) + 4) % _ALIGNMENT
+        header_offset = self._file.tell() - self._start
+        is_zip64 = max(size, header_offset) >= _WIDE
+        short = _ESCAPE if is_zip64 else 0
+        extra = struct.pack("<2H2Q", 1, 16, 0, 0) if is_zip64 else b""
+        padding = -(header_offset + _LOCAL.size + len(path) + len(extra) + 4) % _ALIGNMENT
         extra += b"FB" + struct.pack("<H", padding) + bytes(padding)
-        common = (_VERSION, _FLAGS, zipfile.ZIP_STORED, 0, _DATE)
-        self._file.write(_LOCAL.pack(MAGIC, *common, 0, short, short, len(path), len(extra)) + path + extra)
+        shared_fields = (_VERSION, _FLAGS, zipfile.ZIP_STORED, 0, _DATE)
+        self._file.write(
+            _LOCAL.pack(MAGIC, *shared_fields, 0, short, short, len(path), len(extra)) + path + extra
+        )
         checksum = 0
         if isinstance(data, Piece):
             self._gaps.append((len(self._directory), data, self._file.tell()))
@@ -73,33 +75,50 @@ class ArchiveWriter:
         else:
             checksum = zlib.crc32(data)
             self._file.write(data)
-        self._file.write(struct.pack("<4sI2Q" if wide else "<4s3I", _DESCRIPTOR, checksum, size, size))
-        extra = struct.pack("<2H3Q", 1, 24, size, size, at) if wide else b""
+        self._file.write(struct.pack("<4sI2Q" if is_zip64 else "<4s3I", _DESCRIPTOR, checksum, size, size))
+        extra = struct.pack("<2H3Q", 1, 24, size, size, header_offset) if is_zip64 else b""
         sizes = (checksum, short or size, short or size, len(path), len(extra))
-        head = _CENTRAL.pack(b"PK\1\2", _VERSION, *common, *sizes, 0, 0, 0, 0, short or at)
+        head = _CENTRAL.pack(b"PK\1\2", _VERSION, *shared_fields, *sizes, 0, 0, 0, 0, short or header_offset)
         self._directory.append(head + path + extra)
 
     def finish(self) -> list[FileGap]:
         """Write the directory, and return the gaps that are still to be filled."""
-        at = self._file.tell() - self._start
+        directory_offset = self._file.tell() - self._start
         size = self._file.write(b"".join(self._directory))
         count = len(self._directory)
         rest = _END64.size - 12
-        self._file.write(_END64.pack(b"PK\6\6", rest, _VERSION, _VERSION, 0, 0, count, count, size, at))
-        self._file.write(_LOCATOR.pack(b"PK\6\7", 0, at + size, 1))
-        few = min(count, 0xFFFF)
-        self._file.write(_END.pack(b"PK\5\6", 0, 0, few, few, min(size, _ESCAPE), min(at, _ESCAPE), 0))
-        listed = list(accumulate(map(len, self._directory), initial=self._start + at + _CENTRAL_CHECKSUM_AT))
+        self._file.write(
+            _END64.pack(b"PK\6\6", rest, _VERSION, _VERSION, 0, 0, count, count, size, directory_offset)
+        )
+        self._file.write(_LOCATOR.pack(b"PK\6\7", 0, directory_offset + size, 1))
+        short_count = min(count, 0xFFFF)
+        self._file.write(
+            _END.pack(
+                b"PK\5\6",
+                0,
+                0,
+                short_count,
+                short_count,
+                min(size, _ESCAPE),
+                min(directory_offset, _ESCAPE),
+                0,
+            )
+        )
+        listed = list(
+            accumulate(
+                map(len, self._directory), initial=self._start + directory_offset + _CENTRAL_CHECKSUM_AT
+            )
+        )
         return [
             FileGap(piece, self._file.name, start, (start + piece.nbytes + len(_DESCRIPTOR), listed[number]))
             for number, piece, start in self._gaps
         ]
 
 
-def is_sound_record(archive: bytearray, at: int, size: int) -> bool:
+def is_sound_record(archive: bytearray, offset: int, size: int) -> bool:
     """Return whether these bytes of an archive are followed by their checksum."""
-    checksum = zlib.crc32(memoryview(archive)[at : at + size])
-    return archive.startswith(_DESCRIPTOR + checksum.to_bytes(4, "little"), at + size)
+    checksum = zlib.crc32(memoryview(archive)[offset : offset + size])
+    return archive.startswith(_DESCRIPTOR + checksum.to_bytes(4, "little"), offset + size)
 
 
 def read_archive(archive: Extent) -> dict[str, Extent]:
@@ -108,43 +127,45 @@ def read_archive(archive: Extent) -> dict[str, Extent]:
     :raises ValueError: the archive is damaged.
     """
     try:
-        with zipfile.ZipFile(archive.stream(_DIRECTORY_GROWTH)) as opened:
-            listed = opened.infolist()
+        with zipfile.ZipFile(archive.stream(_DIRECTORY_GROWTH)) as zip_file:
+            directory = zip_file.infolist()
     except (zipfile.BadZipFile, NotImplementedError, OSError) as error:
         if isinstance(error, OSError) and error.errno:
             raise
         raise ValueError("the directory at the end of its zip archive is missing or wrong") from error
-    by_name = {record.filename.partition("/")[2]: record for record in listed}
+    by_name = {record.filename.partition("/")[2]: record for record in directory}
     if PICKLE not in by_name or "constants.pkl" in by_name:
         raise ImportRefusedError(
             path=archive.file.path,
             what="it is a zip archive, but no state that `torch.save` has written",
             fix="unpack an ordinary archive first. Of a TorchScript model, save the `state_dict()`",
         )
-    if any(record.compress_type != zipfile.ZIP_STORED for record in listed):
+    if any(record.compress_type != zipfile.ZIP_STORED for record in directory):
         raise ImportRefusedError(
             path=archive.file.path,
             what="its records are compressed, which `torch.save` never does",
             fix="if you trust the file, load it with torch and save it again",
         )
-    if len(by_name) < len(listed) or sum(record.file_size for record in listed) > archive.size:
+    if len(by_name) < len(directory) or sum(record.file_size for record in directory) > archive.size:
         raise ValueError("the records of its zip archive repeat or overlap")
     # After `torch.serialization.set_crc32_options(False)`, all checksums are 0.
-    has_checksums = any(record.CRC for record in listed)
+    has_checksums = any(record.CRC for record in directory)
     records = {}
     for name, record in by_name.items():
         magic, *_, name_size, extra_size = _LOCAL.unpack(
             archive.part(record.header_offset, _LOCAL.size).read()
         )
-        data = archive.part(record.header_offset + _LOCAL.size + name_size + extra_size, record.file_size)
-        if magic != MAGIC or (has_checksums and _checksum(data) != record.CRC):
+        content = archive.part(record.header_offset + _LOCAL.size + name_size + extra_size, record.file_size)
+        if magic != MAGIC or (has_checksums and _checksum(content) != record.CRC):
             raise ValueError(f"its record {name[:80]!r} does not match its checksum")
-        records[name] = data
+        records[name] = content
     return records
 
 
-def _checksum(data: Extent) -> int:
+def _checksum(content: Extent) -> int:
     checksum = 0
-    for at in range(0, data.size, _CHECKED_AT_ONCE):
-        checksum = zlib.crc32(data.part(at, min(_CHECKED_AT_ONCE, data.size - at)).read(), checksum)
+    for offset in range(0, content.size, _CHECKED_AT_ONCE):
+        checksum = zlib.crc32(
+            content.part(offset, min(_CHECKED_AT_ONCE, content.size - offset)).read(), checksum
+        )
     return checksum

@@ -13,7 +13,7 @@ from cw_snapshot.tensors.layout import Piece, Shape
 
 def dense_strides(sizes: Shape) -> Shape:
     """Return the strides of C order, in elements."""
-    return tuple(math.prod(max(size, 1) for size in sizes[at + 1 :]) for at in range(len(sizes)))
+    return tuple(math.prod(max(size, 1) for size in sizes[axis + 1 :]) for axis in range(len(sizes)))
 
 
 def position(outer: Piece, inner: Piece, strides: Shape) -> int:
@@ -28,25 +28,29 @@ def boxes_between(piece: Piece, start: int, end: int) -> Iterator[Piece]:
     What such a box has in common with any other piece is adjacent in that other piece's bytes too.
     """
     strides = dense_strides(piece.sizes)
-    at = start // piece.width
-    last = end // piece.width
-    if not piece.sizes and at < last:
+    element = start // piece.width
+    end_element = end // piece.width
+    if not piece.sizes and element < end_element:
         yield piece
         return
-    while at < last:
-        index = [at // stride % size for stride, size in zip(strides, piece.sizes, strict=True)]
-        axis = next(axis for axis, stride in enumerate(strides) if at % stride == 0 and stride <= last - at)
-        count = min(piece.sizes[axis] - index[axis], (last - at) // strides[axis])
+    while element < end_element:
+        index = [element // stride % size for stride, size in zip(strides, piece.sizes, strict=True)]
+        axis = next(
+            axis
+            for axis, stride in enumerate(strides)
+            if element % stride == 0 and stride <= end_element - element
+        )
+        count = min(piece.sizes[axis] - index[axis], (end_element - element) // strides[axis])
         offsets = tuple(origin + step for origin, step in zip(piece.offsets, index, strict=True))
         yield replace(piece, offsets=offsets, sizes=(*[1] * axis, count, *piece.sizes[axis + 1 :]))
-        at += count * strides[axis]
+        element += count * strides[axis]
 
 
 def cut(piece: Piece, limit: int) -> Iterator[Piece]:
     """Yield in order boxes of at most `limit` bytes that make up the piece. An empty piece has none."""
-    rows = (stride * piece.width for stride in dense_strides(piece.sizes))
-    row = next((size for size in rows if size <= limit), piece.width)
-    step = limit - limit % row
+    row_sizes = (stride * piece.width for stride in dense_strides(piece.sizes))
+    row_size = next((size for size in row_sizes if size <= limit), piece.width)
+    step = limit - limit % row_size
     for start in range(0, piece.nbytes, step):
         yield from boxes_between(piece, start, min(start + step, piece.nbytes))
 
@@ -71,16 +75,19 @@ def check_cover(whole: Piece, pieces: Sequence[Piece]) -> None:
     limits = (zip(piece.offsets, piece.sizes, whole.shape, strict=True) for piece in pieces)
     if any(offset + size > limit for axes in limits for offset, size, limit in axes):
         raise ValueError(f"a shard of {name!r} reaches beyond its tensor")
-    found = sum(piece.nbytes for piece in pieces)
-    if found != whole.nbytes:
-        raise ValueError(f"the shards of {name!r} have {found} bytes, not {whole.nbytes}")
+    covered_bytes = sum(piece.nbytes for piece in pieces)
+    if covered_bytes != whole.nbytes:
+        raise ValueError(f"the shards of {name!r} have {covered_bytes} bytes, not {whole.nbytes}")
     if len(pieces) < 2:
         return
     ordered = sorted(pieces, key=lambda piece: piece.offsets)
     starts = np.array([piece.offsets for piece in ordered], np.int64)
     ends = starts + np.array([piece.sizes for piece in ordered], np.int64)
     # Only the pieces that begin within a piece's rows can overlap that piece.
-    for at, stop in enumerate(starts[:, 0].searchsorted(ends[:, 0]).tolist()):
-        later = slice(at + 1, stop)
-        if stop > at + 1 and ((starts[later] < ends[at]) & (ends[later] > starts[at])).all(axis=1).any():
+    for index, stop in enumerate(starts[:, 0].searchsorted(ends[:, 0]).tolist()):
+        later = slice(index + 1, stop)
+        if (
+            stop > index + 1
+            and ((starts[later] < ends[index]) & (ends[later] > starts[index])).all(axis=1).any()
+        ):
             raise ValueError(f"two shards of {name!r} overlap")

@@ -59,9 +59,9 @@ _METADATA_NAMES = {
 def write_dcp_folder(folder: Path, stored: StoredState, create: Callable[[Path], BinaryIO]) -> None:
     """Write the entries of `stored.flat`. The ranks' pieces stay shards, so that no rank must read all."""
     entries = stored.flat.entries
-    shards = {name: _shards(stored, one) for name, one in entries.items() if isinstance(one, Piece)}
+    shards = {name: _shards(stored, entry) for name, entry in entries.items() if isinstance(entry, Piece)}
     gaps = []
-    about = PickleBuilder()
+    metadata_builder = PickleBuilder()
     places = []
     files = (f"__0_{number}.distcp" for number in count())
     items = ((name, one) for name, value in entries.items() for one in shards.get(name, [value]))
@@ -73,23 +73,32 @@ def write_dcp_folder(folder: Path, stored: StoredState, create: Callable[[Path],
                 builder = PickleBuilder()
                 gaps += write_torch_file(file, builder, builder.document(value))
                 offset = {"torch.Size": value.offsets} if isinstance(value, Piece) else None
-                index = _object(about, _CLASSES + "MetadataIndex", fqn=name, offset=offset, index=None)
+                index = _object(
+                    metadata_builder, _CLASSES + "MetadataIndex", fqn=name, offset=offset, index=None
+                )
                 size = file.tell() - at
                 places.append(
-                    [index, _object(about, _STORAGE_INFO, relative_path=file_name, offset=at, length=size)]
+                    [
+                        index,
+                        _object(
+                            metadata_builder, _STORAGE_INFO, relative_path=file_name, offset=at, length=size
+                        ),
+                    ]
                 )
                 item = next(items, None)
     metadata = _object(
-        about,
+        metadata_builder,
         _CLASSES + "Metadata",
-        state_dict_metadata={"dict": [[name, _description(about, shards.get(name))] for name in entries]},
+        state_dict_metadata={
+            "dict": [[name, _description(metadata_builder, shards.get(name))] for name in entries]
+        },
         planner_data={"dict": [[name, stored.flat.paths.get(name, (name,))] for name in entries]},
         storage_data={"dict": places},
         storage_meta=None,
         version="1.0.0",
     )
     with create(folder / METADATA) as file:
-        file.write(about.document(metadata))
+        file.write(metadata_builder.document(metadata))
     stored.fill(gaps)
 
 
@@ -116,7 +125,8 @@ def _description(builder: PickleBuilder, shards: list[Piece] | None) -> PickleOp
         properties=builder.instance(_CLASSES + "TensorProperties", properties),
         size={"torch.Size": shards[0].shape},
         chunks=[
-            _object(builder, _CLASSES + "ChunkStorageMetadata", offsets=at, sizes=of) for at, of in boxes
+            _object(builder, _CLASSES + "ChunkStorageMetadata", offsets=offsets, sizes=sizes)
+            for offsets, sizes in boxes
         ],
     )
 
@@ -130,22 +140,22 @@ def read_dcp_folder(folder: InputFolder, left_out: list[str]) -> FlatState:
     flat = FlatState()
     with reading_file(file.path):
         parser = PickleParser(file.whole)
-        found = parser.parse()
+        pickled = parser.parse()
         left_out += [
             described(METADATA, name) for name in sorted(parser.names - KNOWN_NAMES - _METADATA_NAMES)
         ]
-        if left_out and getattr(found, "name", None) != _CLASSES + "Metadata":
+        if left_out and getattr(pickled, "name", None) != _CLASSES + "Metadata":
             return flat
-        metadata = _fields(found)
-        places = _places(folder, metadata["storage_data"])
-        budget = file.size
-        for name, about in _by_name(metadata["state_dict_metadata"]):
-            if about.name == _CLASSES + "BytesStorageMetadata":
+        metadata = _fields(pickled)
+        places = _item_extents(folder, metadata["storage_data"])
+        shard_budget = file.size
+        for name, description in _by_name(metadata["state_dict_metadata"]):
+            if description.name == _CLASSES + "BytesStorageMetadata":
                 flat.entries[name] = _read_item(places.pop((name, None)))
                 continue
-            fields = _fields(about)
-            budget -= len(fields["chunks"])  # a pickle can give all tensors one long list
-            if budget < 0:
+            fields = _fields(description)
+            shard_budget -= len(fields["chunks"])  # a pickle can give all tensors one long list
+            if shard_budget < 0:
                 raise ValueError("it lists more shards than it has bytes")
             flat.entries[name] = _read_tensor(name, fields, places)
         # Other planners than the default keep anything here, or nothing.
@@ -168,29 +178,29 @@ def _fields(instance: PickledCall) -> dict[str, Any]:
     return dict(_by_name(instance.state))
 
 
-def _size(call: PickledCall) -> Shape:
+def _parse_size(call: PickledCall) -> Shape:
     return checked_shape(call.arguments[0])
 
 
-def _places(folder: InputFolder, storage_data: PickledCall) -> dict[tuple[str, Shape | None], Extent]:
+def _item_extents(folder: InputFolder, storage_data: PickledCall) -> dict[tuple[str, Shape | None], Extent]:
     places = {}
     for key, place in storage_data.pairs():
         index = _fields(key)
-        where = _fields(place)
-        if place.name != _STORAGE_INFO or where.get("transform_descriptors"):
-            raise _other_writer(folder.path)
-        if type(index["fqn"]) is not str or type(where["relative_path"]) is not str:
+        location = _fields(place)
+        if place.name != _STORAGE_INFO or location.get("transform_descriptors"):
+            raise _other_writer_error(folder.path)
+        if type(index["fqn"]) is not str or type(location["relative_path"]) is not str:
             raise ValueError("it has a name that is no text")
-        file = folder.file(where["relative_path"])
-        offsets = None if index.get("offset") is None else _size(index["offset"])
+        file = folder.file(location["relative_path"])
+        offsets = None if index.get("offset") is None else _parse_size(index["offset"])
         with reading_file(file.path):
-            places[index["fqn"], offsets] = file.whole.part(where["offset"], where["length"])
+            places[index["fqn"], offsets] = file.whole.part(location["offset"], location["length"])
     if sum(place.size for place in places.values()) > sum(file.size for file in folder.opened.values()):
         raise ValueError("its shards overlap in their files")
     return places
 
 
-def _other_writer(path: Path) -> ImportRefusedError:
+def _other_writer_error(path: Path) -> ImportRefusedError:
     return ImportRefusedError(
         path=path,
         what="it was written with extensions, as safetensors or by another writer than `FileSystemWriter`",
@@ -198,32 +208,34 @@ def _other_writer(path: Path) -> ImportRefusedError:
     )
 
 
-def _read_item(data: Extent) -> Any:
-    if not is_torch_file(data) and data.stream().read(9)[8:] == b"{":
-        raise _other_writer(data.file.path)
-    return read_torch_file(data)
+def _read_item(extent: Extent) -> Any:
+    if not is_torch_file(extent) and extent.stream().read(9)[8:] == b"{":
+        raise _other_writer_error(extent.file.path)
+    return read_torch_file(extent)
 
 
-def _read_tensor(name: str, about: dict[str, Any], places: dict[tuple[str, Shape | None], Extent]) -> Any:
-    properties = about["properties"]
-    named = properties.state[0] if type(properties.state) is tuple else _fields(properties)["dtype"]
-    dtype = named.name.removeprefix("torch.")
+def _read_tensor(
+    name: str, description: dict[str, Any], places: dict[tuple[str, Shape | None], Extent]
+) -> Any:
+    properties = description["properties"]
+    pickled_dtype = properties.state[0] if type(properties.state) is tuple else _fields(properties)["dtype"]
+    dtype = pickled_dtype.name.removeprefix("torch.")
     if dtype not in DTYPES:
-        return UnsupportedObject(f"a tensor of {named.name}")
-    whole = replace(unnamed_tensor(dtype, _size(about["size"])), name=name)
+        return UnsupportedObject(f"a tensor of {pickled_dtype.name}")
+    whole = replace(unnamed_tensor(dtype, _parse_size(description["size"])), name=name)
     shards: list[_LazyShard] = []
     opener = _ShardOpener()
-    for chunk in map(_fields, about["chunks"]):
-        box = Piece(name, dtype, whole.shape, _size(chunk["offsets"]), _size(chunk["sizes"]))
+    for chunk in map(_fields, description["chunks"]):
+        box = Piece(name, dtype, whole.shape, _parse_size(chunk["offsets"]), _parse_size(chunk["sizes"]))
         if not len(box.offsets) == len(box.sizes) == len(whole.shape):
             raise ValueError(f"a shard of {name[:200]!r} has other dimensions than its tensor")
         if not box.nbytes:
             continue
-        data = places.pop((name, box.offsets))
-        first = None if shards else opener.open(box, data)  # only a shard tells the tensor's class
-        if isinstance(first, UnsupportedObject):
-            return first
-        shards.append(_LazyShard(box, data, opener, first))
+        extent = places.pop((name, box.offsets))
+        first_shard = None if shards else opener.open(box, extent)  # only a shard tells the tensor's class
+        if isinstance(first_shard, UnsupportedObject):
+            return first_shard
+        shards.append(_LazyShard(box, extent, opener, first_shard))
     check_cover(whole, [shard.box for shard in shards])
     return FileTensor(whole, shards)
 
@@ -236,24 +248,24 @@ class _ShardOpener:
     def __init__(self) -> None:
         self._parsed: dict[tuple[Shape, int], tuple[bytearray, FileShard]] = {}
 
-    def open(self, box: Piece, data: Extent) -> FileShard | UnsupportedObject:
-        kind = (box.sizes, data.size)
-        if kind in self._parsed:
-            head, alike = self._parsed[kind]
-            archive = data.read()
-            if archive.startswith(head) and is_sound_record(archive, len(head), alike.data.size):
-                return FileShard(box, data.part(len(head), alike.data.size), alike.strides)
-        tensor = _read_item(data)
+    def open(self, box: Piece, extent: Extent) -> FileShard | UnsupportedObject:
+        cache_key = (box.sizes, extent.size)
+        if cache_key in self._parsed:
+            head, parsed_shard = self._parsed[cache_key]
+            archive = extent.read()
+            if archive.startswith(head) and is_sound_record(archive, len(head), parsed_shard.data.size):
+                return FileShard(box, extent.part(len(head), parsed_shard.data.size), parsed_shard.strides)
+        tensor = _read_item(extent)
         if isinstance(tensor, UnsupportedObject):
             return tensor
         shard = tensor.shards[0] if isinstance(tensor, FileTensor) else None
         if not isinstance(shard, FileShard) or (shard.box.dtype, shard.box.shape) != (box.dtype, box.sizes):
             raise ValueError(f"a shard of {box.name[:200]!r} is not the tensor that the metadata describes")
-        head_size = shard.data.at - data.at
-        if data.size <= _SMALL_SHARD and head_size <= _LONGEST_HEAD:
-            head = data.part(0, head_size).read()
+        head_size = shard.data.at - extent.at
+        if extent.size <= _SMALL_SHARD and head_size <= _LONGEST_HEAD:
+            head = extent.part(0, head_size).read()
             if PICKLE.encode() in head:
-                self._parsed[kind] = (head, shard)
+                self._parsed[cache_key] = (head, shard)
         return replace(shard, box=box)
 
 

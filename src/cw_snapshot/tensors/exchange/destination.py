@@ -34,23 +34,24 @@ def refuse_existing(target: Path) -> None:
 def appearing(target: Path, nbytes: int, readers: FolderReaders) -> Iterator[Path]:
     """Yield a path to create. When the block has ended, make that durable and rename it to `target`."""
     _clear_leftovers(target)
-    free = shutil.disk_usage(target.parent).free
-    if free < nbytes:
+    free_bytes = shutil.disk_usage(target.parent).free
+    if free_bytes < nbytes:
         raise ExportRefusedError(
-            what=f"it needs {-(-nbytes >> 20)} MiB, and {target.parent} has {free >> 20} MiB free",
+            what=f"it needs {-(-nbytes >> 20)} MiB, and {target.parent} has {free_bytes >> 20} MiB free",
             fix="free some space, or give a path on another file system",
         )
-    hidden = target.with_name(f".{target.name[:_NAME_CHARACTERS]}.unfinished-{secrets.token_hex(4)}")
-    hidden.mkdir(0o700)
-    with ExitStack() as opened:
-        opened.callback(_remove_if_empty, hidden)
-        folder, lock = opened.enter_context(_held(hidden, os.O_CREAT | os.O_EXCL))
+    hidden_folder = target.with_name(f".{target.name[:_NAME_CHARACTERS]}.unfinished-{secrets.token_hex(4)}")
+    hidden_folder.mkdir(0o700)
+    with ExitStack() as cleanup:
+        cleanup.callback(_remove_if_empty, hidden_folder)
+        folder, lock = cleanup.enter_context(_open_hidden_folder(hidden_folder, os.O_CREAT | os.O_EXCL))
         # Not compared with our uid, which a file server may map to another.
         if folder.stat().st_uid != os.fstat(lock).st_uid:
             raise ExportRefusedError(
-                what=f"another user has replaced {hidden}", fix="export into a folder that only you can write"
+                what=f"another user has replaced {hidden_folder}",
+                fix="export into a folder that only you can write",
             )
-        opened.callback(_empty, folder)
+        cleanup.callback(_discard_contents, folder)
         with suppress(OSError):  # without locks, a later export only names what this one leaves
             fcntl.flock(lock, fcntl.LOCK_EX)
         _admit(lock, readers)  # so that a wrong group is refused before the work
@@ -63,14 +64,14 @@ def appearing(target: Path, nbytes: int, readers: FolderReaders) -> Iterator[Pat
 
 
 @contextmanager
-def _held(hidden: Path, flags: int = 0) -> Iterator[tuple[Path, int]]:
+def _open_hidden_folder(hidden_folder: Path, flags: int = 0) -> Iterator[tuple[Path, int]]:
     """Yield a path to a hidden folder that nobody can redirect, and a descriptor of its lock file."""
-    with ExitStack() as opened:
-        descriptor = os.open(hidden, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
-        opened.callback(os.close, descriptor)
+    with ExitStack() as cleanup:
+        descriptor = os.open(hidden_folder, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
+        cleanup.callback(os.close, descriptor)
         folder = descriptor_path(descriptor)
         lock = os.open(folder / _LOCK, flags | os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
-        opened.callback(os.close, lock)
+        cleanup.callback(os.close, lock)
         yield folder, lock
 
 
@@ -78,25 +79,27 @@ def _clear_leftovers(target: Path) -> None:
     """Remove what our killed exports to `target` have left. Only name other leftovers: on some file systems
     the lock of an export on another machine can't be seen, and older releases hold none.
     """
-    for hidden in target.parent.glob(".*.unfinished-*"):
-        match = _UNFINISHED.fullmatch(hidden.name)
+    for hidden_folder in target.parent.glob(".*.unfinished-*"):
+        match = _UNFINISHED.fullmatch(hidden_folder.name)
         if not match:
             continue
         same_target = match[1] == target.name[:_NAME_CHARACTERS]
-        with suppress(OSError), _held(hidden) as (folder, lock):
+        with suppress(OSError), _open_hidden_folder(hidden_folder) as (folder, lock):
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 continue
             if same_target and folder.stat().st_uid == os.geteuid():
-                _empty(folder)
+                _discard_contents(folder)
         if same_target:
-            _remove_if_empty(hidden)
-        if os.path.lexists(hidden):
-            _log.warning("%a is an unfinished export. Delete it, unless that export still runs.", str(hidden))
+            _remove_if_empty(hidden_folder)
+        if os.path.lexists(hidden_folder):
+            _log.warning(
+                "%a is an unfinished export. Delete it, unless that export still runs.", str(hidden_folder)
+            )
 
 
-def _empty(folder: Path) -> None:
+def _discard_contents(folder: Path) -> None:
     discarded = folder / "discarded"
     # Renamed first, so that an export that still runs fails, and does not publish a part.
     with suppress(OSError):
@@ -107,9 +110,9 @@ def _empty(folder: Path) -> None:
         (folder / _LOCK).unlink()
 
 
-def _remove_if_empty(hidden: Path) -> None:
+def _remove_if_empty(hidden_folder: Path) -> None:
     with suppress(OSError):
-        hidden.rmdir()
+        hidden_folder.rmdir()
 
 
 def _rename(unfinished: Path, target: Path) -> None:

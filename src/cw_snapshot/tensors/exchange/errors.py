@@ -19,7 +19,7 @@ MALFORMED = (
     struct.error,
 )
 """What taking a structure apart raises if the structure has another shape than its format prescribes."""
-_SHOWN = 20
+_MAX_LISTED_ENTRIES = 20
 
 
 class ImportDamagedError(CwError):
@@ -72,8 +72,12 @@ class NotConvertibleError(Exception):
 def refuse_unsupported(entries: list[str], done: str) -> None:
     """Raise `UnsupportedEntriesError` if there are any entries, each given as "name: reason"."""
     if entries:
-        more = [f"and {len(entries) - _SHOWN} more"] if len(entries) > _SHOWN else []
-        raise UnsupportedEntriesError(count=len(entries), done=done, evidence=[*entries[:_SHOWN], *more])
+        more = (
+            [f"and {len(entries) - _MAX_LISTED_ENTRIES} more"] if len(entries) > _MAX_LISTED_ENTRIES else []
+        )
+        raise UnsupportedEntriesError(
+            count=len(entries), done=done, evidence=[*entries[:_MAX_LISTED_ENTRIES], *more]
+        )
 
 
 @contextmanager

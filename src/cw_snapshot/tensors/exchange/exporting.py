@@ -105,42 +105,44 @@ def export_checkpoint(
     if follow_links and files is None:
         raise UsageError(what="--follow-links is for the folder of --files; give that too")
     target = Path(path).expanduser().absolute()
-    admitted = FolderReaders.named(readers)
+    folder_readers = FolderReaders.named(readers)
     refuse_existing(target)
     series = Series(repository, name, EntryKind.CHECKPOINT, key_file=key_file, passphrase=passphrase)
     commit = series.find(LATEST if checkpoint_id is None else str(checkpoint_id))
     left_out: list[str] = []
-    fetched = 0
+    fetched_bytes = 0
 
-    def count(nbytes: int) -> None:
-        nonlocal fetched
-        fetched += nbytes
+    def report_progress(nbytes: int) -> None:
+        nonlocal fetched_bytes
+        fetched_bytes += nbytes
         if progress:
-            progress(min(fetched, total), total)  # the total leaves out a tokenizer
+            progress(min(fetched_bytes, total_bytes), total_bytes)  # the total leaves out a tokenizer
 
-    with series.reading(commit), _reporting(target):
-        given = (
+    with series.reading(commit), _translate_os_errors(target):
+        user_files = (
             {} if files is None else pretrained.files_in(Path(files).expanduser(), follow_links=follow_links)
         )
         entry = Entry(series.repository, commit, commit.nodes, RANKS_AT_ONCE)
         try:
-            stored = StoredState(entry, count)
+            stored = StoredState(entry, report_progress)
             if to == "pretrained":
-                plan = _plan_pretrained(stored, prefix, given, python, check)
+                plan = _plan_pretrained(stored, prefix, user_files, python, check)
             else:
                 plan = (_plan_dcp if to == "dcp" else _plan_torch)(stored, left_out)
         except MALFORMED as error:
             raise TensorsDamagedError(entry=entry.name, what=str(error)[:300]) from error
         refuse_unsupported([] if skip_unsupported else left_out, "exported")
-        total = sum(tensor.nbytes for tensor in plan.tensors)
-        with appearing(target, total, admitted) as unfinished:
+        total_bytes = sum(tensor.nbytes for tensor in plan.tensors)
+        with appearing(target, total_bytes, folder_readers) as unfinished:
             plan.write(unfinished)
     label = tensor_summary(commit).get("label")
     classes = tuple(sorted(plan.classes))
-    return ExportedCheckpoint(commit.snapshot, label, len(plan.tensors), total, tuple(left_out), classes)
+    return ExportedCheckpoint(
+        commit.snapshot, label, len(plan.tensors), total_bytes, tuple(left_out), classes
+    )
 
 
-def _checked(value: Any, classes: set[str]) -> Any:
+def _require_picklable(value: Any, classes: set[str]) -> Any:
     """Return the value if it can be pickled, and add the classes that it names."""
     if tag_of(value) == "subclass":
         raise NotConvertibleError(f"a tensor of the class {dotted(value['subclass'][:2])[:200]!a}")
@@ -154,13 +156,13 @@ def _plan_torch(stored: StoredState, left_out: list[str]) -> _ExportPlan:
     state = nested(stored.flat)
     builder = PickleBuilder()
     try:
-        pickled = builder.document(converted(state, partial(_checked, classes=set()), left_out))
+        pickled = builder.document(converted(state, partial(_require_picklable, classes=set()), left_out))
     except NotConvertibleError as refusal:
         raise ExportRefusedError(what=f"it holds {refusal}", fix="export it with --to dcp") from None
-    tensors = [one for one in builder.storages if isinstance(one, Piece)]
+    tensors = [storage for storage in builder.storages if isinstance(storage, Piece)]
 
     def write(path: Path) -> None:
-        with _create(path) as file:
+        with _create_private(path) as file:
             gaps = write_torch_file(file, builder, pickled)
         stored.fill(gaps)
 
@@ -172,43 +174,49 @@ def _plan_dcp(stored: StoredState, left_out: list[str]) -> _ExportPlan:
     entries = stored.flat.entries
     for name, value in list(entries.items()):
         try:
-            _checked(value, classes)
+            _require_picklable(value, classes)
         except NotConvertibleError as refusal:
             left_out.append(described(name, refusal))
             del entries[name]
 
     def write(path: Path) -> None:
         path.mkdir(0o700)
-        write_dcp_folder(path, stored, _create)
+        write_dcp_folder(path, stored, _create_private)
 
-    return _ExportPlan([one for one in entries.values() if isinstance(one, Piece)], write, frozenset(classes))
+    return _ExportPlan(
+        [entry for entry in entries.values() if isinstance(entry, Piece)], write, frozenset(classes)
+    )
 
 
 def _plan_pretrained(
-    stored: StoredState, prefix: str | None, given: dict[str, bytes], python: _FilePath | None, check: bool
+    stored: StoredState,
+    prefix: str | None,
+    user_files: dict[str, bytes],
+    python: _FilePath | None,
+    check: bool,
 ) -> _ExportPlan:
     state = nested(stored.flat)
-    own = pretrained.stored_files(state)
-    files = own | given
+    checkpoint_files = pretrained.stored_files(state)
+    files = checkpoint_files | user_files
     tensors = pretrained.as_loaded(pretrained.model_tensors(state, prefix), files)
-    config = ADAPTER_CONFIG if is_adapter(files) else MODEL_CONFIG
+    config_name = ADAPTER_CONFIG if is_adapter(files) else MODEL_CONFIG
     key = pretrained.MODEL_KEY
-    own_names = key in fields_of(state) and prefix in (None, key, f"{key}.")
-    trusted = own_names and own.get(config) == files[config]
-    saved = pretrained.PretrainedNames()
-    if check and config == MODEL_CONFIG:
-        saved = pretrained.check_names(tensors, files[config], python, trusted=trusted)
+    exports_saved_model = key in fields_of(state) and prefix in (None, key, f"{key}.")
+    trusted = exports_saved_model and checkpoint_files.get(config_name) == files[config_name]
+    saved_form = pretrained.PretrainedNames()
+    if check and config_name == MODEL_CONFIG:
+        saved_form = pretrained.check_names(tensors, files[config_name], python, trusted=trusted)
     elif check and not trusted:
         raise ExportRefusedError(
-            what=f"its adapter was not saved with this {config}, and peft makes up missing tensors",
+            what=f"its adapter was not saved with this {config_name}, and peft makes up missing tensors",
             fix="if that is the training's configuration, add --no-check",
         )
-    for name, original in saved.tied.items():
+    for name, original in saved_form.tied.items():
         # A training may have untied them, whatever its config says.
         if {name, original} <= tensors.keys() and stored.are_equal(tensors[name], tensors[original]):
             del tensors[name]
     layout = SafetensorsLayout([replace(tensor, name=name) for name, tensor in tensors.items()])
-    header = layout.new_header(saved.names)
+    header = layout.new_header(saved_form.names)
     ordered = [tensors[tensor.name] for tensor in layout.tensors]
     tokenizer = pretrained.tokenizer_files(stored.flat.entries)
     if not tokenizer.keys().isdisjoint(files):
@@ -216,38 +224,40 @@ def _plan_pretrained(
 
     def write(path: Path) -> None:
         path.mkdir(0o700)
-        for name, data in files.items():
-            with _create(path / name) as file:
-                file.write(data)
-        with _create(path / (ADAPTER if is_adapter(files) else MODEL)) as file:
+        for name, file_bytes in files.items():
+            with _create_private(path / name) as file:
+                file.write(file_bytes)
+        with _create_private(path / (ADAPTER if is_adapter(files) else MODEL)) as file:
             file.write(header)
             file.truncate(len(header) + sum(tensor.nbytes for tensor in ordered))
         starts = accumulate((tensor.nbytes for tensor in ordered), initial=len(header))
-        stored.fill([FileGap(tensor, file.name, at) for tensor, at in zip(ordered, starts, strict=False)])
+        stored.fill(
+            [FileGap(tensor, file.name, start) for tensor, start in zip(ordered, starts, strict=False)]
+        )
         for name, content in tokenizer.items():
-            with _create(path / name) as file:
+            with _create_private(path / name) as file:
                 file.truncate(content.nbytes)
             stored.fill([FileGap(content, file.name, 0)])
 
-    written = [
+    written_tensors = [
         Piece(name, tensor.dtype, shape, (0,) * len(shape), shape)
         for tensor in layout.tensors
-        for name, shape in saved.names.parts_of(tensor)
+        for name, shape in saved_form.names.parts_of(tensor)
     ]
-    return _ExportPlan(written, write)
+    return _ExportPlan(written_tensors, write)
 
 
-def _create(path: Path) -> BinaryIO:
+def _create_private(path: Path) -> BinaryIO:
     return open(path, "xb", opener=partial(os.open, mode=0o600))
 
 
 @contextmanager
-def _reporting(target: Path) -> Iterator[None]:
+def _translate_os_errors(target: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        named = error.filename and not str(error.filename).startswith("/proc/self/fd/")
+        has_useful_path = error.filename and not str(error.filename).startswith("/proc/self/fd/")
         raise ExportRefusedError(
-            what=f"{error.filename if named else target}: {error.strerror or error}",
+            what=f"{error.filename if has_useful_path else target}: {error.strerror or error}",
             fix="check the paths, their permissions and the free space",
         ) from error

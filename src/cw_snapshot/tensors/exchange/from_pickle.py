@@ -49,14 +49,14 @@ class PickleConverter:
         self.refused = False
         """Whether any part has become `UnsupportedObject`."""
 
-    def value(self, found: Any) -> Any:
+    def value(self, pickled: Any) -> Any:
         """Return the value with `FileTensor` and `UnsupportedObject` leaves. May raise `MALFORMED`."""
         self.spend(_COST_OF_A_VALUE)
         if self._depth > MAX_DEPTH:
             raise ValueError(f"its values hold themselves, or are nested more than {MAX_DEPTH} deep")
         self._depth += 1
         try:
-            return self._convert(found)
+            return self._convert(pickled)
         except NotConvertibleError as refusal:
             self.refused = True
             return UnsupportedObject(str(refusal))
@@ -70,46 +70,48 @@ class PickleConverter:
         if self._budget < 0:
             raise ValueError(f"its pickle expands to more than {_GROWTH} times its size")
 
-    def _convert(self, found: Any) -> Any:
-        kind = type(found)
+    def _convert(self, pickled: Any) -> Any:
+        kind = type(pickled)
         if kind is PickledCall:
-            if found.name not in _CALLS:
-                raise NotConvertibleError(found.name)
-            return _CALLS[found.name](self, found)
+            if pickled.name not in _CALLS:
+                raise NotConvertibleError(pickled.name)
+            return _CALLS[pickled.name](self, pickled)
         if kind is PickledName:
-            if found.name not in _DTYPE_NAMES:
-                raise NotConvertibleError(found.name)
-            return {"torch.dtype": _DTYPE_NAMES[found.name]}
+            if pickled.name not in _DTYPE_NAMES:
+                raise NotConvertibleError(pickled.name)
+            return {"torch.dtype": _DTYPE_NAMES[pickled.name]}
         if kind is list:
-            return self.values(found)
+            return self.values(pickled)
         if kind is tuple:
-            return {"tuple": self.values(found)}
+            return {"tuple": self.values(pickled)}
         if kind is bytes:
-            return {"bytes": self.base64(found)}
+            return {"bytes": self.base64(pickled)}
         if kind is str:
-            self.spend(len(found))
-        elif kind is int and abs(found) >= _EXACT_INTEGERS:
-            return {"int": self.value(hex(found))}
-        elif kind is float and not math.isfinite(found):
-            return {"float": repr(found)}
-        return found
+            self.spend(len(pickled))
+        elif kind is int and abs(pickled) >= _EXACT_INTEGERS:
+            return {"int": self.value(hex(pickled))}
+        elif kind is float and not math.isfinite(pickled):
+            return {"float": repr(pickled)}
+        return pickled
 
-    def values(self, found: Any, *kinds: type) -> list[Any]:
+    def values(self, pickled: Any, *kinds: type) -> list[Any]:
         """Convert a list or tuple. If `kinds` are given, each member must be of one of those."""
-        if type(found) not in (list, tuple) or (kinds and not all(type(one) in kinds for one in found)):
+        if type(pickled) not in (list, tuple) or (
+            kinds and not all(type(member) in kinds for member in pickled)
+        ):
             raise ValueError("its pickle gives a class the wrong arguments")
-        return [self.value(one) for one in found]
+        return [self.value(member) for member in pickled]
 
     def pairs(self, call: PickledCall) -> list[Any]:
         if type(call) is not PickledCall:
             raise ValueError("its pickle has something else in the place of a dict")
         return [self.values(pair) for pair in call.pairs()]
 
-    def data(self, found: Any) -> bytes:
+    def data(self, pickled: Any) -> bytes:
         """Return bytes, which protocol 2 writes as a call that encodes text."""
-        match found:
+        match pickled:
             case bytes():
-                data = found
+                data = pickled
             case PickledCall("_codecs.encode", (str(text), "latin1")):
                 data = text.encode("latin1")
             case PickledCall("builtins.bytes", ()):
@@ -119,31 +121,33 @@ class PickleConverter:
         self.spend(len(data))
         return data
 
-    def base64(self, found: Any) -> str:
-        return base64.b64encode(self.data(found)).decode()
+    def base64(self, pickled: Any) -> str:
+        return base64.b64encode(self.data(pickled)).decode()
 
     def tensor(self, call: PickledCall) -> FileTensor:
         self.spend(_COST_OF_A_TENSOR)
         storage, offset, shape, strides, _, _, *rest = call.arguments
         if storage.name != PERSISTENT:
             raise NotConvertibleError(f"a tensor in {storage.name}")
-        kind, key, count = storage_of(storage)
-        dtype = STORAGE_DTYPES.get(kind)
+        storage_class, key, count = storage_of(storage)
+        dtype = STORAGE_DTYPES.get(storage_class)
         if dtype is None:
-            raise NotConvertibleError(kind)
-        data = self._storage(key)
-        if data.size != count * DTYPES[dtype].width:
+            raise NotConvertibleError(storage_class)
+        storage_bytes = self._storage(key)
+        if storage_bytes.size != count * DTYPES[dtype].width:
             raise ValueError(f"its storage {key[:80]!r} has the wrong size")
         if call.name.endswith("v3"):
-            named = rest.pop(0).name
-            dtype = _DTYPE_NAMES.get(named)
+            pickled_dtype = rest.pop(0).name
+            dtype = _DTYPE_NAMES.get(pickled_dtype)
             if dtype is None:
-                raise NotConvertibleError(f"a tensor of {named}")
+                raise NotConvertibleError(f"a tensor of {pickled_dtype}")
         if rest and rest[0] is not None and rest[0].items:
             raise NotConvertibleError("a tensor that is a conjugated or negated view")
         whole = unnamed_tensor(dtype, shape)
         start = checked_shape([offset])[0] * whole.width if whole.nbytes else 0
-        shard = FileShard(whole, data.part(start, data.size - start), checked_shape(strides))
+        shard = FileShard(
+            whole, storage_bytes.part(start, storage_bytes.size - start), checked_shape(strides)
+        )
         return FileTensor(whole, [shard])
 
 
@@ -179,8 +183,8 @@ def _members(converter: PickleConverter, call: PickledCall) -> list[Any]:
 
 
 def _deque(converter: PickleConverter, call: PickledCall) -> Any:
-    (longest,) = converter.values(call.arguments[1:] or [None], int, type(None))
-    return {"deque": [_members(converter, call), longest]}
+    (maxlen,) = converter.values(call.arguments[1:] or [None], int, type(None))
+    return {"deque": [_members(converter, call), maxlen]}
 
 
 def _attributes(converter: PickleConverter, call: PickledCall) -> Any:
@@ -188,10 +192,10 @@ def _attributes(converter: PickleConverter, call: PickledCall) -> Any:
 
 
 def _subclass(converter: PickleConverter, call: PickledCall) -> Any:
-    function, kind, arguments, _ = call.arguments
+    function, tensor_class, arguments, _ = call.arguments
     # As DCP does, this stores a plain tensor without its Python attributes.
-    if kind.name not in _PLAIN_TENSORS:
-        raise NotConvertibleError(f"a tensor of the class {kind.name}")
+    if tensor_class.name not in _PLAIN_TENSORS:
+        raise NotConvertibleError(f"a tensor of the class {tensor_class.name}")
     return converter.value(PickledCall(function.name, arguments))
 
 

@@ -64,7 +64,7 @@ class ImportedCheckpoint:
 
 
 @dataclass(frozen=True)
-class _FoundState:
+class _SourceState:
     form: str
     flat: FlatState
     file_bytes: int
@@ -100,14 +100,21 @@ def import_checkpoint(
     series.previous()  # a name that holds something else is refused before the files are read
     left_out: list[str] = []
     try:
-        found = _read(source, follow_links, left_out)
-        refuse_unsupported(left_out if not (skip_unsupported and found.flat.entries) else [], "imported")
-        tensors = {name: one for name, one in found.flat.entries.items() if isinstance(one, FileTensor)}
-        total = sum(map(len, tensors.values()))
-        values = _manifest_values(found, total)
-        tally = _Tally(total, progress)
-        pieces = {replace(one.whole, name=name): _CountedTensor(one, tally) for name, one in tensors.items()}
-        stored = series.write(0, pieces, values)
+        source_state = _read(source, follow_links, left_out)
+        refuse_unsupported(
+            left_out if not (skip_unsupported and source_state.flat.entries) else [], "imported"
+        )
+        tensors = {
+            name: entry for name, entry in source_state.flat.entries.items() if isinstance(entry, FileTensor)
+        }
+        total_bytes = sum(map(len, tensors.values()))
+        values = _manifest_values(source_state, total_bytes)
+        tally = _Tally(total_bytes, progress)
+        pieces = {
+            replace(tensor.whole, name=name): _CountedTensor(tensor, tally)
+            for name, tensor in tensors.items()
+        }
+        stored_rank = series.write(0, pieces, values)
     except NotConvertibleError as refusal:
         raise ImportRefusedError(
             path=source,
@@ -120,47 +127,53 @@ def import_checkpoint(
             what=f"{error.filename or source}: {error.strerror or error}",
             fix="check the path and its permissions",
         ) from error
-    commit = series.commit([stored], label)
+    commit = series.commit([stored_rank], label)
     return ImportedCheckpoint(
-        commit.snapshot, label, found.form, len(tensors), total, tuple(left_out), found.unread
+        commit.snapshot,
+        label,
+        source_state.form,
+        len(tensors),
+        total_bytes,
+        tuple(left_out),
+        source_state.unread,
     )
 
 
-def _read(source: Path, follow_links: bool, left_out: list[str]) -> _FoundState:
+def _read(source: Path, follow_links: bool, left_out: list[str]) -> _SourceState:
     if not source.is_dir():
         file = InputFile(source)
         file.refuse_lfs_pointer()
         if is_torch_file(file.whole):
-            return _FoundState("torch", _flat(read_torch_file(file.whole), left_out), file.size)
+            return _SourceState("torch", _flatten_supported(read_torch_file(file.whole), left_out), file.size)
         if not pretrained.is_safetensors(file):
             raise _unknown_form(source, "neither `torch.save` nor safetensors has written it")
         model = pretrained.read_safetensors(file)
         pretrained.refuse_empty(model, source)
         state = {"dict": [[pretrained.MODEL_KEY, model]]}
-        return _FoundState("pretrained", _flat(state, left_out), file.size)
+        return _SourceState("pretrained", _flatten_supported(state, left_out), file.size)
     folder = InputFolder(source, follow_links=follow_links)
     if METADATA in folder.names:
         form = "dcp"
         flat = read_dcp_folder(folder, left_out)
         for name, value in list(flat.entries.items()):
             try:
-                _supported(value)
+                _require_supported(value)
             except NotConvertibleError as refusal:
                 left_out.append(described(name, refusal))
                 del flat.entries[name]
     elif weights := pretrained.weights_file(folder):
         form = "pretrained"
         state = pretrained.read_pretrained(folder, weights)
-        flat = _flat(state, left_out)
+        flat = _flatten_supported(state, left_out)
         if left_out:  # the config would vouch for a model that lacks tensors
-            flat = _flat({"dict": state["dict"][:1]}, [])
+            flat = _flatten_supported({"dict": state["dict"][:1]}, [])
             left_out.append(described(pretrained.FILES, "the config of a model that is not whole"))
     elif any(name.endswith(".distcp") for name in folder.names):
         raise _unknown_form(source, f"it has no {METADATA}, which DCP writes last and `cp *` leaves out")
     else:
         raise _unknown_form(source, f"it has no {METADATA}, and no weights that `from_pretrained` would read")
     unread = tuple(name for name in folder.names if name not in folder.opened and not name.startswith("."))
-    return _FoundState(form, flat, sum(file.size for file in folder.opened.values()), unread)
+    return _SourceState(form, flat, sum(file.size for file in folder.opened.values()), unread)
 
 
 def _unknown_form(source: Path, what: str) -> ImportRefusedError:
@@ -168,42 +181,47 @@ def _unknown_form(source: Path, what: str) -> ImportRefusedError:
     return ImportRefusedError(path=source, what=what, fix=fix)
 
 
-def _supported(value: Any) -> Any:
+def _require_supported(value: Any) -> Any:
     for leaf in leaves(value):
         if isinstance(leaf, UnsupportedObject):
             raise NotConvertibleError(leaf.what)
     return value
 
 
-def _flat(state: Any, left_out: list[str]) -> FlatState:
+def _flatten_supported(state: Any, left_out: list[str]) -> FlatState:
     if isinstance(state, UnsupportedObject):
         raise NotConvertibleError(f"reading it would run {state.what}")
     if is_taken_apart(state):
-        flat = flattened(converted(state, _supported, left_out))
+        flat = flattened(converted(state, _require_supported, left_out))
     else:
-        flat = flattened(converted({"dict": [[_VALUE, state]]}, _supported, left_out))
+        flat = flattened(converted({"dict": [[_VALUE, state]]}, _require_supported, left_out))
         flat.outline = flat.outline["dict"][0][1] if flat.entries else None
     # The modules' versions belong to no entry, so they can't be left out.
-    for leaf in leaves([flat.outline, *(one for one in flat.entries.values() if type(one) is dict)]):
+    for leaf in leaves([flat.outline, *(entry for entry in flat.entries.values() if type(entry) is dict)]):
         if isinstance(leaf, UnsupportedObject):
             raise NotConvertibleError(f"reading it would run {leaf.what}")
     return flat
 
 
-def _manifest_values(found: _FoundState, tensor_bytes: int) -> dict[str, Any]:
+def _manifest_values(source_state: _SourceState, tensor_bytes: int) -> dict[str, Any]:
     """Return the manifest's `values`. Refuse a state that is empty, is a bomb, or fits no manifest."""
-    flat = found.flat
+    flat = source_state.flat
     if not flat.entries:
         raise NotConvertibleError("it holds no tensor and no value")
-    if tensor_bytes > _GROWTH * found.file_bytes + _ALLOWANCE:
-        raise NotConvertibleError(f"its {found.file_bytes} bytes expand to {tensor_bytes} bytes of tensors")
-    objects = {name: one for name, one in flat.entries.items() if not isinstance(one, FileTensor)}
-    if sum(len(one) for one in leaves([objects, flat.outline]) if isinstance(one, FileTensor)) > MAX_INLINE:
+    if tensor_bytes > _GROWTH * source_state.file_bytes + _ALLOWANCE:
+        raise NotConvertibleError(
+            f"its {source_state.file_bytes} bytes expand to {tensor_bytes} bytes of tensors"
+        )
+    objects = {name: entry for name, entry in flat.entries.items() if not isinstance(entry, FileTensor)}
+    if (
+        sum(len(leaf) for leaf in leaves([objects, flat.outline]) if isinstance(leaf, FileTensor))
+        > MAX_INLINE
+    ):
         raise NotConvertibleError(
             f"it has more than {MAX_INLINE >> 20} MiB of tensors outside dicts and lists"
         )
     values = {
-        "objects": {name: _inline(one, keep_versions=False) for name, one in objects.items()},
+        "objects": {name: _inline(entry, keep_versions=False) for name, entry in objects.items()},
         "paths": {name: list(flat.paths.get(name, (name,))) for name in flat.entries},
     }
     if flat.outline is not None:
@@ -223,7 +241,7 @@ def _inline(value: Any, *, keep_versions: bool) -> Any:
         text = base64.b64encode(value[:].data).decode()
         return {"torch.Tensor": [value.whole.dtype, list(value.whole.shape), text]}
     if type(value) is list:
-        return [_inline(one, keep_versions=keep_versions) for one in value]
+        return [_inline(member, keep_versions=keep_versions) for member in value]
     tag = tag_of(value)
     if tag is None:
         return value
@@ -256,7 +274,7 @@ class _CountedTensor:
     def __len__(self) -> int:
         return len(self.tensor)
 
-    def __getitem__(self, wanted: slice) -> ByteArray:
-        data = self.tensor[wanted]
+    def __getitem__(self, byte_range: slice) -> ByteArray:
+        data = self.tensor[byte_range]
         self.tally.add(len(data))
         return data

@@ -43,19 +43,19 @@ class InputFile:
         descriptor = os.open(path, os.O_PATH)
         try:
             self.real_path = descriptor_path(descriptor).readlink()
-            found = os.fstat(descriptor)
+            status = os.fstat(descriptor)
         finally:
             os.close(descriptor)
-        if not stat.S_ISREG(found.st_mode):
+        if not stat.S_ISREG(status.st_mode):
             raise ImportRefusedError(path=path, what="it is no regular file", fix="give a file or a folder")
-        self.size = found.st_size
-        self._identity = _identity(found)
+        self.size = status.st_size
+        self._identity = _identity(status)
 
-    def read_into(self, at: int, target: memoryview) -> None:
+    def read_into(self, offset: int, target: memoryview) -> None:
         descriptor = os.open(self.real_path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
         try:
-            while target and (count := os.preadv(descriptor, [target], at)):
-                at += count
+            while target and (count := os.preadv(descriptor, [target], offset)):
+                offset += count
                 target = target[count:]
             if target or _identity(os.fstat(descriptor)) != self._identity:
                 raise ImportDamagedError(file=self.path, what="it has changed during the read")
@@ -75,8 +75,8 @@ class InputFile:
         return Extent(self, 0, self.size)
 
 
-def _identity(found: os.stat_result) -> tuple[int, ...]:
-    return found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns
+def _identity(status: os.stat_result) -> tuple[int, ...]:
+    return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns
 
 
 class InputFolder:
@@ -87,8 +87,8 @@ class InputFolder:
 
     def __init__(self, path: Path, *, follow_links: bool) -> None:
         self.path = path
-        self.names = sorted(one.name for one in path.iterdir())
-        self._real = Path(os.path.realpath(path))
+        self.names = sorted(child.name for child in path.iterdir())
+        self._real_path = Path(os.path.realpath(path))
         self._follow_links = follow_links
         self.opened: dict[str, InputFile] = {}
 
@@ -107,7 +107,7 @@ class InputFolder:
         if not (self.path / name).exists():
             raise ImportDamagedError(file=self.path, what=f"its file {name[:200]!r} is missing")
         file = InputFile(self.path / name)
-        if not self._follow_links and not file.real_path.is_relative_to(self._real):
+        if not self._follow_links and not file.real_path.is_relative_to(self._real_path):
             raise ImportRefusedError(
                 path=self.path,
                 what=f"{name[:200]!r} is a symbolic link that leads out of the folder",
@@ -126,11 +126,11 @@ class Extent:
     at: int
     size: int
 
-    def part(self, at: int, size: int) -> Extent:
+    def part(self, offset: int, size: int) -> Extent:
         """Return a part of these bytes. Raises ValueError if the part reaches beyond them."""
-        if type(at) is not int or type(size) is not int or not 0 <= at <= at + size <= self.size:
+        if type(offset) is not int or type(size) is not int or not 0 <= offset <= offset + size <= self.size:
             raise ValueError("it refers to bytes beyond the end of its data")
-        return Extent(self.file, self.at + at, size)
+        return Extent(self.file, self.at + offset, size)
 
     def read(self) -> bytearray:
         data = bytearray(self.size)
@@ -145,9 +145,9 @@ class Extent:
 class _ExtentStream(io.RawIOBase):
     def __init__(self, extent: Extent, growth: int) -> None:
         self._growth = growth
-        self._unchecked = 0
+        self._unchecked_bytes = 0
         self._extent = extent
-        self._at = 0
+        self._position = 0
 
     def readable(self) -> bool:
         return True
@@ -156,20 +156,20 @@ class _ExtentStream(io.RawIOBase):
         return True
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        at = offset + (0, self._at, self._extent.size)[whence]
-        if not 0 <= at <= self._extent.size:
+        new_position = offset + (0, self._position, self._extent.size)[whence]
+        if not 0 <= new_position <= self._extent.size:
             raise OSError("a position outside the data")
-        self._at = at
-        return at
+        self._position = new_position
+        return new_position
 
     def readinto(self, buffer: Any) -> int:
-        target = memoryview(buffer)[: self._extent.size - self._at]
-        self._unchecked += len(target)
-        if self._unchecked > _UNCHECKED_BYTES:
-            require_memory(self._unchecked * self._growth, f"parsing {self._extent.file.path}")
-            self._unchecked = 0
-        self._extent.file.read_into(self._extent.at + self._at, target)
-        self._at += len(target)
+        target = memoryview(buffer)[: self._extent.size - self._position]
+        self._unchecked_bytes += len(target)
+        if self._unchecked_bytes > _UNCHECKED_BYTES:
+            require_memory(self._unchecked_bytes * self._growth, f"parsing {self._extent.file.path}")
+            self._unchecked_bytes = 0
+        self._extent.file.read_into(self._extent.at + self._position, target)
+        self._position += len(target)
         return len(target)
 
 
@@ -207,22 +207,24 @@ class FileShard:
     def gather(self, part: Piece, target: ByteArray) -> None:
         """Fill `target`, which is shaped as `Piece.view` returns it, with a box of this shard."""
         span = self._span(part)
-        data = self.data.part(position(self.box, part, self.strides), span)
+        extent = self.data.part(position(self.box, part, self.strides), span)
         steps = zip(part.sizes, self.strides, dense_strides(part.sizes), strict=True)
-        if target.flags.c_contiguous and all(size == 1 or own == dense for size, own, dense in steps):
-            data.file.read_into(data.at, target.reshape(-1).data)
+        if target.flags.c_contiguous and all(
+            size == 1 or stride == dense_stride for size, stride, dense_stride in steps
+        ):
+            extent.file.read_into(extent.at, target.reshape(-1).data)
         elif span <= min(_LONGEST_READ, 8 * part.nbytes + _CHEAP_READ):
             strides = (*(stride * part.width for stride in self.strides), 1)
             element = f"V{part.width}"  # numpy copies whole elements many times faster than their bytes
-            source: ByteArray = np.ndarray(target.shape, np.uint8, data.read(), strides=strides)
+            source: ByteArray = np.ndarray(target.shape, np.uint8, extent.read(), strides=strides)
             target.view(element)[...] = source.view(element)
         else:
             # Halving the dimension that reaches farthest through the file shortens the reads most.
             axis = max(range(len(part.sizes)), key=lambda at: (part.sizes[at] - 1) * self.strides[at])
             half = part.sizes[axis] // 2
             for start, end in ((0, half), (half, part.sizes[axis])):
-                offsets = _with(part.offsets, axis, part.offsets[axis] + start)
-                smaller = replace(part, offsets=offsets, sizes=_with(part.sizes, axis, end - start))
+                offsets = _replace_axis(part.offsets, axis, part.offsets[axis] + start)
+                smaller = replace(part, offsets=offsets, sizes=_replace_axis(part.sizes, axis, end - start))
                 self.gather(smaller, target[(*[slice(None)] * axis, slice(start, end))])
 
     def _span(self, part: Piece) -> int:
@@ -230,7 +232,7 @@ class FileShard:
         return (1 + sum((size - 1) * stride for size, stride in steps)) * part.width
 
 
-def _with(shape: Shape, axis: int, number: int) -> Shape:
+def _replace_axis(shape: Shape, axis: int, number: int) -> Shape:
     return (*shape[:axis], number, *shape[axis + 1 :])
 
 
@@ -257,16 +259,16 @@ class FileTensor:
     def __len__(self) -> int:
         return self.whole.nbytes
 
-    def __getitem__(self, wanted: slice) -> ByteArray:
-        start, end, _ = wanted.indices(len(self))
-        first = start - start % self.whole.width
-        data = np.empty(max(end + -end % self.whole.width - first, 0), np.uint8)
+    def __getitem__(self, byte_range: slice) -> ByteArray:
+        start, end, _ = byte_range.indices(len(self))
+        aligned_start = start - start % self.whole.width
+        data = np.empty(max(end + -end % self.whole.width - aligned_start, 0), np.uint8)
         filled = 0
-        for box in boxes_between(self.whole, first, first + len(data)):
+        for box in boxes_between(self.whole, aligned_start, aligned_start + len(data)):
             for number in self._index.touching(box) if len(self.shards) > 1 else [0]:
                 shard = self.shards[number]
-                common = shard.box.overlap(box)
-                if common:
-                    shard.gather(common, box.view(data[filled : filled + box.nbytes], common))
+                overlap = shard.box.overlap(box)
+                if overlap:
+                    shard.gather(overlap, box.view(data[filled : filled + box.nbytes], overlap))
             filled += box.nbytes
-        return data[start - first : end - first]
+        return data[start - aligned_start : end - aligned_start]

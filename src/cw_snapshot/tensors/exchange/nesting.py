@@ -90,8 +90,8 @@ def is_tensor(value: object) -> bool:
 
 def leaves(value: Any) -> Iterator[Any]:
     if type(value) in (list, dict):
-        for one in value.values() if type(value) is dict else value:
-            yield from leaves(one)
+        for child in value.values() if type(value) is dict else value:
+            yield from leaves(child)
     else:
         yield value
 
@@ -107,26 +107,26 @@ def pairs_of(value: Any) -> list[list[Any]] | None:
 
 def fields_of(value: Any) -> dict[str, Any]:
     """Return those values of a mapping whose keys are text."""
-    return {key: one for key, one in pairs_of(value) or () if type(key) is str}
+    return {key: child for key, child in pairs_of(value) or () if type(key) is str}
 
 
 def _children(value: Any) -> Sequence[tuple[str | int, Any]] | None:
     """Return the keys and values of a container that is taken apart, or None for a leaf."""
     pairs = pairs_of(value)
     if pairs is not None:
-        if all(_is_plain(key) for key, _ in pairs):
-            return [(str(key), one) for key, one in pairs]
+        if all(_is_plain_key(key) for key, _ in pairs):
+            return [(str(key), child) for key, child in pairs]
     elif type(value) is list:
-        if any(is_tensor(one) or _children(one) is not None for one in value):
+        if any(is_tensor(child) or _children(child) is not None for child in value):
             return list(enumerate(value))
     elif tag_of(value) == "tuple":
-        sizes = (len(one) for one in leaves(value) if isinstance(one, FileTensor))
+        sizes = (len(child) for child in leaves(value) if isinstance(child, FileTensor))
         if sum(sizes) > _LARGE_TUPLE:
             return list(enumerate(value["tuple"]))
     return None
 
 
-def _is_plain(value: object) -> bool:
+def _is_plain_key(value: object) -> bool:
     return len(value) <= _LONGEST_NAME if isinstance(value, str) else isinstance(value, int | float | None)
 
 
@@ -135,15 +135,19 @@ def rebuilt(value: Any, change: Callable[[KeyPath, Any], Any], path: KeyPath = (
     children = _children(value)
     if children is None:
         return change(path, value)
-    changed = [rebuilt(one, change, (*path, key)) for key, one in children]
-    old = pairs_of(value)
-    if old is None:
-        members = [None if one is _LEFT_OUT else one for one in changed]
+    new_children = [rebuilt(child, change, (*path, key)) for key, child in children]
+    old_pairs = pairs_of(value)
+    if old_pairs is None:
+        members = [None if child is _LEFT_OUT else child for child in new_children]
         return members if type(value) is list else {"tuple": members}
-    pairs = [[key, one] for (key, _), one in zip(old, changed, strict=True) if one is not _LEFT_OUT]
+    pairs = [
+        [key, child]
+        for (key, _), child in zip(old_pairs, new_children, strict=True)
+        if child is not _LEFT_OUT
+    ]
     ((tag, parts),) = value.items()
-    at = _PAIRS_AT[tag]
-    return {tag: pairs if at is None else [*parts[:at], pairs, *parts[at + 1 :]]}
+    pairs_index = _PAIRS_AT[tag]
+    return {tag: pairs if pairs_index is None else [*parts[:pairs_index], pairs, *parts[pairs_index + 1 :]]}
 
 
 def converted(value: Any, convert: Callable[[Any], Any], left_out: list[str]) -> Any:
@@ -206,7 +210,7 @@ def _flatten_for_adapter(adapter: str, state: Any, flat: FlatState) -> None:
             places.append([flat.add((dotted(place),), value), {"tuple": place}])
             return None
         if type(value) is list:
-            return [outline(one, [*place, at]) for at, one in enumerate(value)]
+            return [outline(child, [*place, index]) for index, child in enumerate(value)]
         if not is_taken_apart(value):
             return value
         copy = rebuilt(value, lambda _, leaf: leaf)
@@ -216,15 +220,17 @@ def _flatten_for_adapter(adapter: str, state: Any, flat: FlatState) -> None:
 
     fields = fields_of(state)
     model: Any = fields.get(_ADAPTERS[adapter])
-    rest = [model[MODULE_STATE][1] if tag_of(model) == MODULE_STATE else None]
+    extras = [model[MODULE_STATE][1] if tag_of(model) == MODULE_STATE else None]
     if adapter == _ACCELERATE:
-        rest = fields[_ACCELERATE]["tuple"]
+        extras = fields[_ACCELERATE]["tuple"]
     if adapter != LIGHTNING:
-        beside = [key for key in fields if isinstance(key, str) and _BESIDE_OUTLINE.fullmatch(key)]
-        for key in beside:
+        whole_keys = [key for key in fields if isinstance(key, str) and _BESIDE_OUTLINE.fullmatch(key)]
+        for key in whole_keys:
             flat.add((key,), fields[key])
-        state = {"dict": [pair for pair in pairs_of(state) or () if pair[0] not in (*beside, _ACCELERATE)]}
-    flat.add((adapter,), {"tuple": [outline(state, []), {"dict": places}, *rest]})
+        state = {
+            "dict": [pair for pair in pairs_of(state) or () if pair[0] not in (*whole_keys, _ACCELERATE)]
+        }
+    flat.add((adapter,), {"tuple": [outline(state, []), {"dict": places}, *extras]})
 
 
 # --- from flat to nested ------------------------------------------------------------------------
@@ -233,31 +239,31 @@ def _flatten_for_adapter(adapter: str, state: Any, flat: FlatState) -> None:
 def nested(flat: FlatState) -> Any:
     """Return the state as the mapping that was saved, as far as the entries tell."""
     if flat.outline is not None:
-        return _filled(flat.outline, flat.entries)
+        return _fill_outline(flat.outline, flat.entries)
     entries = dict(flat.entries)
     for key, model_key in _ADAPTERS.items():
         match entries.get(key):
-            case {"tuple": [outline, {"dict": places}, *rest]} if is_taken_apart(outline):
+            case {"tuple": [outline, {"dict": places}, *extras]} if is_taken_apart(outline):
                 del entries[key]
                 state = _put_together(outline, places, entries)
-                _note_versions(state, model_key, rest[0] if rest else None)
+                _attach_versions(state, model_key, extras[0] if extras else None)
                 if key == LIGHTNING:  # the export is to equal Lightning's own file
                     entries.pop("run_arguments", None)
-                others = _by_paths(entries, flat.paths)["dict"]
+                other_pairs = _nest_by_paths(entries, flat.paths)["dict"]
                 if key == _ACCELERATE:  # its step count, without which an import could not be resumed
-                    others.append([key, {"tuple": rest}])
-                (pairs_of(state) or []).extend(others)
+                    other_pairs.append([key, {"tuple": extras}])
+                (pairs_of(state) or []).extend(other_pairs)
                 return state
-    return _by_paths(entries, flat.paths)
+    return _nest_by_paths(entries, flat.paths)
 
 
-def _filled(outline: Any, entries: Mapping[str, Any]) -> Any:
+def _fill_outline(outline: Any, entries: Mapping[str, Any]) -> Any:
     if type(outline) is list:
-        return [_filled(one, entries) for one in outline]
+        return [_fill_outline(child, entries) for child in outline]
     tag = tag_of(outline)
     if tag is None:
         return outline
-    return entries[outline[tag]] if tag == _ENTRY else {tag: _filled(outline[tag], entries)}
+    return entries[outline[tag]] if tag == _ENTRY else {tag: _fill_outline(outline[tag], entries)}
 
 
 def _put_together(outline: Any, places: list[Any], entries: dict[str, Any]) -> Any:
@@ -268,18 +274,18 @@ def _put_together(outline: Any, places: list[Any], entries: dict[str, Any]) -> A
         if value is None and repr(place) in names:
             return entries.pop(names.pop(repr(place)))
         if type(value) is list:
-            return [fill(one, [*place, at]) for at, one in enumerate(value)]
+            return [fill(child, [*place, index]) for index, child in enumerate(value)]
         for pair in pairs_of(value) or ():
             pair[1] = fill(pair[1], [*place, pair[0]])
         return value
 
-    state = fill(_filled(outline, {}), [])
+    state = fill(_fill_outline(outline, {}), [])
     if names:
         raise ValueError("its outline has no place for a tensor")
     return state
 
 
-def _note_versions(state: Any, model_key: str, versions: Any) -> None:
+def _attach_versions(state: Any, model_key: str, versions: Any) -> None:
     if type(versions) is list:  # accelerate's has the versions of each model
         versions = versions[0]
     for pair in pairs_of(state) or ():
@@ -291,31 +297,31 @@ class _Branch(dict[str | int, Any]):
     """A container that paths lead through. Its keys are all indexes or all text."""
 
 
-def _by_paths(entries: Mapping[str, Any], paths: Mapping[str, KeyPath]) -> Any:
+def _nest_by_paths(entries: Mapping[str, Any], paths: Mapping[str, KeyPath]) -> Any:
     root = _Branch()
     for name, value in entries.items():
-        *way, last = paths.get(name, (name,))
+        *parent_keys, last_key = paths.get(name, (name,))
         branch = root
-        for key in way:
+        for key in parent_keys:
             branch = branch.setdefault(key, _Branch())
             if type(branch) is not _Branch:
                 break
-        if type(branch) is not _Branch or last in branch:
+        if type(branch) is not _Branch or last_key in branch:
             raise ValueError(f"the path of {name[:200]!r} leads through another entry")
-        branch[last] = value
+        branch[last_key] = value
     return _value_of(root)
 
 
 def _value_of(branch: Any) -> Any:
     if type(branch) is not _Branch:
         return branch
-    values = {key: _value_of(one) for key, one in branch.items()}
+    values = {key: _value_of(child) for key, child in branch.items()}
     indexes = [key for key in values if isinstance(key, int)]
     if indexes:
         if len(indexes) < len(values) or max(indexes) > len(values) + _LONGEST_GAP:
             raise ValueError("its paths don't describe a list")
         # Only a mapping without leaves gives no entry.
-        return [values.get(at, {"dict": []}) for at in range(max(indexes) + 1)]
+        return [values.get(index, {"dict": []}) for index in range(max(indexes) + 1)]
     _restore_integer_keys(values)
     return {"dict": [list(pair) for pair in values.items()]}
 
@@ -329,7 +335,9 @@ def _restore_integer_keys(fields: dict[Any, Any]) -> None:
     if type(groups) is list:
         state = fields.setdefault("state", {"dict": []})
         # `get_state_dict` names the parameters, and those names may be digits too.
-        if all(type(one) is int for group in groups for one in leaves(fields_of(group).get("params", []))):
+        if all(
+            type(child) is int for group in groups for child in leaves(fields_of(group).get("params", []))
+        ):
             fields["state"] = _with_integer_keys(state, "dict")
     if "milestones" in fields and "last_epoch" in fields:
         fields["milestones"] = _with_integer_keys(fields["milestones"], "Counter")
@@ -339,4 +347,4 @@ def _with_integer_keys(value: Any, tag: str) -> Any:
     if tag_of(value) != "dict":
         return value
     digits = re.compile(r"0|[1-9][0-9]{0,14}")
-    return {tag: [[int(key) if digits.fullmatch(str(key)) else key, one] for key, one in value["dict"]]}
+    return {tag: [[int(key) if digits.fullmatch(str(key)) else key, child] for key, child in value["dict"]]}

@@ -20,7 +20,7 @@ MAX_TEXT = 128 << 20
 _LONGEST_NAME = 500
 _OPCODES_PER_CHECK = 1 << 19
 _BYTES_PER_OPCODE = 320
-_MODULES = {
+_MODULE_ALIASES = {
     "__builtin__": "builtins",
     "pathlib._local": "pathlib",
     "numpy.core.multiarray": "numpy._core.multiarray",
@@ -95,7 +95,7 @@ class PickleParser:
         self.persistent: list[PickledCall] = []
         """Every persistent id of the pickles so far."""
         self._stack: list[Any] = []
-        self._below: list[list[Any]] = []
+        self._outer_stacks: list[list[Any]] = []
         self._memo: dict[int, Any] = {}
 
     @property
@@ -108,32 +108,36 @@ class PickleParser:
         Lists and calls may hold themselves. A damaged pickle raises one of `MALFORMED`.
         """
         self._stack = []
-        self._below = []
+        self._outer_stacks = []
         self._memo = {}
         count = 0
         while (opcode := self._read(1)) != pickle.STOP:
             count += 1
             if count % _OPCODES_PER_CHECK == 0:
                 require_memory(_OPCODES_PER_CHECK * _BYTES_PER_OPCODE, "reading a pickle")
-            if not (self._plain(opcode) or self._container(opcode) or self._object(opcode)):
+            if not (
+                self._run_plain_opcode(opcode)
+                or self._run_container_opcode(opcode)
+                or self._run_object_opcode(opcode)
+            ):
                 raise ValueError(f"its pickle has the unsupported opcode {opcode!r}")
-        (found,) = self._stack
-        return found
+        (root,) = self._stack
+        return root
 
-    def _plain(self, opcode: bytes) -> bool:
+    def _run_plain_opcode(self, opcode: bytes) -> bool:
         if opcode in _PUTS:
-            self._memo[self._number(_PUTS[opcode])] = self._stack[-1]
+            self._memo[self._read_number(_PUTS[opcode])] = self._stack[-1]
         elif opcode == pickle.MEMOIZE:
             self._memo[len(self._memo)] = self._stack[-1]
         elif opcode in _GETS:
-            self._stack.append(self._memo[self._number(_GETS[opcode])])
+            self._stack.append(self._memo[self._read_number(_GETS[opcode])])
         elif opcode in _NUMBERS:
-            self._stack.append(self._number(_NUMBERS[opcode]))
+            self._stack.append(self._read_number(_NUMBERS[opcode]))
         elif opcode in _CONSTANTS:
             self._stack.append(_CONSTANTS[opcode])
         elif opcode in _SIZED:
-            form, convert = _SIZED[opcode]
-            size = self._number(form)
+            struct_format, convert = _SIZED[opcode]
+            size = self._read_number(struct_format)
             if size > min(MAX_TEXT, self._size):
                 raise ValueError(f"its pickle has a string of {size} bytes")
             self._stack.append(convert(self._read(size)))
@@ -145,84 +149,84 @@ class PickleParser:
             return False
         return True
 
-    def _container(self, opcode: bytes) -> bool:
-        made: object
+    def _run_container_opcode(self, opcode: bytes) -> bool:
+        container: object
         if opcode == pickle.MARK:
-            self._below.append(self._stack)
+            self._outer_stacks.append(self._stack)
             self._stack = []
             return True
         if opcode in _SINGLE_ITEMS or opcode in (pickle.APPENDS, pickle.SETITEMS, pickle.ADDITEMS):
-            items = self._take(_SINGLE_ITEMS[opcode]) if opcode in _SINGLE_ITEMS else self._take_marked()
-            made = self._stack.pop()
-            (made.items if isinstance(made, PickledCall) else made).extend(items)
+            items = self._take(_SINGLE_ITEMS[opcode]) if opcode in _SINGLE_ITEMS else self._pop_to_mark()
+            container = self._stack.pop()
+            (container.items if isinstance(container, PickledCall) else container).extend(items)
         elif opcode in _TUPLES:
-            made = tuple(self._take(_TUPLES[opcode]))
+            container = tuple(self._take(_TUPLES[opcode]))
         elif opcode == pickle.TUPLE:
-            made = tuple(self._take_marked())
+            container = tuple(self._pop_to_mark())
         elif opcode == pickle.EMPTY_LIST:
-            made = []
+            container = []
         elif opcode == pickle.EMPTY_DICT:
-            made = PickledCall(DICT)
+            container = PickledCall(DICT)
         elif opcode == pickle.EMPTY_SET:
-            made = PickledCall("builtins.set")
+            container = PickledCall("builtins.set")
         elif opcode == pickle.FROZENSET:
-            made = PickledCall("builtins.frozenset", (self._take_marked(),))
+            container = PickledCall("builtins.frozenset", (self._pop_to_mark(),))
         else:
             return False
-        self._stack.append(made)
+        self._stack.append(container)
         return True
 
-    def _object(self, opcode: bytes) -> bool:
-        made: object
+    def _run_object_opcode(self, opcode: bytes) -> bool:
+        new_object: object
         if opcode == pickle.GLOBAL:
-            made = self._name(self._line(), self._line())
+            new_object = self._name(self._read_line(), self._read_line())
         elif opcode == pickle.STACK_GLOBAL:
-            made = self._name(*self._take(2))
+            new_object = self._name(*self._take(2))
         elif opcode in (pickle.REDUCE, pickle.NEWOBJ):
             function, arguments = self._take(2)
             if type(arguments) is not tuple:
                 raise ValueError("its pickle has a call without arguments")
             name = function.name if type(function) is PickledName else "the result of another call"
-            made = PickledCall(name, arguments)
+            new_object = PickledCall(name, arguments)
         elif opcode == pickle.NEWOBJ_EX:
-            made = PickledCall(f"{self._take(3)[0].name[:_LONGEST_NAME]} with keyword arguments")
+            new_object = PickledCall(f"{self._take(3)[0].name[:_LONGEST_NAME]} with keyword arguments")
         elif opcode == pickle.BINPERSID:
-            made = PickledCall(PERSISTENT, (self._stack.pop(),))
-            self.persistent.append(made)
+            new_object = PickledCall(PERSISTENT, (self._stack.pop(),))
+            self.persistent.append(new_object)
         elif opcode == pickle.BUILD:
-            made, state = self._take(2)
-            if not isinstance(made, PickledCall):
+            new_object, state = self._take(2)
+            if not isinstance(new_object, PickledCall):
                 raise ValueError("its pickle sets the state of a plain value")
-            made.state = state
+            new_object.state = state
         else:
             return False
-        self._stack.append(made)
+        self._stack.append(new_object)
         return True
 
     def _name(self, module: object, name: object) -> PickledName:
         if type(module) is not str or type(name) is not str or len(module) + len(name) > _LONGEST_NAME:
             raise ValueError("its pickle has an impossible name of a class")
         # A name gets into messages, so it must not hold a terminal's control characters.
-        found = PickledName(ascii(f"{_MODULES.get(module, module)}.{name}")[1:-1])
-        self.names.add(found.name)
-        return found
+        pickled_name = PickledName(ascii(f"{_MODULE_ALIASES.get(module, module)}.{name}")[1:-1])
+        self.names.add(pickled_name.name)
+        return pickled_name
 
     def _take(self, count: int) -> list[Any]:
         return [self._stack.pop() for _ in range(count)][::-1]
 
-    def _take_marked(self) -> list[Any]:
-        taken = self._stack
-        self._stack = self._below.pop()
-        return taken
+    def _pop_to_mark(self) -> list[Any]:
+        marked_items = self._stack
+        self._stack = self._outer_stacks.pop()
+        return marked_items
 
-    def _line(self) -> str:
+    def _read_line(self) -> str:
         line = self._stream.readline(_LONGEST_NAME)
         if not line.endswith(b"\n"):
             raise ValueError("its pickle ends within a name")
         return line[:-1].decode()
 
-    def _number(self, form: str) -> Any:
-        return struct.unpack(form, self._read(struct.calcsize(form)))[0]
+    def _read_number(self, struct_format: str) -> Any:
+        return struct.unpack(struct_format, self._read(struct.calcsize(struct_format)))[0]
 
     def _read(self, size: int) -> bytes:
         data = self._stream.read(size)

@@ -36,9 +36,9 @@ def saved_parts(model: Any) -> tuple[dict[_Part, Sequence[_Part]], list[str]]:
     # New tensors, since tied ones would share a storage.
     state = {name: torch.empty(tensor.shape, device="meta") for name, tensor in model.state_dict().items()}
     with CopiesAsViews():
-        saved = revert(model, dict(state))
+        saved_state = revert(model, dict(state))
     by_storage: dict[int, list[tuple[str, Any]]] = {}
-    for name, tensor in saved.items():
+    for name, tensor in saved_state.items():
         by_storage.setdefault(tensor.untyped_storage()._cdata, []).append((name, tensor))
     converted: dict[_Part, Sequence[_Part]] = {}
     unconverted = []
@@ -83,8 +83,10 @@ def answer(config: str, tensors: Mapping[_Part, str]) -> dict[str, Any]:
     in_memory = {(name, tuple(weight.shape)) for name, weight in model.named_parameters() if name not in tied}
     if not in_memory <= tensors.keys():  # they are in a saved form already, as after an import
         return unchanged
-    saved = {part: dtype for whole, dtype in tensors.items() for part in converted.get(whole, [whole])}
-    if converted and _load(config, saved)[1]:  # it may not read a mixture of both forms
+    saved_tensors = {
+        part: dtype for whole, dtype in tensors.items() for part in converted.get(whole, [whole])
+    }
+    if converted and _load(config, saved_tensors)[1]:  # it may not read a mixture of both forms
         return unchanged | {"unconverted": [*unconverted, *(name for name, _ in converted)]}
     return {"missing": [], "parts": list(converted.items()), "unconverted": unconverted, "tied": tied}
 
@@ -99,19 +101,21 @@ def _load(config: str, tensors: Mapping[_Part, str]) -> tuple[Any, list[str]]:
     # Only classes of transformers itself are built, so no code that the config names is run.
     if fields.get("model_type") not in transformers.CONFIG_MAPPING:
         sys.exit(f"it has no model of the type {fields.get('model_type')!r}")
-    parsed = transformers.CONFIG_MAPPING[fields["model_type"]].from_dict(fields)
-    named = (getattr(transformers, name, None) for name in fields.get("architectures") or ())
+    model_config = transformers.CONFIG_MAPPING[fields["model_type"]].from_dict(fields)
+    architectures = (getattr(transformers, name, None) for name in fields.get("architectures") or ())
     classes = [
-        kind for kind in named if isinstance(kind, type) and issubclass(kind, transformers.PreTrainedModel)
+        candidate
+        for candidate in architectures
+        if isinstance(candidate, type) and issubclass(candidate, transformers.PreTrainedModel)
     ]
-    model_class: Any = classes[0] if classes else transformers.MODEL_MAPPING[type(parsed)]
+    model_class: Any = classes[0] if classes else transformers.MODEL_MAPPING[type(model_config)]
     state = {
         name: torch.empty(shape, dtype=getattr(torch, dtype), device="meta")
         for (name, shape), dtype in tensors.items()
     }
     model, report = model_class.from_pretrained(
         None,
-        config=parsed,
+        config=model_config,
         state_dict=state,
         device_map="meta",
         attn_implementation="eager",

@@ -78,11 +78,11 @@ class StoredState:
         self._progress = progress
         self._places: dict[str, dict[Piece, tuple[RankReader, int]]] = {name: {} for name in entry.tensors}
         for rank in entry.ranks:
-            for piece, (at, size) in rank.places.items():
+            for piece, (stream_offset, size) in rank.places.items():
                 if size != piece.nbytes:
                     raise ValueError(f"a piece of {piece.name[:200]!r} has {size} bytes, not {piece.nbytes}")
                 if size:
-                    self._places[piece.name][piece] = (rank, at)
+                    self._places[piece.name][piece] = (rank, stream_offset)
         for name, whole in entry.tensors.items():
             check_cover(whole, self.shards(name))
         self.flat = FlatState(dict(entry.tensors))
@@ -102,22 +102,24 @@ class StoredState:
 
     def are_equal(self, first: Piece, second: Piece) -> bool:
         """Return whether two tensors have the same shards with the same bytes. This fetches both."""
-        places = self._places[first.name]
-        others = {
+        first_places = self._places[first.name]
+        second_places = {
             replace(shard, name=first.name): place for shard, place in self._places[second.name].items()
         }
         step = WINDOW // (2 * _FEWEST_THREADS)
 
         def has_equal_bytes(task: tuple[Piece, int]) -> bool:
             shard, offset = task
-            both = np.empty((2, min(step, shard.nbytes - offset)), np.uint8)
-            for (rank, at), into in zip((places[shard], others[shard]), both, strict=True):
-                rank.read([(at + offset, into)], threads=1)
-            return np.array_equal(both[0], both[1])
+            buffers = np.empty((2, min(step, shard.nbytes - offset)), np.uint8)
+            for (rank, stream_offset), buffer in zip(
+                (first_places[shard], second_places[shard]), buffers, strict=True
+            ):
+                rank.read([(stream_offset + offset, buffer)], threads=1)
+            return np.array_equal(buffers[0], buffers[1])
 
-        tasks = [(shard, offset) for shard in places for offset in range(0, shard.nbytes, step)]
-        with _threads(_FEWEST_THREADS) as pool:
-            return places.keys() == others.keys() and all(pool.map(has_equal_bytes, tasks))
+        tasks = [(shard, offset) for shard in first_places for offset in range(0, shard.nbytes, step)]
+        with _thread_pool(_FEWEST_THREADS) as pool:
+            return first_places.keys() == second_places.keys() and all(pool.map(has_equal_bytes, tasks))
 
     def fill(self, gaps: Sequence[FileGap]) -> None:
         """Write the tensors' bytes and their checksums into closed files, which have their full size and
@@ -125,30 +127,30 @@ class StoredState:
         """
         copies: dict[RankReader, list[_RangeCopy]] = defaultdict(list)
         interleavings = [self._plan(gap, copies) for gap in gaps]
-        batches = [batch for rank, own in copies.items() for batch in _batches(rank, own)]
-        largest = max((batch.nbytes for batch in batches), default=1)
-        unreported = 0
-        with _threads(min(WINDOW // largest, RANKS_AT_ONCE)) as pool:
+        batches = [batch for rank, rank_copies in copies.items() for batch in _batches(rank, rank_copies)]
+        largest_batch = max((batch.nbytes for batch in batches), default=1)
+        unreported_bytes = 0
+        with _thread_pool(min(WINDOW // largest_batch, RANKS_AT_ONCE)) as pool:
             for nbytes in _copy_all(batches, pool):
-                unreported += nbytes
-                if unreported >= WINDOW:
-                    self._progress(unreported)
-                    unreported = 0
-        self._progress(unreported)
+                unreported_bytes += nbytes
+                if unreported_bytes >= WINDOW:
+                    self._progress(unreported_bytes)
+                    unreported_bytes = 0
+        self._progress(unreported_bytes)
         tasks = list(zip(gaps, interleavings, strict=True))
-        with _threads(_FEWEST_THREADS) as pool:
-            list(pool.map(_finish, _groups(tasks)))
+        with _thread_pool(_FEWEST_THREADS) as pool:
+            list(pool.map(_finish_gaps, _groups(tasks)))
 
     def _plan(self, gap: FileGap, copies: dict[RankReader, list[_RangeCopy]]) -> list[_Interleaving]:
         """Add the copies that fill a gap, and return what must be put in order after them."""
         places = self._places[gap.piece.name]
         shards = [gap.piece] if gap.piece in places else sorted(places, key=lambda shard: shard.offsets)
-        at = gap.at
+        file_offset = gap.at
         if _are_rows(shards, gap.piece):
             for shard in shards:
                 rank, source = places[shard]
-                copies[rank].append(_RangeCopy(source, shard.nbytes, gap.file, at))
-                at += shard.nbytes
+                copies[rank].append(_RangeCopy(source, shard.nbytes, gap.file, file_offset))
+                file_offset += shard.nbytes
             return []
         index = BoxIndex(shards)
         interleavings = []
@@ -159,11 +161,11 @@ class StoredState:
                 assert part
                 rank, source = places[shard]
                 source += position(shard, part, dense_strides(shard.sizes))
-                copies[rank].append(_RangeCopy(source, part.nbytes, gap.file, at))
-                at += part.nbytes
+                copies[rank].append(_RangeCopy(source, part.nbytes, gap.file, file_offset))
+                file_offset += part.nbytes
                 parts.append(part)
             if len(parts) > 1:
-                interleavings.append(_Interleaving(box, parts, at - box.nbytes))
+                interleavings.append(_Interleaving(box, parts, file_offset - box.nbytes))
         return interleavings
 
 
@@ -174,7 +176,7 @@ def _are_rows(shards: Sequence[Piece], piece: Piece) -> bool:
 
 
 @contextmanager
-def _threads(count: int) -> Iterator[ThreadPoolExecutor]:
+def _thread_pool(count: int) -> Iterator[ThreadPoolExecutor]:
     """Yield a pool that begins no further task after an error or an interrupt."""
     pool = ThreadPoolExecutor(count)
     try:
@@ -188,12 +190,14 @@ def _batches(rank: RankReader, copies: Iterable[_RangeCopy]) -> Iterator[_RankBa
     limit = WINDOW // _FEWEST_THREADS
     batch = _RankBatch(rank)
     for copy in sorted(copies):
-        done = 0
-        while done < copy.size:
-            size = min(copy.size - done, limit - batch.nbytes)
-            batch.routes.setdefault(copy.file, []).append((copy.source + done, size, copy.at + done))
+        batched_bytes = 0
+        while batched_bytes < copy.size:
+            size = min(copy.size - batched_bytes, limit - batch.nbytes)
+            batch.routes.setdefault(copy.file, []).append(
+                (copy.source + batched_bytes, size, copy.at + batched_bytes)
+            )
             batch.nbytes += size
-            done += size
+            batched_bytes += size
             if batch.nbytes == limit or len(batch.routes) == _FILES_AT_ONCE:
                 yield batch
                 batch = _RankBatch(rank)
@@ -204,9 +208,9 @@ def _batches(rank: RankReader, copies: Iterable[_RangeCopy]) -> Iterator[_RankBa
 def _copy_all(batches: Sequence[_RankBatch], pool: ThreadPoolExecutor) -> Iterator[int]:
     """Fetch and write the batches, and yield the number of bytes of each."""
     for first in range(0, len(batches), _PLANS_AT_ONCE):
-        chosen = batches[first : first + _PLANS_AT_ONCE]
-        plans = [batch.rank.plan(chain(*batch.routes.values())) for batch in chosen]
-        yield from pool.map(_copy, chosen, plans)
+        next_batches = batches[first : first + _PLANS_AT_ONCE]
+        plans = [batch.rank.plan(chain(*batch.routes.values())) for batch in next_batches]
+        yield from pool.map(_copy, next_batches, plans)
 
 
 def _copy(batch: _RankBatch, plan: PlannedCopy) -> int:
@@ -224,7 +228,7 @@ def _groups(tasks: Iterable[_Unfinished]) -> Iterator[list[_Unfinished]]:
     return (list(group) for _, group in groupby(tasks, lambda task: (task[0].file, task[0].at // WINDOW)))
 
 
-def _finish(tasks: Sequence[_Unfinished]) -> None:
+def _finish_gaps(tasks: Sequence[_Unfinished]) -> None:
     with _opened(tasks[0][0].file) as file:
         for gap, interleavings in tasks:
             for interleaving in interleavings:
@@ -232,21 +236,21 @@ def _finish(tasks: Sequence[_Unfinished]) -> None:
             if gap.checksums_at:
                 checksum = 0
                 end = gap.at + gap.piece.nbytes
-                for at in range(gap.at, end, _CHECKED_AT_ONCE):
-                    checksum = zlib.crc32(_read(file, at, min(_CHECKED_AT_ONCE, end - at)), checksum)
-                for at in gap.checksums_at:
-                    _write(file, at, memoryview(checksum.to_bytes(4, "little")))
+                for offset in range(gap.at, end, _CHECKED_AT_ONCE):
+                    checksum = zlib.crc32(_read(file, offset, min(_CHECKED_AT_ONCE, end - offset)), checksum)
+                for offset in gap.checksums_at:
+                    _write(file, offset, memoryview(checksum.to_bytes(4, "little")))
 
 
 def _interleave(file: int, interleaving: _Interleaving) -> None:
-    box, parts, at = interleaving
-    rest = np.frombuffer(_read(file, at, box.nbytes), np.uint8)
+    box, parts, offset = interleaving
+    rest = np.frombuffer(_read(file, offset, box.nbytes), np.uint8)
     ordered = np.empty(box.nbytes, np.uint8)
     for part in parts:
         view = box.view(ordered, part)
         view[...] = rest[: view.size].reshape(view.shape)
         rest = rest[view.size :]
-    _write(file, at, ordered.data)
+    _write(file, offset, ordered.data)
 
 
 @contextmanager
@@ -258,17 +262,17 @@ def _opened(name: str) -> Iterator[int]:
         os.close(descriptor)
 
 
-def _read(file: int, at: int, size: int) -> bytes:
+def _read(file: int, offset: int, size: int) -> bytes:
     data = b""
     while len(data) < size:
-        more = os.pread(file, size - len(data), at + len(data))
+        more = os.pread(file, size - len(data), offset + len(data))
         if not more:
             raise OSError("the file has shrunk while it was written")
         data += more
     return data
 
 
-def _write(file: int, at: int, data: memoryview) -> None:
-    done = 0
-    while done < len(data):
-        done += os.pwrite(file, data[done:], at + done)
+def _write(file: int, offset: int, data: memoryview) -> None:
+    written_bytes = 0
+    while written_bytes < len(data):
+        written_bytes += os.pwrite(file, data[written_bytes:], offset + written_bytes)

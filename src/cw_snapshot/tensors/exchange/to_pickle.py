@@ -53,7 +53,7 @@ class PickleBuilder:
         """What the records `data/0`, `data/1` and so on must hold."""
         self.classes: set[str] = set()
         """The names that the pickle imports, and that `weights_only=True` refuses."""
-        self._memo = 0
+        self._last_memo_slot = 0
 
     def document(self, value: Any) -> bytes:
         """Return the whole pickle. A value that no Writer has encoded raises one of `MALFORMED`."""
@@ -77,17 +77,17 @@ class PickleBuilder:
         return value if kind is PickleOpcodes else _plain(value)
 
     def batch(self, values: Iterable[Any], opcode: bytes) -> bytes:
-        written = b"".join(map(self.value, values))
-        return pickle.MARK + written + opcode if written else b""
+        opcodes = b"".join(map(self.value, values))
+        return pickle.MARK + opcodes + opcode if opcodes else b""
 
     def pairs(self, pairs: Any) -> bytes:
-        return self.batch((part for key, one in pairs for part in (key, one)), pickle.SETITEMS)
+        return self.batch((part for key, member in pairs for part in (key, member)), pickle.SETITEMS)
 
     def name(self, name: str) -> PickleOpcodes:
         if not _SAFE_BY_DEFAULT.fullmatch(name):
             self.classes.add(name)
-        module, _, last = name.rpartition(".")
-        return PickleOpcodes(pickle.GLOBAL + f"{module}\n{last}\n".encode())
+        module, _, attribute = name.rpartition(".")
+        return PickleOpcodes(pickle.GLOBAL + f"{module}\n{attribute}\n".encode())
 
     def call(self, name: str, *arguments: Any) -> PickleOpcodes:
         return PickleOpcodes(self.name(name) + self.value(arguments) + pickle.REDUCE)
@@ -99,14 +99,16 @@ class PickleBuilder:
         )
 
     def tensor(self, piece: Piece, data: Piece | bytes) -> bytes:
-        typed = piece.dtype in STORAGES
-        kind = self.name(f"torch.{STORAGES[piece.dtype]}" if typed else UNTYPED_STORAGE)
-        count = piece.nbytes // piece.width if typed else piece.nbytes
-        storage = self.value(("storage", kind, str(len(self.storages)), "cpu", count)) + pickle.BINPERSID
+        has_typed_storage = piece.dtype in STORAGES
+        storage_class = self.name(f"torch.{STORAGES[piece.dtype]}" if has_typed_storage else UNTYPED_STORAGE)
+        count = piece.nbytes // piece.width if has_typed_storage else piece.nbytes
+        storage = (
+            self.value(("storage", storage_class, str(len(self.storages)), "cpu", count)) + pickle.BINPERSID
+        )
         self.storages.append(data)
         hooks = self.call("collections.OrderedDict")
         arguments = (PickleOpcodes(storage), 0, piece.sizes, dense_strides(piece.sizes), False, hooks)
-        if typed:
+        if has_typed_storage:
             return self.call("torch._utils._rebuild_tensor_v2", *arguments)
         return self.call("torch._utils._rebuild_tensor_v3", *arguments, self.dtype(piece.dtype))
 
@@ -121,24 +123,29 @@ class PickleBuilder:
         Whoever wrote the checkpoint chose the name. NEWOBJ takes only a class, and never runs `__init__`.
         Some classes of the standard library run code even so, such as `types.FunctionType`.
         """
-        full = f"{module}.{name}"
+        full_name = f"{module}.{name}"
         importable = name.isidentifier() and all(part.isidentifier() for part in module.split("."))
         if not importable or module.partition(".")[0] in sys.stdlib_module_names:
-            raise NotConvertibleError(f"{full[:200]!a}, a class that is nested or in the standard library")
-        self.classes.add(full)
-        return self.name(full) + self.value(tuple(arguments)) + pickle.NEWOBJ
+            raise NotConvertibleError(
+                f"{full_name[:200]!a}, a class that is nested or in the standard library"
+            )
+        self.classes.add(full_name)
+        return self.name(full_name) + self.value(tuple(arguments)) + pickle.NEWOBJ
 
     def dataclass(self, parts: list[Any]) -> bytes:
         module, name, fields = parts
-        self._memo += 1
-        slot = struct.pack("<I", self._memo)
-        made = self.own_class(module, name, ()) + pickle.LONG_BINPUT + slot
+        self._last_memo_slot += 1
+        slot = struct.pack("<I", self._last_memo_slot)
+        creation = self.own_class(module, name, ()) + pickle.LONG_BINPUT + slot
         # The form of state that BUILD needs depends on `slots` and `frozen`, which are not stored. This way
         # is right for every dataclass.
         setter = self.call("builtins.getattr", self.name("builtins.object"), "__setattr__")
         itself = PickleOpcodes(pickle.LONG_BINGET + slot)
-        calls = (setter + self.value((itself, key, one)) + pickle.REDUCE + pickle.POP for key, one in fields)
-        return made + b"".join(calls)
+        calls = (
+            setter + self.value((itself, key, field_value)) + pickle.REDUCE + pickle.POP
+            for key, field_value in fields
+        )
+        return creation + b"".join(calls)
 
 
 def _plain(value: object) -> bytes:

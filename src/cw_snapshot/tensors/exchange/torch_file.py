@@ -16,7 +16,7 @@ from cw_snapshot.tensors.layout import DTYPES
 
 _OLD_MAGIC = b"\x8a\x0a" + (0x1950A86A20F9469CFC6C).to_bytes(10, "little")
 """The number that the first pickle of the format before torch 1.6 holds. Many published models have that."""
-_HEAD = 32
+_HEAD_SIZE = 32
 
 
 def write_torch_file(file: BinaryIO, builder: PickleBuilder, pickled: bytes) -> list[FileGap]:
@@ -33,7 +33,7 @@ def write_torch_file(file: BinaryIO, builder: PickleBuilder, pickled: bytes) -> 
 
 
 def is_torch_file(data: Extent) -> bool:
-    head = data.part(0, min(data.size, _HEAD)).read()
+    head = data.part(0, min(data.size, _HEAD_SIZE)).read()
     return head.startswith(MAGIC) or (head.startswith(b"\x80") and _OLD_MAGIC in head)
 
 
@@ -45,38 +45,38 @@ def read_torch_file(data: Extent) -> Any:
         if data.part(0, len(MAGIC)).read() == MAGIC:
             records = read_archive(data)
             if "byteorder" in records:
-                _require_little_endian(data, records["byteorder"].stream().read(_HEAD) == b"little")
+                _require_little_endian(data, records["byteorder"].stream().read(_HEAD_SIZE) == b"little")
             parser = PickleParser(records[PICKLE])
-            found = parser.parse()
-            size = parser.position
+            pickled = parser.parse()
+            pickle_size = parser.position
             storages = {name.removeprefix("data/"): record for name, record in records.items()}
         else:
             parser = PickleParser(data)
-            found, size, storages = _read_old_format(data, parser)
-        converter = PickleConverter(size, storages.__getitem__)
-        value = converter.value(found)
+            pickled, pickle_size, storages = _read_old_format(data, parser)
+        converter = PickleConverter(pickle_size, storages.__getitem__)
+        value = converter.value(pickled)
     # No ordinary pickle has a name that its value does not use, so nothing in such a file is trusted.
-    foreign = parser.names - KNOWN_NAMES
-    if foreign and not converter.refused:
-        return UnsupportedObject(min(foreign))
+    unknown_names = parser.names - KNOWN_NAMES
+    if unknown_names and not converter.refused:
+        return UnsupportedObject(min(unknown_names))
     return value
 
 
 def _read_old_format(data: Extent, parser: PickleParser) -> tuple[Any, int, dict[str, Extent]]:
     """Read five pickles, and then for each storage its number of elements and its bytes."""
-    _, _, system, found, keys = (parser.parse() for _ in range(5))
-    _require_little_endian(data, any(key == "little_endian" and one is True for key, one in system.pairs()))
-    kinds = {key: kind for kind, key, _ in map(storage_of, parser.persistent)}
-    size = parser.position
-    at = size
+    _, _, system, pickled, keys = (parser.parse() for _ in range(5))
+    _require_little_endian(data, any(key == "little_endian" and flag is True for key, flag in system.pairs()))
+    storage_classes = {key: kind for kind, key, _ in map(storage_of, parser.persistent)}
+    pickle_size = parser.position
+    offset = pickle_size
     storages = {}
     for key in keys:
-        if type(key) is not str or kinds.get(key) not in STORAGE_DTYPES:
+        if type(key) is not str or storage_classes.get(key) not in STORAGE_DTYPES:
             raise ValueError("it has a storage of an unknown type")
-        (count,) = struct.unpack("<Q", data.part(at, 8).read())
-        storages[key] = data.part(at + 8, count * DTYPES[STORAGE_DTYPES[kinds[key]]].width)
-        at += 8 + storages[key].size
-    return found, size, storages
+        (count,) = struct.unpack("<Q", data.part(offset, 8).read())
+        storages[key] = data.part(offset + 8, count * DTYPES[STORAGE_DTYPES[storage_classes[key]]].width)
+        offset += 8 + storages[key].size
+    return pickled, pickle_size, storages
 
 
 def _require_little_endian(data: Extent, is_little_endian: bool) -> None:
