@@ -1,7 +1,8 @@
 """The chain of a version of weights: a keyframe, and the patches that lead from it to that version. Pure.
 
-A version's commit names the manifests of its whole chain. So it stays readable when earlier commits are
-deleted, and a prune needs no notion of chains.
+A keyframe holds all weights, and a patch the changes since the version before. A version's commit names the
+manifests of its whole chain. So the version stays readable when earlier commits are deleted, and a prune
+needs no notion of chains.
 """
 
 from __future__ import annotations
@@ -14,9 +15,10 @@ from cw_snapshot.storage.documents import JsonFields
 from cw_snapshot.storage.format.commit import Commit, NodeManifest, is_snapshot_id
 
 MAX_PATCHES = 64
-"""The most patches behind a keyframe. A replica that joins must fetch them all."""
+"""The most patches after a keyframe. A replica that joins must fetch them all."""
 _MAX_MANIFESTS = 1 << 15
-"""So many fit well into a commit."""
+"""The most manifests of patches in one chain. This many fit well into a commit."""
+_STATE_ID_BYTES = 16
 
 
 @dataclass(frozen=True)
@@ -48,14 +50,19 @@ class Chain:
         nodes = iter(commit.nodes)
         rows = [JsonFields(row, "a link") for row in fields.sequence("links")]
         ranks = fields.number("ranks")
-        if not rows or not ranks or ranks * len(rows) != len(commit.nodes):
+        has_all_manifests = ranks * len(rows) == len(commit.nodes)
+        is_empty = not rows or not ranks
+        if is_empty or not has_all_manifests:
             raise ValueError("its list of keyframe and patches does not match its manifests")
         parent = fields.optional_text("parent")
         if parent is not None and not is_snapshot_id(parent):
             raise ValueError("its parent version is not a valid id")
-        links = (
-            Link(row.hex("state", 16).hex(), tuple(islice(nodes, ranks)), row.number("bytes")) for row in rows
-        )
+
+        # The commit lists the manifests link by link, so each link takes the next `ranks` of them.
+        links = []
+        for row in rows:
+            state = row.hex("state", _STATE_ID_BYTES).hex()
+            links.append(Link(state, tuple(islice(nodes, ranks)), row.number("bytes")))
         return cls(tuple(links), parent)
 
     def encode(self) -> dict[str, Any]:
@@ -73,7 +80,7 @@ class Chain:
 
     @property
     def keyframe_due(self) -> bool:
-        """Whether the patches weigh half of a keyframe, or are too many."""
+        """Whether the patches are too many, or together have more than half of the keyframe's bytes."""
         keyframe, *patches = self.links
         max_patches = min(MAX_PATCHES, _MAX_MANIFESTS // len(keyframe.nodes))
         return len(patches) >= max_patches or 2 * sum(patch.nbytes for patch in patches) > keyframe.nbytes

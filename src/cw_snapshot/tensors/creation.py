@@ -15,6 +15,7 @@ from cw_snapshot.tensors.series import given_keys
 
 _HEAD_START = 10.0
 """The seconds for which the other ranks leave the creation to rank 0."""
+_POLL_SECONDS = 0.25
 
 
 class CreationRaceError(CwError):
@@ -62,7 +63,8 @@ def init_repository(
             Repository.init(backend, keys=keys)
             return
         except RepositoryExistsError:
-            if not _wait_for_config(backend, 0):  # the data of a repository that has lost its config
+            # Another process has won the race, unless this is the data of a repository that lost its config.
+            if not _wait_for_config(backend, 0):
                 raise
     Repository.open(backend, keys)
 
@@ -73,5 +75,5 @@ def _wait_for_config(backend: Backend, seconds: float) -> bool:
     while backend.head(layout.CONFIG) is None:
         if time.monotonic() >= deadline:
             return False
-        time.sleep(0.25)
+        time.sleep(_POLL_SECONDS)
     return True

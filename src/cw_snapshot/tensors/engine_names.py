@@ -1,8 +1,8 @@
 """The names under which an inference engine looks for tensors. Pure.
 
-transformers keeps all experts of a layer in one tensor, but saves one for each expert, and engines read that
-form. Those are consecutive parts of the same bytes. So a replica's file has the published tensors unchanged,
-and only its header describes them in the engine's way.
+In memory, transformers keeps all experts of a layer in one tensor. It saves a tensor for each expert, and
+engines read that form. The saved tensors are consecutive parts of the same bytes. So a replica's file has the
+published tensors unchanged, and only its header describes them in the engine's way.
 """
 
 from __future__ import annotations
@@ -22,7 +22,9 @@ ADAPTER_CONFIG = "adapter_config.json"
 MODEL_CONFIG = "config.json"
 _SCHEMA = "cw-snapshot/engine-names/1"
 _ADAPTER_PART = re.compile(r"\.(base_layer|lora_(embedding_)?[AB])(\.|$)")
+"""Matches the part of a tensor's name that PEFT adds when it wraps a layer."""
 _ADAPTER_NAME = re.compile(r"(\.lora_(?:embedding_)?[AB])\.(?!weight$|bias$)[^.]+")
+"""Matches `.lora_A.default` and the like. The group leaves out the adapter's own name, here `default`."""
 
 Part = tuple[str, Shape]
 """A tensor as an engine knows it: its name and shape."""
@@ -84,19 +86,27 @@ def adapter_names(tensors: Sequence[Piece]) -> EngineNames:
 
 
 def unmerged_adapter_name(names: Iterable[str], files: Iterable[str]) -> str | None:
-    """Return a name that shows a model with an adapter in it, which no engine reads, or else None."""
+    """Return a tensor's name that shows that a model still contains an adapter, or else None.
+
+    No engine reads such a model.
+    """
     only_adapter = MODEL_CONFIG not in set(files)
     for name in names:
         adapter_part = _ADAPTER_PART.search(name)
-        # PEFT also saves a whole embedding layer with an adapter.
+        if not adapter_part:
+            continue
+        if not only_adapter:
+            return name
+        # An adapter alone has no layers of the base model, except that PEFT also saves whole embeddings.
         is_embedding = "embed" in name or "lm_head" in name
-        if adapter_part and (not only_adapter or (adapter_part[1] == "base_layer" and not is_embedding)):
+        if adapter_part[1] == "base_layer" and not is_embedding:
             return name
     return None
 
 
 def _encode_part(part: Part) -> dict[str, object]:
-    return {"name": part[0], "shape": list(part[1])}
+    name, shape = part
+    return {"name": name, "shape": list(shape)}
 
 
 def _parse_part(fields: JsonFields) -> Part:

@@ -1,4 +1,4 @@
-"""Reading tensors from the manifests of all ranks, however they were divided among those."""
+"""Reading tensors from the manifests of all ranks, however the tensors were sharded when they were saved."""
 
 from __future__ import annotations
 
@@ -58,6 +58,7 @@ class Entry:
     def _read_rank(
         self, rank: RankReader, targets: Mapping[Piece, ByteArray], by_name: Mapping[str, Sequence[Piece]]
     ) -> None:
+        """Fill those parts of the targets that this rank has stored."""
         spans: list[Span] = []
         scattered: list[tuple[Piece, Piece, Piece, ByteArray]] = []
         for stored_piece, (stream_offset, size) in rank.places.items():
@@ -72,8 +73,11 @@ class Entry:
                     continue
                 rows = stored_piece.rows(overlap)
                 if rows == overlap == piece.rows(overlap):
-                    buffer = targets[piece][piece.start_of(rows) :][: rows.nbytes]
+                    # The overlap is whole rows of both pieces, so it can be read straight into the target.
+                    start = piece.start_of(rows)
+                    buffer = targets[piece][start : start + rows.nbytes]
                 else:
+                    # The columns differ: read whole stored rows, and copy the overlap out of them below.
                     buffer = np.empty(rows.nbytes, np.uint8)
                     scattered.append((piece, overlap, rows, buffer))
                 spans.append((stream_offset + stored_piece.start_of(rows), buffer))

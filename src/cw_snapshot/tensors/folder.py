@@ -47,8 +47,10 @@ _SPARE = ".previous"
 _NEXT = ".next"
 _LOCK = ".lock"
 _WITH_LEASES = ("tmpfs", "ext4", "xfs")
-"""Where a lease tells whether a file is mapped. overlayfs grants one although it is."""
+"""The file systems on which a file lease (fcntl) tells whether a file is mapped. overlayfs grants a lease
+even on a mapped file."""
 _LENGTH = struct.Struct("<Q")
+"""The start of a safetensors file: the size of the JSON header that follows."""
 _METADATA_ROOM = 512
 """The bytes of a header that are kept for the version, so that another fits in the same place."""
 _METADATA = re.compile(rb'\{"__metadata__":(\{[^{}]*\})')
@@ -110,6 +112,7 @@ class SafetensorsLayout:
         return _LENGTH.pack(size - _LENGTH.size) + text.ljust(size - _LENGTH.size)
 
     def fits(self, stream: BinaryIO) -> bool:
+        """Return whether the file has exactly the size for its header and these tensors."""
         return os.fstat(stream.fileno()).st_size == _header_size(stream) + self.data_size
 
     def map(self, stream: BinaryIO, access: int) -> Arrays:
@@ -208,8 +211,10 @@ class FolderCopy:
 
     def states(self) -> Sequence[str]:
         spare = self._file(_SPARE)
-        found = (read_version(spare) if _is_unused(spare) else None, read_version(self._file(MODEL)))
-        return [version.state for version in found if version]
+        spare_version = read_version(spare) if _is_unused(spare) else None
+        current_version = read_version(self._file(MODEL))
+        # The spare is the cheaper start, because it is patched without a copy.
+        return [version.state for version in (spare_version, current_version) if version]
 
     def holding(self, state: str, tensors: Sequence[Piece]) -> Arrays | None:
         version = read_version(self._file(MODEL))
@@ -226,9 +231,11 @@ class FolderCopy:
         spare = self._file(_SPARE)
         next_file = self._file(_NEXT)
         next_file.unlink(missing_ok=True)
+
         spare_version = read_version(spare)
-        # Once it has another name, a process that is killed leaves nothing that passes for a version.
-        if spare_version and spare_version.state == state and _is_unused(spare):
+        spare_has_state = spare_version is not None and spare_version.state == state
+        if spare_has_state and _is_unused(spare):
+            # Renamed before it is patched, so that a killed process leaves nothing that passes for a version.
             spare.rename(next_file)
         else:
             spare.unlink(missing_ok=True)
@@ -238,6 +245,7 @@ class FolderCopy:
                 stream.write(header)
             if state is not None:
                 shutil.copyfile(self._file(MODEL), next_file)
+
         with _open(next_file, "r+b") as stream:
             if state is not None and not layout.fits(stream):
                 raise TensorsDamagedError(entry=str(self.path), what="the file of weights has a wrong size")
@@ -257,6 +265,8 @@ class FolderCopy:
                 self._write_small_file(name, data)
         if is_adapter(self._files) and not self._file(ADAPTER).is_symlink():
             self._file(ADAPTER).symlink_to(MODEL)
+
+        # Keep the outgoing file as the spare. A checkpoint, which has no version number, gets no patches.
         if version.version is not None and file_system_of(model.parent) in _WITH_LEASES:
             with suppress(FileNotFoundError):  # the first version
                 os.link(model, self._file(_SPARE))
@@ -286,8 +296,11 @@ class FolderCopy:
                 fix="load these weights with a Reader, or with a Follower that has no folder",
             )
         in_memory = {tensor.name for tensor in tensors}
-        if self._for_engine and (unmerged := unmerged_adapter_name(sorted(in_memory), files)):
-            raise UnmergedAdapterError(name=unmerged[:200])
+        if self._for_engine:
+            unmerged = unmerged_adapter_name(sorted(in_memory), files)
+            if unmerged:
+                raise UnmergedAdapterError(name=unmerged[:200])
+
         with parsing(self._name):
             names = adapter_names(tensors) if is_adapter(files) else EngineNames.among(files)
         unconverted = sorted(in_memory.intersection(names.unconverted))
@@ -315,12 +328,12 @@ class FolderCopy:
         temporary.rename(self._file(name))
 
     def _admit_readers(self) -> None:
-        """Open the folder to the readers, and what a follower without them has left in it."""
+        """Let the readers read the folder, and the files that a follower without readers has left in it."""
         if self._readers.private or self._readers_admitted:
             return
         folder = self._file(MODEL).parent
         for file in (folder, *folder.iterdir()):
-            if file == folder or (not file.is_symlink() and (file.name == MODEL or is_small_file(file.name))):
+            if file == folder or _is_published_file(file):
                 descriptor = os.open(file, os.O_PATH)
                 try:
                     self._readers.admit(descriptor)
@@ -330,7 +343,10 @@ class FolderCopy:
 
     def _refuse_other_weights(self) -> None:
         for file in self._file(MODEL).parent.iterdir():
-            if file.name == ADAPTER and file.is_symlink() and file.readlink() == Path(MODEL):
+            is_our_adapter_link = (
+                file.name == ADAPTER and file.is_symlink() and file.readlink() == Path(MODEL)
+            )
+            if is_our_adapter_link:
                 continue
             if file.name.endswith((".safetensors", ".safetensors.index.json")):
                 version = read_version(file) if file.name == MODEL else None
@@ -339,6 +355,13 @@ class FolderCopy:
                     raise WeightsFolderError(
                         folder=self.path, what=what, fix="give a new folder, or move that file away"
                     )
+
+
+def _is_published_file(file: Path) -> bool:
+    """Return whether this is the weights or one of their small files, which the readers may read."""
+    if file.is_symlink():  # a change of mode would reach the link's target
+        return False
+    return file.name == MODEL or is_small_file(file.name)
 
 
 def _is_unused(file: Path) -> bool:

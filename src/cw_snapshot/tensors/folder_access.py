@@ -1,7 +1,7 @@
 """Who may write and read a replica's folder.
 
-The guide's folder is below /dev/shm, where any user can make it first. Its owner could then read or exchange
-the weights, and lead root to other files by a link (P8).
+Such a folder is typically below /dev/shm, where any user can create it first. That user could then read or
+exchange the weights, and lead root to other files by a link (P8).
 """
 
 from __future__ import annotations
@@ -37,7 +37,9 @@ class FolderReaders:
             return cls(0o644)
         text = str(readers)
         try:
-            return cls(0o640, int(text) if text.isascii() and text.isdigit() else grp.getgrnam(text).gr_gid)
+            is_number = text.isascii() and text.isdigit()
+            gid = int(text) if is_number else grp.getgrnam(text).gr_gid
+            return cls(0o640, gid)
         except (KeyError, ValueError):
             raise UsageError(
                 what=f"readers is {readers!r}: give a group's name or number, or {EVERYBODY}"
@@ -54,6 +56,7 @@ class FolderReaders:
             os.chown(path, -1, self.gid)
         mode = self.file_mode
         if path.is_dir():
+            # Whoever may read a folder may also enter it: add an x bit for each r bit.
             mode |= (mode & 0o444) >> 2
         path.chmod(mode)
 
@@ -64,6 +67,7 @@ def open_own_folder(path: Path, *, create: bool) -> int:
     :raises WeightsFolderError: another user owns it; or we are root, and another user can write to it or
         may have made a link on the way.
     """
+    # Walk down by descriptors, so that a folder that has been passed can't be swapped by its name.
     folder = os.open(path.anchor, _FOLDER_FLAGS)
     try:
         for depth, name in enumerate(path.parts[1:], 2):
@@ -86,7 +90,7 @@ def _make_folder(parent: Path, name: str, mode: int) -> None:
     (parent / name).mkdir(mode)
     descriptor = os.open(parent / name, _FOLDER_FLAGS | os.O_NOFOLLOW)
     try:
-        # Whoever can write to the folder around may have put another in its place.
+        # Whoever can write to the parent may have swapped the new folder. Change only an empty one of ours.
         if not os.listdir(descriptor_path(descriptor)) and os.fstat(descriptor).st_uid == os.geteuid():
             descriptor_path(descriptor).chmod(mode)
     finally:

@@ -1,6 +1,8 @@
 """Bringing a replica's copy of the weights to a version, by the patches it lacks or from a keyframe.
 
-A copy counts as a version only after the digest of each piece has matched the publisher's.
+A keyframe holds all weights, and a patch the changes of one version (`chain.py`). A *state* is the random id
+of the weights that result. A copy counts as a version only after the digest of each piece has matched the
+publisher's.
 """
 
 from __future__ import annotations
@@ -52,17 +54,17 @@ class WeightsCopy(Protocol):
         """Return the states from which a change can begin, the cheapest first."""
 
     def holding(self, state: str, tensors: Sequence[Piece]) -> Arrays | None:
-        """Return the tensors if this is their state now."""
+        """Return the copy's tensors if the copy is at this state, or else None."""
 
     def begin(self, state: str | None, tensors: Sequence[Piece], files: Mapping[str, bytes]) -> Arrays:
-        """Return tensors to change, with one of `states`, or with any content for None. Until `finish` they
-        count as no state.
+        """Return writable tensors from which to build a version. Until `finish`, they have no state.
 
-        :param files: with None, the keyframe's small files.
+        :param state: the one of `states()` that the tensors must hold. None if a keyframe will fill them.
+        :param files: the keyframe's small files, if `state` is None.
         """
 
     def finish(self, version: WeightsVersion) -> None:
-        """Note what they are now."""
+        """Record that the tensors from `begin` now hold this version."""
 
 
 class MemoryCopy:
@@ -81,7 +83,7 @@ class MemoryCopy:
     def begin(self, state: str | None, tensors: Sequence[Piece], files: Mapping[str, bytes]) -> Arrays:
         self._state = None
         if set(tensors) != self._arrays.keys():
-            self._arrays = {}
+            self._arrays = {}  # free the old copy before the memory is checked
             require_memory(sum(tensor.nbytes for tensor in tensors), "a copy of the weights")
             self._arrays = {tensor: np.empty(tensor.nbytes, np.uint8) for tensor in tensors}
         return self._arrays
@@ -118,36 +120,45 @@ class VersionReader:
         if arrays is not None:
             with suppress(TensorsDamagedError):
                 return self._check(arrays)
-        elif route := self._route(copy.states()):
-            state, patches = route
-            try:
-                return self._build(copy, state, patches)
-            except TensorsDamagedError:
-                pass  # the copy was not what it seemed
-            except IntegrityError:
-                if set(patches) <= set(self._chain.links):
-                    raise  # the way from the keyframe has the same patches
+        else:
+            route = self._route(copy.states())
+            if route:
+                state, patches = route
+                try:
+                    return self._build(copy, state, patches)
+                except TensorsDamagedError:
+                    pass  # the copy did not hold the state that it claimed
+                except IntegrityError:
+                    if set(patches) <= set(self._chain.links):
+                        raise  # starting from the keyframe would need the same damaged patches
+
+        # The copy is of no use, so start from the keyframe.
         return self._build(copy, None, self._chain.links[1:])
 
     def _route(self, states: Sequence[str]) -> tuple[str, Sequence[Link]] | None:
+        """Return the first of `states` from which patches lead to this version, and those patches."""
         for state in states:
             patches = self._chain.after(state)
             if patches is not None:
                 return state, patches
-            if self._parent and (patches := self._parent.after(state)) is not None:
-                return state, patches + self._chain.links[1:]
+            # The parent's chain ends with the weights of our keyframe, so our patches continue it.
+            if self._parent_chain:
+                patches = self._parent_chain.after(state)
+                if patches is not None:
+                    return state, patches + self._chain.links[1:]
         return None
 
     @cached_property
-    def _parent(self) -> Chain | None:
+    def _parent_chain(self) -> Chain | None:
         with suppress(SnapshotNotFoundError, IntegrityError, ValueError):
             if self._chain.parent:
                 return Chain.of(self._series.read(self._chain.parent))
         return None
 
     def _build(self, copy: WeightsCopy, state: str | None, patches: Sequence[Link]) -> None:
+        """Apply the patches to the copy's `state`, or to the keyframe for None, and check the result."""
         batches = _batches(patches)
-        # Before the copy is touched, so that a store which does not answer costs no keyframe later.
+        # Fetch before the copy is touched: if the store does not answer, the copy keeps its state.
         fetched_patches = self._fetch(next(batches))
         if state is None:
             keyframe = self._entry(self._chain.links[0])
@@ -157,7 +168,7 @@ class VersionReader:
             arrays = copy.begin(state, self.tensors, {})
         for batch in batches:
             self._patch(arrays, fetched_patches)
-            fetched_patches.clear()
+            fetched_patches.clear()  # free this batch before the next is fetched
             fetched_patches = self._fetch(batch)
         self._check(arrays, fetched_patches)
         copy.finish(self.version)
@@ -201,19 +212,21 @@ class VersionReader:
         """Compare each piece's digest. Its last patches are applied just before, while the CPU caches it."""
 
         def check(piece: Piece, expected: object) -> None:
-            if digest(_patch_piece(arrays, piece, patches.get(piece, ()) if patches else ())) != expected:
+            piece_patches = patches.get(piece, ()) if patches else ()
+            if digest(_patch_piece(arrays, piece, piece_patches)) != expected:
                 raise ValueError(f"the digest of {piece.name[:200]!r} differs from the publisher's")
 
         with parsing(self._name), ThreadPoolExecutor(THREADS) as pool:
-            digests = [
-                one for values in self._last_entry.metadata for one in JsonFields(values).sequence("digests")
-            ]
+            digests: list[object] = []
+            for rank_metadata in self._last_entry.metadata:
+                digests += JsonFields(rank_metadata).sequence("digests")
             if len(digests) != len(self._last_entry.pieces):
                 raise ValueError("the number of checksums differs from the number of tensor shards")
             list(pool.map(check, self._last_entry.pieces, digests))
 
 
 def _batches(links: Sequence[Link]) -> Iterator[Sequence[Link]]:
+    """Yield the links in groups that fit `PATCH_MEMORY`. There is at least one group, which may be empty."""
     batch: list[Link] = []
     for link in links:
         if batch and link.nbytes + sum(other.nbytes for other in batch) > PATCH_MEMORY:
@@ -229,6 +242,7 @@ def _patch_piece(arrays: Arrays, piece: Piece, patches: Sequence[ByteArray]) -> 
     piece_bytes = np.ascontiguousarray(box).reshape(-1)
     for patch in patches:
         apply_patch(piece_bytes, patch, piece.width)
+    # A box that is not contiguous was patched in a copy.
     if patches and not box.flags.c_contiguous:
         box[...] = piece_bytes.reshape(box.shape)
     return piece_bytes

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from cw_snapshot.tensors.errors import HostMemoryError
 
+# For each version of cgroups: the mount, the files of the limit and the usage, and the prefix in memory.stat.
 _V1 = ("sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_")
 _V2 = ("sys/fs/cgroup", "memory.max", "memory.current", "")
 
@@ -20,13 +21,13 @@ def require_memory(nbytes: int, purpose: str, root: Path = Path("/")) -> None:
     """
     free, limit = min(_free_bytes(root))
     if nbytes > free:
-        needed = -(-nbytes >> 20)
+        needed = -(-nbytes >> 20)  # in MiB, rounded up
         raise HostMemoryError(needed_mib=needed, purpose=purpose, limit=limit, free_mib=max(free, 0) >> 20)
 
 
 def free_memory() -> int:
     """Return the bytes that the machine and each of this process's cgroups leave."""
-    return min(_free_bytes(Path("/")))[0]
+    return min(free for free, _ in _free_bytes(Path("/")))
 
 
 def file_system_of(folder: Path) -> str:
@@ -36,15 +37,20 @@ def file_system_of(folder: Path) -> str:
     device = folder.stat().st_dev
     device_number = f"{os.major(device)}:{os.minor(device)}"
     mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
-    return next(
-        (line.partition(" - ")[2].split()[0] for line in mounts if line.split()[2] == device_number), ""
-    )
+    # proc(5): the third field is the device, and the type is the first field after " - ".
+    for line in mounts:
+        if line.split()[2] == device_number:
+            _, _, file_system_fields = line.partition(" - ")
+            return file_system_fields.split()[0]
+    return ""
 
 
 def _free_bytes(root: Path) -> Iterator[tuple[int, str]]:
+    """Yield the bytes that each limit leaves free, with that limit's name for messages."""
     yield _numbers(root / "proc/meminfo")["MemAvailable:"] << 10, "the machine"
     for line in (root / "proc/self/cgroup").read_text().splitlines():
         _, controllers, path = line.split(":", 2)
+        # The line of cgroup v2 names no controllers.
         if controllers and "memory" not in controllers.split(","):
             continue
         mount, limit_file, usage_file, prefix = _V1 if controllers else _V2

@@ -1,4 +1,7 @@
-"""Pieces: the boxes of a tensor that ranks hold, and where their bytes lie. Pure."""
+"""Pieces: the boxes of a tensor that ranks hold, and where their bytes lie. Pure.
+
+A box is a range of indexes in each dimension, such as a shard of rows or of columns.
+"""
 
 from __future__ import annotations
 
@@ -111,9 +114,11 @@ class Piece:
 def unwrapped_names(names: Collection[str]) -> dict[str, str]:
     """Return each tensor's name without what DDP, torch.compile and activation checkpointing add to it.
 
-    A replica wraps its model otherwise, and transformers makes up the weights whose names it does not find.
+    A replica wraps its model in another way, and transformers fills the weights whose names it does not find
+    with random numbers. If two names would become equal, all names stay as they are.
     """
     plain = {name: _WRAPPERS.sub("", name) for name in names}
+    # DDP puts "module." before every name. If only some names have it, it is the model's own.
     while plain and all(name.startswith("module.") for name in plain.values()):
         plain = {name: plain_name.removeprefix("module.") for name, plain_name in plain.items()}
     return plain if len(set(plain.values())) == len(plain) else {name: name for name in names}
@@ -142,9 +147,10 @@ def parse_piece(fields: JsonFields) -> Piece:
 
 def parse_shape(fields: JsonFields, key: str) -> Shape:
     values = fields.sequence(key)
-    if len(values) > MAX_DIMENSIONS or not all(
+    is_shape = len(values) <= MAX_DIMENSIONS and all(
         type(size) is int and 0 <= size <= MAX_TENSOR_SIZE for size in values
-    ):
+    )
+    if not is_shape:
         raise ValueError(f'field "{key}" is not a tensor shape')
     return tuple(values)
 
@@ -157,7 +163,9 @@ def whole_tensors(pieces: Iterable[Piece]) -> dict[str, Piece]:
     tensors: dict[str, Piece] = {}
     covered_bytes: dict[str, int] = {}
     for piece in pieces:
-        whole = tensors.get(piece.name) or tensors.setdefault(piece.name, piece.whole)
+        if piece.name not in tensors:
+            tensors[piece.name] = piece.whole
+        whole = tensors[piece.name]
         if (whole.dtype, whole.shape) != (piece.dtype, piece.shape):
             raise ValueError(f"the ranks disagree about the dtype or shape of {piece.name[:200]!r}")
         covered_bytes[piece.name] = covered_bytes.get(piece.name, 0) + piece.nbytes

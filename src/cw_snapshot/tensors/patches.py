@@ -8,6 +8,8 @@ as integers (native/storage/word_patch.c). For each block of `BLOCK_WORDS` words
     u32 for each plane  the size of its zstd frame; 0 for a plane of zeros
     the frames          four planes of gaps, then one of differences for each byte of a word
 
+A gap is the distance between two changes. Plane N holds byte N of every gap, or of every difference.
+
 The differences are mostly 1 or -1, which XOR would turn into several bits. Like XOR, a patch gives wrong
 weights if it is applied twice or to another base: compare digests afterwards.
 """
@@ -90,7 +92,8 @@ def apply_patch(data: ByteArray, patch: ByteArray, width: int) -> None:
         words = min(BLOCK_WORDS, (len(data) - offset) // width)
         if len(rest) < header.size:
             raise ValueError("a patch is too short")
-        (change_count, *sizes), rest = header.unpack_from(rest), rest[header.size :]
+        change_count, *sizes = header.unpack_from(rest)
+        rest = rest[header.size :]
         if change_count > words or sum(sizes) > len(rest):
             raise ValueError("a patch has more changes than it can hold")
         planes = np.zeros((len(sizes), change_count), np.uint8)

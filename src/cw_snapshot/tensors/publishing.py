@@ -1,12 +1,15 @@
 """Storing versions of weights: a patch if the version before is still in the repository, else a keyframe.
 
+A keyframe holds all weights, and a patch the changes since the version before. A chain is a keyframe and its
+patches (`chain.py`).
+
 Each rank keeps a copy of its pieces as they were last published, and stores patches for them alone. Rank 0
 commits. After any failure on any rank, all ranks forget their copies, so no patch is made against weights
 that replicas can't have.
 
-To save requests, a patch's commit does not check for prunes. Instead, a keyframe is stored if the chain is
-marked for deletion, or if the version before is gone, before or after the commit. After a keyframe or a long
-delay, the commit is checked like a take's.
+A prune first marks data for deletion, and deletes it later. To save requests, a patch's commit does not check
+for prunes. Instead, a keyframe is stored if the chain is marked, or if the version before is gone, before or
+after the commit. After a keyframe or a long delay (`Stopwatch.late`), the commit is checked like a take's.
 
 Ranks exchange only their layouts, their manifests' digests and their errors, on a gloo group.
 """
@@ -56,17 +59,20 @@ class RankLayout:
 
     @classmethod
     def of(cls, pieces: Mapping[Piece, ByteArray]) -> RankLayout:
-        """Tensors are tied if they were given as the same array."""
-        first: dict[object, str] = {}
-        names = {
-            piece.name: first.setdefault((id(data), piece.dtype, piece.shape, piece.offsets), piece.name)
-            for piece, data in pieces.items()
-        }
-        return cls(tuple(pieces), {name: other for name, other in names.items() if name != other})
+        """Return the layout of these pieces. Tensors count as tied if they were given as the same array."""
+        first_names: dict[object, str] = {}
+        stored_names = {}
+        for piece, array in pieces.items():
+            identity = (id(array), piece.dtype, piece.shape, piece.offsets)
+            stored_names[piece.name] = first_names.setdefault(identity, piece.name)
+        aliases = {name: stored_name for name, stored_name in stored_names.items() if name != stored_name}
+        return cls(tuple(pieces), aliases)
 
 
 def divide(layouts: Sequence[RankLayout]) -> tuple[list[list[Piece]], dict[str, str]]:
-    """Return the pieces that each rank stores, and the aliases. Ranks share the work for what several have.
+    """Return the pieces that each rank stores, and the aliases.
+
+    A piece that several ranks hold is stored by the one that has the fewest bytes to store so far.
 
     :raises TensorMismatchError: the pieces do not make up whole tensors.
     """
@@ -81,6 +87,7 @@ def divide(layouts: Sequence[RankLayout]) -> tuple[list[list[Piece]], dict[str, 
     except ValueError as error:
         fix = "call publish on every rank of the group, each with its state_dict of the same model."
         raise TensorMismatchError(what=f"together: {error}", fix=fix) from None
+
     shares: list[list[Piece]] = [[] for _ in layouts]
     share_bytes = [0] * len(layouts)
     for piece, ranks in holders.items():
@@ -125,6 +132,7 @@ class VersionWriter:
         self._layout: RankLayout | None = None
         self._aliases: dict[str, str] = {}
         self._copies: dict[Piece, ByteArray] = {}
+        """This rank's share of the weights, as they were last published."""
         self._base: _Base | None = None
         self._ids: list[str] = []
         self._version = 0
@@ -149,6 +157,7 @@ class VersionWriter:
             can_patch = base is not None and RankLayout.of(pieces) == self._layout
             return version, self._write_patch(pieces) if can_patch else None
 
+        # Rank 0 lists the versions while the patch is written. The other ranks need no listing.
         with ThreadPoolExecutor(1) as pool:
             listing = pool.submit(self._series.ids if self._rank == 0 else list)
             versions, patch_manifests = zip(*self._on_all_ranks(write_patch), strict=True)
@@ -156,17 +165,21 @@ class VersionWriter:
             what = f"together: the ranks publish the versions {sorted(set(versions))[:5]}"
             raise TensorMismatchError(what=what, fix="call publish on every rank, with the same version.")
         self._version = version
+
         published = None
         if base and all(patch_manifests):
             published = self._on_rank0(
                 lambda: self._commit_patch(base, patch_manifests, version, listing.result(), stopwatch)
             )
-        if base and published and self._on_rank0(partial(self._withdraw_if_unsafe, base.id, published.id)):
-            published = None
+            if published:
+                is_withdrawn = self._on_rank0(partial(self._withdraw_if_unsafe, base.id, published.id))
+                if is_withdrawn:
+                    published = None
         if published is None:
             self._copy_pieces(pieces)
             published = self._publish_keyframe(base)
-        # Only now: after a failure above, the next version must not patch one that may be unsafe.
+
+        # Set last: after a failure above, the next version must not patch one that may be unsafe.
         self._base = published
         return published.id
 
@@ -185,7 +198,10 @@ class VersionWriter:
         self._base = base
 
     def _write_patch(self, pieces: Mapping[Piece, ByteArray]) -> RankManifest | None:
-        """Return None if the patches might not fit into memory. A keyframe needs no more than the copies."""
+        """Store this rank's patches, and bring its copies up to date.
+
+        Return None if the patches might not fit into memory. A keyframe needs no memory beyond the copies.
+        """
         total_bytes = sum(piece.nbytes for piece in self._copies)
         memory_limit = free_memory() // 2 if total_bytes >= _CHECKED_PATCH else total_bytes
         # A patch counts with its piece's size until it is made.
@@ -194,6 +210,7 @@ class VersionWriter:
         lock = threading.Lock()
 
         def reserve(piece: Piece, nbytes: int) -> bool:
+            """Set the memory that is reserved for a piece's patch, and return whether all patches fit."""
             nonlocal reserved_bytes
             with lock:
                 reserved_bytes += nbytes - reservations[piece]
@@ -223,14 +240,18 @@ class VersionWriter:
     def _commit_patch(
         self, base: _Base, ranks: Sequence[RankManifest], version: int, ids: list[str], stopwatch: Stopwatch
     ) -> _Base | None:
-        """Return None if a prune may have deleted a part of the chain."""
+        """Commit the patch as a version. Return None if a prune may have deleted a part of the chain."""
         if base.id not in ids or self._chain_is_marked(base.chain):
             return None
         self._chain_packs.update(*(rank.packs for rank in ranks))
+
+        # A prune can have missed a keyframe that no commit names yet, or a patch that took long.
         checks = None
         if base.since or stopwatch.late:
-            intact = all(rank.intact for rank in base.keyframe) and not (base.since or stopwatch).late
+            since_first_write = base.since or stopwatch
+            intact = all(rank.intact for rank in base.keyframe) and not since_first_write.late
             checks = NodeChecks(packs_exist=intact)
+
         patch = _link(ranks, _stored_bytes(ranks))
         chain = replace(base.chain, links=(*base.chain.links, patch))
         try:
@@ -239,7 +260,7 @@ class VersionWriter:
             return None
 
     def _chain_is_marked(self, chain: Chain) -> bool:
-        """Return whether a prune has given up a part of the chain, as far as that matters yet.
+        """Return whether a prune has marked a part of the chain for deletion.
 
         A prune that has missed our commits may do so. It deletes no sooner than an hour later, so the marks
         are read only from time to time.
@@ -298,9 +319,9 @@ class VersionWriter:
             return None
 
     def _withdraw_if_unsafe(self, patched_id: str, new_id: str) -> bool:
-        """Delete the new version if the one that it patches is gone, and return whether it was.
+        """Delete the new version if the version that it patches is gone. Return whether it was deleted.
 
-        Whoever has deleted that one may not have seen our commit, and frees the chain.
+        Whoever has deleted the older version may not have seen our commit, and then frees the whole chain.
         """
         backend = self._series.repository.backend
         name = self._series.name
@@ -312,7 +333,8 @@ class VersionWriter:
     def _write_keyframe(self, base: _Base | None) -> RankManifest:
         """Store the copies, without the chunks that the last keyframe has, such as frozen layers."""
         previous = self._series.previous()  # also refuses a name that holds something else
-        nodes = base.chain.nodes if base else previous.nodes if previous else ()
+        last_version = base.chain if base else previous
+        nodes = last_version.nodes if last_version else ()
         last_keyframe = next((node.ref for node in nodes if node.node == f"k.{self._rank}"), None)
         return write_rank(
             self._series.repository,
@@ -346,7 +368,7 @@ class VersionWriter:
         return _Base(commit.snapshot, chain)
 
     def _on_all_ranks(self, work: Callable[[], _Result]) -> list[_Result]:
-        """Return each rank's result. If one fails, all raise, and none waits for it."""
+        """Run `work` on every rank, and return all results. If it fails on one rank, all ranks raise."""
         try:
             result = work()
         except Exception as error:
@@ -359,6 +381,7 @@ class VersionWriter:
         return [result for result, _ in outcomes]
 
     def _on_rank0(self, work: Callable[[], _Result]) -> _Result:
+        """Run `work` on rank 0, and give its result or its failure to every rank."""
         results: list[Any] = self._on_all_ranks(lambda: work() if self._rank == 0 else None)
         rank0_result: _Result = results[0]
         return rank0_result

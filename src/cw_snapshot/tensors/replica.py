@@ -46,7 +46,7 @@ class Replica:
                     return self._stage(self._series.find(which))
 
     def stage_other_than(self, id_: str | None) -> StagedWeights | None:
-        """Fetch the newest version, unless there is none or it has this id. That answer takes one request."""
+        """Fetch the newest version. Return None, after one request, if there is none or it has this id."""
         # Looking within the lock keeps a process from putting an older version over another's newer one.
         with self._locked():
             ids = self._series.ids()
@@ -89,10 +89,10 @@ def export_checkpoint(
         entry = series.open(commit)
     stem = prefix.removesuffix(".") + "." if prefix else ""
     names = unwrapped_names([name.removeprefix(stem) for name in entry.tensors if name.startswith(stem)])
-    stored_tensors = {
-        replace(entry.tensors[stem + name], name=plain): entry.tensors[stem + name]
-        for name, plain in names.items()
-    }
+    stored_tensors = {}  # by the tensor as the folder names it
+    for name, plain_name in names.items():
+        stored_tensor = entry.tensors[stem + name]
+        stored_tensors[replace(stored_tensor, name=plain_name)] = stored_tensor
     if prefix is None or not stored_tensors:
         keys = ", ".join(sorted({name.partition(".")[0][:80] for name in entry.tensors})[:10])
         raise UsageError(

@@ -38,7 +38,7 @@ class SeriesRetention:
         self._name = name
         self._kind = kind
         self._is_own: dict[str, bool] = {}
-        """By id, so that each commit is read once."""
+        """By id, whether an entry is of our kind and owner. Kept so that each of our commits is read once."""
 
     def keep_last(self, ids: Sequence[str], count: int | None) -> None:
         """Delete those of these entries that are older than the last `count` sound ones."""
@@ -54,7 +54,7 @@ class SeriesRetention:
             self.delete([id_ for id_ in own_ids if id_ < kept_ids[0]])
 
     def delete(self, ids: Sequence[str]) -> None:
-        """Delete entries and free their space, unless they are pinned or our credentials may not."""
+        """Delete entries and free their space, unless they are pinned or our credentials forbid it."""
         deleted: list[Commit] = []
         with suppress(StoreNotPermittedError):
             for id_ in ids:
@@ -76,7 +76,7 @@ class SeriesRetention:
                 _log.warning("Only a prune will free the deleted entries of %s. %s", self._name, error)
 
     def _read_own(self, id_: str) -> Commit | None:
-        """Return the commit if it is of our kind and owner. Whose a damaged one is can't be known."""
+        """Return the commit if it is of our kind and owner. A damaged commit has no known owner."""
         try:
             commit = self._repository.read_commit(SnapshotRef(self._name, id_))
         except (SnapshotNotFoundError, IntegrityError):
@@ -87,13 +87,18 @@ class SeriesRetention:
     def _free(self, deleted: Sequence[Commit]) -> None:
         """Free the manifests of these entries that no other entry names: versions of weights share them."""
         expired_manifests = {node.digest: node for commit in deleted for node in commit.nodes}
-        # A damaged version of weights may name any manifest of the name, but a checkpoint only its own.
-        harmless = (SnapshotNotFoundError, *([IntegrityError] if self._kind is EntryKind.CHECKPOINT else ()))
+        # A damaged commit of weights may need any manifest of the series, so then nothing may be freed.
+        # A damaged checkpoint needs only its own manifests.
+        harmless: list[type[Exception]] = [SnapshotNotFoundError]
+        if self._kind is EntryKind.CHECKPOINT:
+            harmless.append(IntegrityError)
+
         read_refs: set[SnapshotRef] = set()
-        # Until a listing has nothing new: an entry that is gone may have been replaced by one with its chain.
-        while expired_manifests and (
-            unread := sorted(set(self._repository.list_snapshots(self._name)) - read_refs)
-        ):
+        # List until nothing is new: an entry that is gone may have been replaced by one with the same chain.
+        while expired_manifests:
+            unread = sorted(set(self._repository.list_snapshots(self._name)) - read_refs)
+            if not unread:
+                break
             read_refs.update(unread)
             for ref in unread:
                 with suppress(*harmless):

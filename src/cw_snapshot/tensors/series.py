@@ -42,6 +42,8 @@ from cw_snapshot.tensors.streams import PieceBytes, RankManifest, write_rank
 
 LATEST = "latest"
 RepositoryLike = str | os.PathLike[str] | Repository
+_SUFFIX_DIGITS = 8
+"""An id is a time in whole seconds, and then this many hexadecimal digits."""
 _ID_STEP = 1 << 12
 """The largest step between two ids of one second. It is random, so that two writers seldom take the same."""
 
@@ -52,15 +54,19 @@ def next_id(newest: str | None, now: datetime) -> str:
     """Return a new id that sorts after `newest`. It has the time `now`, unless the clock is behind."""
     new_id = new_snapshot_id(now)
     if newest is None or snapshot_time(new_id) > snapshot_time(newest):
-        return new_id[:-8] + "0" + new_id[-7:]  # leaves room for more within this second
-    number = int(newest[-8:], 16) + 1 + secrets.randbelow(_ID_STEP)
-    if number >> 32:
+        # A suffix that begins with 0 leaves room for more ids within this second.
+        suffix = new_id[-_SUFFIX_DIGITS:]
+        return new_id[:-_SUFFIX_DIGITS] + "0" + suffix[1:]
+    number = int(newest[-_SUFFIX_DIGITS:], 16) + 1 + secrets.randbelow(_ID_STEP)
+    if number >= 16**_SUFFIX_DIGITS:  # this second has no ids left
         return next_id(None, snapshot_time(newest) + timedelta(seconds=1))
-    return f"{newest[:-8]}{number:08x}"
+    return f"{newest[:-_SUFFIX_DIGITS]}{number:0{_SUFFIX_DIGITS}x}"
 
 
 def check_keep_last(keep_last: int | None) -> None:
-    if keep_last is not None and (type(keep_last) is not int or keep_last < 1):
+    if keep_last is None:
+        return
+    if type(keep_last) is not int or keep_last < 1:
         raise UsageError(what=f"keep_last is {keep_last!r}: give a number from 1 on, or None to keep all")
 
 
@@ -122,9 +128,10 @@ class Series:
         return [ref.snapshot for ref in self.repository.list_snapshots(self.name)]
 
     def find(self, which: str = LATEST) -> Commit:
-        """Return the newest entry that is not marked as bad, the one with this id, or the newest with this
-        label: labels repeat when a trainer is rolled back.
+        """Return an entry's commit.
 
+        :param which: an id; "latest" for the newest entry that is not marked as bad; or a label. Labels
+            repeat when a trainer is rolled back, so the newest entry with that label counts.
         :raises NoEntryError: there is none.
         :raises WrongKindError: the name holds only something else.
         :raises IntegrityError: a damaged commit that nobody has marked may be the one that is meant.
@@ -135,6 +142,7 @@ class Series:
                 return self.read(printed_id)
             except SnapshotNotFoundError:
                 raise NoEntryError(name=self.name, what=f"no {which!r}") from None
+
         ids = self.ids()
         damage: IntegrityError | None = None
         for entry in self.newest_first(ids):
@@ -143,10 +151,13 @@ class Series:
                 if which == LATEST:
                     raise entry
                 damage = damage or entry
-            elif which == entry.summary.get("label") or (which == LATEST and not self._is_bad(entry)):
+                continue
+            is_match = which == entry.summary.get("label") or (which == LATEST and not self._is_bad(entry))
+            if is_match:
                 if damage:
                     _log.warning("A newer entry may have the label %r too. %s", which, damage.message)
                 return entry
+
         if damage:
             raise damage
         if which != LATEST:
@@ -215,7 +226,7 @@ class Series:
     def write(
         self, rank: int, pieces: Mapping[Piece, PieceBytes], metadata: Mapping[str, Any]
     ) -> RankManifest:
-        """Store one rank's part of a checkpoint, without what its part of the last one has already."""
+        """Store one rank's part of a checkpoint, reusing the chunks of that rank's previous part."""
         self._written = Stopwatch()
         previous = self.previous()
         previous_manifests = (
@@ -223,7 +234,9 @@ class Series:
         )
         history = TreeHistory(self.name, rank, previous_manifests[0] if previous_manifests else None)
         stored = write_rank(self.repository, rank, pieces, metadata, history=history)
-        if not stored.intact:  # as in a job that was restored meanwhile; what is still there is reused
+        if not stored.intact:
+            # A prune may have taken chunks, as when the job was stopped and restored during the write.
+            # Write again: the chunks that still exist are reused.
             self._written = Stopwatch()
             stored = write_rank(self.repository, rank, pieces, metadata, history=history)
         return stored
@@ -262,11 +275,13 @@ class Series:
             "stored_bytes": sum(rank.stored_bytes for rank in ranks),
         }
         newest = ids[-1] if ids else None
+        # Another writer may take the same id first. Then try the next one.
         while True:
             now = datetime.now(timezone.utc)
+            newest = next_id(newest, now)
             commit = Commit(
                 job=self.name,
-                snapshot=(newest := next_id(newest, now)),
+                snapshot=newest,
                 incarnation=0,
                 created=now,
                 nodes=tuple(nodes),

@@ -48,7 +48,8 @@ THREADS = 4
 _STREAM = "tensors"
 _FILES = "files/"
 _WRITERS_OF_A_NODE = 16
-"""By how much the free memory is divided: eight ranks find the same amount, and the training needs some."""
+"""A writer takes this fraction of the free memory: eight ranks see the same amount, and the training needs
+some too."""
 _SMALL_SIZES = WriterSizes(read_unit=2 << 20, pack_target=4 << 20)
 """For a process that is short of memory. Smaller packs cost more requests."""
 _WRITER_TABLES = 16 << 20
@@ -126,9 +127,10 @@ def write_rank(
             writer.add_stream(_FILES + name, BytesSource(data), _STREAM, len(data))
         ref = writer.finish({"schema": SCHEMA, "pieces": table, "values": dict(metadata)})
         # The marks are read after the manifest is stored: `free_at_once` relies on that order.
-        intact = (
-            history is not None and writer.packs_unmarked() and writer.packs_exist() and not stopwatch.late
-        )
+        intact = False
+        if history is not None:
+            intact = writer.packs_unmarked() and writer.packs_exist() and not stopwatch.late
+
     tensor_count = len({piece.name for piece in pieces if not any(piece.offsets)})
     nbytes = sum(piece.nbytes for piece in pieces)
     packs = frozenset(writer.needed_packs)
@@ -171,13 +173,15 @@ class _Concatenation:
         target = np.frombuffer(buffer, np.uint8)
         filled = 0
         for number in range(bisect_right(self.starts, start) - 1, len(self.starts)):
+            # Where the array begins in the buffer. Negative if it begins before the buffer.
             offset = self.starts[number] - start
             if offset >= len(target):
                 break
             part = self._arrays[number][max(-offset, 0) : len(target) - offset]
-            target[filled : max(offset, 0)] = 0
-            filled = max(offset, 0) + len(part)
-            target[max(offset, 0) : filled] = part
+            part_start = max(offset, 0)
+            target[filled:part_start] = 0  # the padding before this array
+            filled = part_start + len(part)
+            target[part_start:filled] = part
         target[filled:] = 0
 
     def finish(self) -> None:
@@ -200,6 +204,7 @@ class _SpanSink:
         return _destinations([(offset, len(array), array.ctypes.data) for offset, array in self.spans])
 
     def zero(self, runs: RunArray) -> None:
+        """Clear what the spans have of these runs of the stream. Each row is a start and a length."""
         starts = runs[:, 0].astype(np.int64)
         ends = starts + runs[:, 1].astype(np.int64)
         for offset, array in self.spans:
@@ -208,14 +213,17 @@ class _SpanSink:
 
 
 def _destinations(routes: Sequence[Route], descriptor: int = -1) -> list[Destination]:
-    """Divide sorted routes among destinations, since those of one may not overlap in the stream."""
+    """Divide sorted routes among destinations, so that no routes of one destination overlap in the stream."""
     layers: list[list[Route]] = []
     for route in routes:
-        layer = next((rows for rows in layers if sum(rows[-1][:2]) <= route[0]), None)
-        if layer is None:
-            layers.append([route])
+        start, _, _ = route
+        for layer in layers:
+            last_start, last_size, _ = layer[-1]
+            if last_start + last_size <= start:
+                layer.append(route)
+                break
         else:
-            layer.append(route)
+            layers.append([route])
     return [Destination(np.array(rows, np.uint64), fd=descriptor) for rows in layers]
 
 
@@ -238,6 +246,7 @@ class RankReader:
         self._repository = repository
         self._ref = ref
         self._entry = entry
+        # Fetch the chunks' locations and the manifest at the same time.
         with ThreadPoolExecutor(1) as pool:
             index = pool.submit(self._own_packs)
             self._manifest = load_manifest(repository, ref)
@@ -260,7 +269,8 @@ class RankReader:
 
     def read(self, spans: Sequence[Span], threads: int = THREADS) -> None:
         """Fill each span's array, from the chunks that these spans touch and no others. All are verified."""
-        spans = sorted((span for span in spans if len(span[1])), key=lambda span: span[0])
+        nonempty_spans = [(offset, array) for offset, array in spans if len(array)]
+        spans = sorted(nonempty_spans, key=lambda span: span[0])
         if not spans:
             return
         if not all(array.flags.c_contiguous and array.flags.writeable for _, array in spans):
@@ -278,7 +288,9 @@ class RankReader:
 
         :param holes: by file descriptor, in the order of the stream.
         """
-        destinations = [to for file, routes in holes.items() for to in _destinations(routes, file)]
+        destinations = []
+        for descriptor, routes in holes.items():
+            destinations += _destinations(routes, descriptor)
         try:
             plan.run(destinations)
         except IntegrityError:  # a prune may have moved the chunks
@@ -291,7 +303,7 @@ class RankReader:
         stream = self._manifest.streams[_STREAM]
         starts = stream.extents["start"].astype(np.int64)
         is_touched = np.zeros(len(starts), np.bool_)
-        # Two searches for all ranges: each search hands the GIL to another thread, which costs more than it.
+        # Search for all ranges at once: each call gives up the GIL, which costs more than the search itself.
         firsts = starts.searchsorted([offset for offset, _ in ranges], "right") - 1
         lasts = starts.searchsorted([offset + size for offset, size in ranges])
         for first, last in zip(firsts.tolist(), lasts.tolist(), strict=True):
@@ -305,13 +317,16 @@ class RankReader:
         return {name.removeprefix(_FILES): data for name, data in contents.items()}
 
     def _own_packs(self) -> ChunkIndex | None:
+        """Return the chunks' locations as the writer recorded them. None if they are missing or damaged."""
         with suppress(IntegrityError):
             if self._ref.locations is not None:
                 return ChunkIndex(read_locations(self._repository, self._ref.locations))
         return None
 
     def _with_tree(self, manifest: Manifest, work: Callable[[TreeReader], _Result]) -> _Result:
-        """Try the packs that the writer named, without asking whether they exist: each request delays a
+        """Call `work` with a reader of the manifest.
+
+        First try the packs that the writer named, without asking whether they exist: each request delays a
         replica. If a prune has moved the chunks since, search for them as a restore does.
         """
         if self._index is not None:

@@ -1,4 +1,8 @@
-"""The zip archives of `torch.save`: uncompressed records in one folder, each aligned for `mmap`."""
+"""The zip archives of `torch.save`: uncompressed records in one folder, each aligned for `mmap`.
+
+Each record is a local header, the data, and a descriptor with the data's checksum and size. The central
+directory and three end records follow. The writer leaves a gap for each tensor, which `stored.py` fills.
+"""
 
 from __future__ import annotations
 
@@ -16,21 +20,40 @@ from cw_snapshot.tensors.layout import Piece
 MAGIC = b"PK\3\4"
 PICKLE = "data.pkl"
 _LOCAL = struct.Struct("<4s5H3I2H")
+"""A local header: signature, version, flags, method, time, date, checksum, compressed and plain size, and the
+lengths of the name and of the extra fields."""
 _CENTRAL = struct.Struct("<4s6H3I5H2I")
+"""A directory entry: signature, the writer's version, the other fields of a local header, the comment's
+length, disk, two attributes, and the local header's offset."""
 _END64 = struct.Struct("<4sQ2H2I4Q")
+"""zip64's end record: signature, remaining size, two versions, two disks, the number of records twice, and
+the directory's size and offset."""
+_END64_PREFIX_SIZE = 12
+"""The signature and the size field, which the remaining size does not count."""
 _LOCATOR = struct.Struct("<4sIQI")
+"""Points to zip64's end record: signature, disk, offset, and the number of disks."""
 _END = struct.Struct("<4s4H2IH")
+"""The classic end record: signature, two disks, the number of records twice, the directory's size and offset,
+and the comment's length."""
+_EXTRA_HEADER = struct.Struct("<2sH")
+"""The start of an extra field: its id and its content's length."""
+_ZIP64_FIELD = b"\1\0"
+_PADDING_FIELD = b"FB"
 _WIDE = 0xFFFFFFFF
 """From this size or position on, a record needs zip64's fields."""
 _ESCAPE = 0xFFFFFFFF
+"""In a 32-bit field, this means that the real number is in a zip64 field."""
 _VERSION = 45
+"""Version 4.5 of the format, the first with zip64."""
 _FLAGS = 1 << 3
 """The checksum follows the data, as in torch's own files."""
 _DATE = 1 << 5 | 1
+"""1 January 1980, the format's earliest date."""
 _ALIGNMENT = 64
 _CHECKED_AT_ONCE = 4 << 20
 _DESCRIPTOR = b"PK\7\x08"
 _CENTRAL_CHECKSUM_AT = 16
+"""The offset of the checksum in a directory entry."""
 _DIRECTORY_GROWTH = 24
 """The bytes of memory that a byte of an archive's directory can become."""
 
@@ -41,6 +64,7 @@ class FileGap(NamedTuple):
     piece: Piece
     file: str
     at: int
+    """The gap's offset in the file."""
     checksums_at: tuple[int, ...] = ()
     """Where in the file the CRC-32 of those bytes belongs."""
 
@@ -53,6 +77,7 @@ class ArchiveWriter:
         self._start = file.tell()
         self._directory: list[bytes] = []
         self._gaps: list[tuple[int, Piece, int]] = []
+        """For each gap: its record's index in the directory, its piece, and its offset in the file."""
 
     def add(self, name: str, data: bytes | Piece) -> None:
         """Add a record. For a piece, leave a gap."""
@@ -60,14 +85,17 @@ class ArchiveWriter:
         path = f"archive/{name}".encode()
         header_offset = self._file.tell() - self._start
         is_zip64 = max(size, header_offset) >= _WIDE
-        short = _ESCAPE if is_zip64 else 0
-        extra = struct.pack("<2H2Q", 1, 16, 0, 0) if is_zip64 else b""
-        padding = -(header_offset + _LOCAL.size + len(path) + len(extra) + 4) % _ALIGNMENT
-        extra += b"FB" + struct.pack("<H", padding) + bytes(padding)
+
+        # The local header. Its checksum and sizes stay blank, because the descriptor has them.
+        blank_size = _ESCAPE if is_zip64 else 0
+        extra = _extra_field(_ZIP64_FIELD, struct.pack("<2Q", 0, 0)) if is_zip64 else b""
+        unpadded_end = header_offset + _LOCAL.size + len(path) + len(extra) + _EXTRA_HEADER.size
+        extra += _extra_field(_PADDING_FIELD, bytes(-unpadded_end % _ALIGNMENT))
         shared_fields = (_VERSION, _FLAGS, zipfile.ZIP_STORED, 0, _DATE)
-        self._file.write(
-            _LOCAL.pack(MAGIC, *shared_fields, 0, short, short, len(path), len(extra)) + path + extra
-        )
+        local_header = _LOCAL.pack(MAGIC, *shared_fields, 0, blank_size, blank_size, len(path), len(extra))
+        self._file.write(local_header + path + extra)
+
+        # The data and its descriptor.
         checksum = 0
         if isinstance(data, Piece):
             self._gaps.append((len(self._directory), data, self._file.tell()))
@@ -76,9 +104,13 @@ class ArchiveWriter:
             checksum = zlib.crc32(data)
             self._file.write(data)
         self._file.write(struct.pack("<4sI2Q" if is_zip64 else "<4s3I", _DESCRIPTOR, checksum, size, size))
-        extra = struct.pack("<2H3Q", 1, 24, size, size, header_offset) if is_zip64 else b""
-        sizes = (checksum, short or size, short or size, len(path), len(extra))
-        head = _CENTRAL.pack(b"PK\1\2", _VERSION, *shared_fields, *sizes, 0, 0, 0, 0, short or header_offset)
+
+        # The directory entry, which `finish` writes.
+        extra = _extra_field(_ZIP64_FIELD, struct.pack("<3Q", size, size, header_offset)) if is_zip64 else b""
+        short_size = _ESCAPE if is_zip64 else size
+        short_offset = _ESCAPE if is_zip64 else header_offset
+        sizes = (short_size, short_size, len(path), len(extra))
+        head = _CENTRAL.pack(b"PK\1\2", _VERSION, *shared_fields, checksum, *sizes, 0, 0, 0, 0, short_offset)
         self._directory.append(head + path + extra)
 
     def finish(self) -> list[FileGap]:
@@ -86,33 +118,27 @@ class ArchiveWriter:
         directory_offset = self._file.tell() - self._start
         size = self._file.write(b"".join(self._directory))
         count = len(self._directory)
-        rest = _END64.size - 12
-        self._file.write(
-            _END64.pack(b"PK\6\6", rest, _VERSION, _VERSION, 0, 0, count, count, size, directory_offset)
-        )
+
+        remaining_size = _END64.size - _END64_PREFIX_SIZE
+        directory_fields = (count, count, size, directory_offset)
+        self._file.write(_END64.pack(b"PK\6\6", remaining_size, _VERSION, _VERSION, 0, 0, *directory_fields))
         self._file.write(_LOCATOR.pack(b"PK\6\7", 0, directory_offset + size, 1))
         short_count = min(count, 0xFFFF)
-        self._file.write(
-            _END.pack(
-                b"PK\5\6",
-                0,
-                0,
-                short_count,
-                short_count,
-                min(size, _ESCAPE),
-                min(directory_offset, _ESCAPE),
-                0,
-            )
-        )
-        listed = list(
-            accumulate(
-                map(len, self._directory), initial=self._start + directory_offset + _CENTRAL_CHECKSUM_AT
-            )
-        )
-        return [
-            FileGap(piece, self._file.name, start, (start + piece.nbytes + len(_DESCRIPTOR), listed[number]))
-            for number, piece, start in self._gaps
-        ]
+        short_fields = (short_count, short_count, min(size, _ESCAPE), min(directory_offset, _ESCAPE))
+        self._file.write(_END.pack(b"PK\5\6", 0, 0, *short_fields, 0))
+
+        # A gap's checksum belongs in two places: its descriptor and its directory entry.
+        entry_offsets = list(accumulate(map(len, self._directory), initial=self._start + directory_offset))
+        gaps = []
+        for index, piece, start in self._gaps:
+            in_descriptor = start + piece.nbytes + len(_DESCRIPTOR)
+            in_directory = entry_offsets[index] + _CENTRAL_CHECKSUM_AT
+            gaps.append(FileGap(piece, self._file.name, start, (in_descriptor, in_directory)))
+        return gaps
+
+
+def _extra_field(field_id: bytes, content: bytes) -> bytes:
+    return _EXTRA_HEADER.pack(field_id, len(content)) + content
 
 
 def is_sound_record(archive: bytearray, offset: int, size: int) -> bool:
@@ -130,9 +156,12 @@ def read_archive(archive: Extent) -> dict[str, Extent]:
         with zipfile.ZipFile(archive.stream(_DIRECTORY_GROWTH)) as zip_file:
             directory = zip_file.infolist()
     except (zipfile.BadZipFile, NotImplementedError, OSError) as error:
+        # With an errno, the system has failed. Without one, zipfile has sought outside the archive.
         if isinstance(error, OSError) and error.errno:
             raise
         raise ValueError("the directory at the end of its zip archive is missing or wrong") from error
+
+    # All records are in one top folder, whose name does not matter.
     by_name = {record.filename.partition("/")[2]: record for record in directory}
     if PICKLE not in by_name or "constants.pkl" in by_name:
         raise ImportRefusedError(
@@ -148,6 +177,7 @@ def read_archive(archive: Extent) -> dict[str, Extent]:
         )
     if len(by_name) < len(directory) or sum(record.file_size for record in directory) > archive.size:
         raise ValueError("the records of its zip archive repeat or overlap")
+
     # After `torch.serialization.set_crc32_options(False)`, all checksums are 0.
     has_checksums = any(record.CRC for record in directory)
     records = {}
@@ -156,7 +186,8 @@ def read_archive(archive: Extent) -> dict[str, Extent]:
             archive.part(record.header_offset, _LOCAL.size).read()
         )
         content = archive.part(record.header_offset + _LOCAL.size + name_size + extra_size, record.file_size)
-        if magic != MAGIC or (has_checksums and _checksum(content) != record.CRC):
+        is_intact = magic == MAGIC and (not has_checksums or _checksum(content) == record.CRC)
+        if not is_intact:
             raise ValueError(f"its record {name[:80]!r} does not match its checksum")
         records[name] = content
     return records

@@ -1,4 +1,7 @@
-"""Cutting tensors into boxes whose bytes are adjacent, so that no tensor has to fit into memory. Pure."""
+"""Cutting tensors into boxes whose bytes are adjacent, so that no tensor has to fit into memory. Pure.
+
+A box is a `Piece`: a range of indexes in each dimension of a tensor.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ def dense_strides(sizes: Shape) -> Shape:
 
 
 def position(outer: Piece, inner: Piece, strides: Shape) -> int:
-    """Return how many bytes behind the first element of `outer` the first element of `inner` lies."""
+    """Return the distance in bytes from the first element of `outer` to the first element of `inner`."""
     steps = zip(inner.offsets, outer.offsets, strides, strict=True)
     return sum((offset - origin) * stride for offset, origin, stride in steps) * outer.width
 
@@ -30,11 +33,12 @@ def boxes_between(piece: Piece, start: int, end: int) -> Iterator[Piece]:
     strides = dense_strides(piece.sizes)
     element = start // piece.width
     end_element = end // piece.width
-    if not piece.sizes and element < end_element:
+    if not piece.sizes and element < end_element:  # a scalar
         yield piece
         return
     while element < end_element:
         index = [element // stride % size for stride, size in zip(strides, piece.sizes, strict=True)]
+        # The largest box runs along the outermost axis of which a whole step begins here and still fits.
         axis = next(
             axis
             for axis, stride in enumerate(strides)
@@ -42,12 +46,14 @@ def boxes_between(piece: Piece, start: int, end: int) -> Iterator[Piece]:
         )
         count = min(piece.sizes[axis] - index[axis], (end_element - element) // strides[axis])
         offsets = tuple(origin + step for origin, step in zip(piece.offsets, index, strict=True))
-        yield replace(piece, offsets=offsets, sizes=(*[1] * axis, count, *piece.sizes[axis + 1 :]))
+        sizes = (1,) * axis + (count,) + piece.sizes[axis + 1 :]
+        yield replace(piece, offsets=offsets, sizes=sizes)
         element += count * strides[axis]
 
 
 def cut(piece: Piece, limit: int) -> Iterator[Piece]:
     """Yield in order boxes of at most `limit` bytes that make up the piece. An empty piece has none."""
+    # Cut between the rows of the outermost dimension whose rows fit the limit.
     row_sizes = (stride * piece.width for stride in dense_strides(piece.sizes))
     row_size = next((size for size in row_sizes if size <= limit), piece.width)
     step = limit - limit % row_size
@@ -72,22 +78,24 @@ class BoxIndex:
 def check_cover(whole: Piece, pieces: Sequence[Piece]) -> None:
     """Raise ValueError unless the pieces, none of which is empty, have each element of the tensor once."""
     name = whole.name[:200]
-    limits = (zip(piece.offsets, piece.sizes, whole.shape, strict=True) for piece in pieces)
-    if any(offset + size > limit for axes in limits for offset, size, limit in axes):
-        raise ValueError(f"a shard of {name!r} reaches beyond its tensor")
+    for piece in pieces:
+        axes = zip(piece.offsets, piece.sizes, whole.shape, strict=True)
+        if any(offset + size > limit for offset, size, limit in axes):
+            raise ValueError(f"a shard of {name!r} reaches beyond its tensor")
     covered_bytes = sum(piece.nbytes for piece in pieces)
     if covered_bytes != whole.nbytes:
         raise ValueError(f"the shards of {name!r} have {covered_bytes} bytes, not {whole.nbytes}")
     if len(pieces) < 2:
         return
+
     ordered = sorted(pieces, key=lambda piece: piece.offsets)
     starts = np.array([piece.offsets for piece in ordered], np.int64)
     ends = starts + np.array([piece.sizes for piece in ordered], np.int64)
     # Only the pieces that begin within a piece's rows can overlap that piece.
     for index, stop in enumerate(starts[:, 0].searchsorted(ends[:, 0]).tolist()):
+        if stop <= index + 1:
+            continue
         later = slice(index + 1, stop)
-        if (
-            stop > index + 1
-            and ((starts[later] < ends[index]) & (ends[later] > starts[index])).all(axis=1).any()
-        ):
+        overlaps_by_axis = (starts[later] < ends[index]) & (ends[later] > starts[index])
+        if overlaps_by_axis.all(axis=1).any():
             raise ValueError(f"two shards of {name!r} overlap")

@@ -1,4 +1,4 @@
-"""The folders of DCP's `FileSystemWriter`.
+"""Reading and writing the folders of `FileSystemWriter` in DCP (`torch.distributed.checkpoint`).
 
 `.metadata` is a pickle of DCP's classes. It says where in the other files each shard and each other value
 lies, and those bytes are what `torch.save` writes.
@@ -41,6 +41,8 @@ _FILE_SIZE = 4 << 30
 _SMALL_SHARD = 4 << 20
 """Up to this size, parsing a shard's archive costs more than reading its bytes."""
 _LONGEST_HEAD = 4096
+"""The most bytes before a shard's tensor that `_ShardOpener` keeps for comparing."""
+_MAX_ATTRIBUTES = 100
 _CLASSES = "torch.distributed.checkpoint.metadata."
 _STORAGE_INFO = "torch.distributed.checkpoint.filesystem._StorageInfo"
 _METADATA_NAMES = {
@@ -63,29 +65,24 @@ def write_dcp_folder(folder: Path, stored: StoredState, create: Callable[[Path],
     gaps = []
     metadata_builder = PickleBuilder()
     places = []
-    files = (f"__0_{number}.distcp" for number in count())
-    items = ((name, one) for name, value in entries.items() for one in shards.get(name, [value]))
-    item = next(items, None)
-    while item:
-        with create(folder / (file_name := next(files))) as file:
-            while item and (at := file.tell()) < _FILE_SIZE:
-                name, value = item
+    file_names = (f"__0_{number}.distcp" for number in count())
+
+    # Each shard of a tensor, and each other value, becomes an archive of its own within a file.
+    contents = ((name, content) for name, entry in entries.items() for content in shards.get(name, [entry]))
+    pending = next(contents, None)
+    while pending:
+        file_name = next(file_names)
+        with create(folder / file_name) as file:
+            start = file.tell()
+            while pending and start < _FILE_SIZE:
+                name, content = pending
                 builder = PickleBuilder()
-                gaps += write_torch_file(file, builder, builder.document(value))
-                offset = {"torch.Size": value.offsets} if isinstance(value, Piece) else None
-                index = _object(
-                    metadata_builder, _CLASSES + "MetadataIndex", fqn=name, offset=offset, index=None
-                )
-                size = file.tell() - at
-                places.append(
-                    [
-                        index,
-                        _object(
-                            metadata_builder, _STORAGE_INFO, relative_path=file_name, offset=at, length=size
-                        ),
-                    ]
-                )
-                item = next(items, None)
+                gaps += write_torch_file(file, builder, builder.document(content))
+                size = file.tell() - start
+                places.append(_storage_entry(metadata_builder, name, content, file_name, start, size))
+                start += size
+                pending = next(contents, None)
+
     metadata = _object(
         metadata_builder,
         _CLASSES + "Metadata",
@@ -102,7 +99,17 @@ def write_dcp_folder(folder: Path, stored: StoredState, create: Callable[[Path],
     stored.fill(gaps)
 
 
+def _storage_entry(
+    builder: PickleBuilder, name: str, content: Any, file_name: str, start: int, size: int
+) -> list[PickleOpcodes]:
+    """Return a key and a value of `Metadata.storage_data`, which say where a shard or a value lies."""
+    shard_offsets = {"torch.Size": content.offsets} if isinstance(content, Piece) else None
+    index = _object(builder, _CLASSES + "MetadataIndex", fqn=name, offset=shard_offsets, index=None)
+    return [index, _object(builder, _STORAGE_INFO, relative_path=file_name, offset=start, length=size)]
+
+
 def _shards(stored: StoredState, whole: Piece) -> list[Piece]:
+    """Return the boxes in which a tensor is written. An empty tensor is one box."""
     return [box for piece in stored.shards(whole.name) for box in cut(piece, LARGEST_SHARD)] or [whole]
 
 
@@ -111,12 +118,14 @@ def _object(builder: PickleBuilder, name: str, **fields: Any) -> PickleOpcodes:
 
 
 def _description(builder: PickleBuilder, shards: list[Piece] | None) -> PickleOpcodes:
+    """Return DCP's metadata for a tensor with these shards or, for None, for a value that is no tensor."""
     if shards is None:
         return PickleOpcodes(
             builder.name(_CLASSES + "BytesStorageMetadata") + pickle.EMPTY_TUPLE + pickle.NEWOBJ
         )
     layout = builder.call("torch.serialization._get_layout", "torch.strided")
     contiguous = builder.call(_CLASSES + "_MEM_FORMAT_ENCODING", 0)
+    # The state of TensorProperties: dtype, layout, requires_grad, memory_format, pin_memory.
     properties = (builder.dtype(shards[0].dtype), layout, False, contiguous, False)
     boxes = [({"torch.Size": shard.offsets}, {"torch.Size": shard.sizes}) for shard in shards]
     return _object(
@@ -146,6 +155,7 @@ def read_dcp_folder(folder: InputFolder, left_out: list[str]) -> FlatState:
         ]
         if left_out and getattr(pickled, "name", None) != _CLASSES + "Metadata":
             return flat
+
         metadata = _fields(pickled)
         places = _item_extents(folder, metadata["storage_data"])
         shard_budget = file.size
@@ -173,7 +183,7 @@ def _by_name(mapping: PickledCall) -> Iterator[tuple[str, Any]]:
 
 
 def _fields(instance: PickledCall) -> dict[str, Any]:
-    if len(instance.state.items) > 100:
+    if len(instance.state.items) > _MAX_ATTRIBUTES:
         raise ValueError("one of its objects has too many attributes")
     return dict(_by_name(instance.state))
 
@@ -183,6 +193,7 @@ def _parse_size(call: PickledCall) -> Shape:
 
 
 def _item_extents(folder: InputFolder, storage_data: PickledCall) -> dict[tuple[str, Shape | None], Extent]:
+    """Return where each item's bytes lie, by its name and its shard's offsets (None if it is no tensor)."""
     places = {}
     for key, place in storage_data.pairs():
         index = _fields(key)
@@ -209,6 +220,7 @@ def _other_writer_error(path: Path) -> ImportRefusedError:
 
 
 def _read_item(extent: Extent) -> Any:
+    # safetensors begins with a length of 8 bytes, and then a JSON object.
     if not is_torch_file(extent) and extent.stream().read(9)[8:] == b"{":
         raise _other_writer_error(extent.file.path)
     return read_torch_file(extent)
@@ -217,11 +229,13 @@ def _read_item(extent: Extent) -> Any:
 def _read_tensor(
     name: str, description: dict[str, Any], places: dict[tuple[str, Shape | None], Extent]
 ) -> Any:
+    """Return a `FileTensor`, or an `UnsupportedObject`. Its shards are removed from `places`."""
     properties = description["properties"]
     pickled_dtype = properties.state[0] if type(properties.state) is tuple else _fields(properties)["dtype"]
     dtype = pickled_dtype.name.removeprefix("torch.")
     if dtype not in DTYPES:
         return UnsupportedObject(f"a tensor of {pickled_dtype.name}")
+
     whole = replace(unnamed_tensor(dtype, _parse_size(description["size"])), name=name)
     shards: list[_LazyShard] = []
     opener = _ShardOpener()
@@ -232,7 +246,8 @@ def _read_tensor(
         if not box.nbytes:
             continue
         extent = places.pop((name, box.offsets))
-        first_shard = None if shards else opener.open(box, extent)  # only a shard tells the tensor's class
+        # Only a shard tells the tensor's class, so the first is opened now. The others wait until needed.
+        first_shard = None if shards else opener.open(box, extent)
         if isinstance(first_shard, UnsupportedObject):
             return first_shard
         shards.append(_LazyShard(box, extent, opener, first_shard))
@@ -247,6 +262,7 @@ class _ShardOpener:
 
     def __init__(self) -> None:
         self._parsed: dict[tuple[Shape, int], tuple[bytearray, FileShard]] = {}
+        """By a box's sizes and its archive's size: the archive's bytes before the tensor, and the shard."""
 
     def open(self, box: Piece, extent: Extent) -> FileShard | UnsupportedObject:
         cache_key = (box.sizes, extent.size)
@@ -255,15 +271,18 @@ class _ShardOpener:
             archive = extent.read()
             if archive.startswith(head) and is_sound_record(archive, len(head), parsed_shard.data.size):
                 return FileShard(box, extent.part(len(head), parsed_shard.data.size), parsed_shard.strides)
+
         tensor = _read_item(extent)
         if isinstance(tensor, UnsupportedObject):
             return tensor
         shard = tensor.shards[0] if isinstance(tensor, FileTensor) else None
         if not isinstance(shard, FileShard) or (shard.box.dtype, shard.box.shape) != (box.dtype, box.sizes):
             raise ValueError(f"a shard of {box.name[:200]!r} is not the tensor that the metadata describes")
+
         head_size = shard.data.at - extent.at
         if extent.size <= _SMALL_SHARD and head_size <= _LONGEST_HEAD:
             head = extent.part(0, head_size).read()
+            # An equal head shows an equal tensor only if the pickle is within the head.
             if PICKLE.encode() in head:
                 self._parsed[cache_key] = (head, shard)
         return replace(shard, box=box)

@@ -19,6 +19,7 @@ from cw_snapshot.tensors.folder_access import FolderReaders
 
 _UNFINISHED = re.compile(r"\.(.+)\.unfinished-[0-9a-f]{8}", re.DOTALL)
 _NAME_CHARACTERS = 50
+"""How much of the target's name the hidden folder's name repeats."""
 _LOCK = "lock"
 """A running export holds an flock on this file of its hidden folder."""
 _EXPORT = "export"
@@ -36,28 +37,35 @@ def appearing(target: Path, nbytes: int, readers: FolderReaders) -> Iterator[Pat
     _clear_leftovers(target)
     free_bytes = shutil.disk_usage(target.parent).free
     if free_bytes < nbytes:
+        needed_mib = -(-nbytes >> 20)  # rounded up
         raise ExportRefusedError(
-            what=f"it needs {-(-nbytes >> 20)} MiB, and {target.parent} has {free_bytes >> 20} MiB free",
+            what=f"it needs {needed_mib} MiB, and {target.parent} has {free_bytes >> 20} MiB free",
             fix="free some space, or give a path on another file system",
         )
+
     hidden_folder = target.with_name(f".{target.name[:_NAME_CHARACTERS]}.unfinished-{secrets.token_hex(4)}")
     hidden_folder.mkdir(0o700)
     with ExitStack() as cleanup:
         cleanup.callback(_remove_if_empty, hidden_folder)
         folder, lock = cleanup.enter_context(_open_hidden_folder(hidden_folder, os.O_CREAT | os.O_EXCL))
-        # Not compared with our uid, which a file server may map to another.
+        # Another user may have swapped the folder since the mkdir. Its owner is compared with that of the
+        # file that we have just created, because a file server may map our uid to another.
         if folder.stat().st_uid != os.fstat(lock).st_uid:
             raise ExportRefusedError(
                 what=f"another user has replaced {hidden_folder}",
                 fix="export into a folder that only you can write",
             )
         cleanup.callback(_discard_contents, folder)
-        with suppress(OSError):  # without locks, a later export only names what this one leaves
+        with suppress(
+            OSError
+        ):  # without locks, a later export warns of our leftovers and does not remove them
             fcntl.flock(lock, fcntl.LOCK_EX)
         _admit(lock, readers)  # so that a wrong group is refused before the work
         unfinished = folder / _EXPORT
         yield unfinished
-        for path in [*(unfinished.iterdir() if unfinished.is_dir() else ()), unfinished]:
+
+        files = list(unfinished.iterdir()) if unfinished.is_dir() else []
+        for path in [*files, unfinished]:
             _sync(path, readers)
         _rename(unfinished, target)
         _sync(target.parent)
@@ -76,8 +84,10 @@ def _open_hidden_folder(hidden_folder: Path, flags: int = 0) -> Iterator[tuple[P
 
 
 def _clear_leftovers(target: Path) -> None:
-    """Remove what our killed exports to `target` have left. Only name other leftovers: on some file systems
-    the lock of an export on another machine can't be seen, and older releases hold none.
+    """Remove what this user's killed exports to `target` have left, and warn of other leftovers.
+
+    The others may still be in use: on some file systems the lock of an export on another machine can't be
+    seen, and older releases hold no lock.
     """
     for hidden_folder in target.parent.glob(".*.unfinished-*"):
         match = _UNFINISHED.fullmatch(hidden_folder.name)
@@ -88,7 +98,7 @@ def _clear_leftovers(target: Path) -> None:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                continue
+                continue  # that export still runs
             if same_target and folder.stat().st_uid == os.geteuid():
                 _discard_contents(folder)
         if same_target:
@@ -122,7 +132,8 @@ def _rename(unfinished: Path, target: Path) -> None:
         try:
             os.link(unfinished, target)
         except OSError as error:
-            if error.errno not in (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EXDEV):  # no such links
+            lacks_hard_links = error.errno in (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EXDEV)
+            if not lacks_hard_links:
                 raise
         else:
             return
@@ -130,7 +141,7 @@ def _rename(unfinished: Path, target: Path) -> None:
 
 
 def _admit(descriptor: int, readers: FolderReaders) -> None:
-    if readers.private:  # as it was created; some file systems refuse chmod
+    if readers.private:  # files are created private, and some file systems refuse chmod
         return
     try:
         readers.admit(descriptor)

@@ -18,7 +18,7 @@ MALFORMED = (
     RecursionError,
     struct.error,
 )
-"""What taking a structure apart raises if the structure has another shape than its format prescribes."""
+"""The exceptions that parsing raises when the data has another structure than its format prescribes."""
 _MAX_LISTED_ENTRIES = 20
 
 
@@ -86,5 +86,6 @@ def reading_file(file: object) -> Iterator[None]:
     try:
         yield
     except MALFORMED as error:
+        # Our parsers raise plain ValueErrors, whose text is meant for the user.
         what = str(error) if type(error) is ValueError else f"its structure is wrong ({type(error).__name__})"
         raise ImportDamagedError(file=file, what=what[:300]) from error

@@ -104,6 +104,7 @@ def export_checkpoint(
         raise UsageError(what="--prefix, --files, --python and --no-check are only for --to pretrained")
     if follow_links and files is None:
         raise UsageError(what="--follow-links is for the folder of --files; give that too")
+
     target = Path(path).expanduser().absolute()
     folder_readers = FolderReaders.named(readers)
     refuse_existing(target)
@@ -127,11 +128,15 @@ def export_checkpoint(
             stored = StoredState(entry, report_progress)
             if to == "pretrained":
                 plan = _plan_pretrained(stored, prefix, user_files, python, check)
+            elif to == "dcp":
+                plan = _plan_dcp(stored, left_out)
             else:
-                plan = (_plan_dcp if to == "dcp" else _plan_torch)(stored, left_out)
+                plan = _plan_torch(stored, left_out)
         except MALFORMED as error:
             raise TensorsDamagedError(entry=entry.name, what=str(error)[:300]) from error
-        refuse_unsupported([] if skip_unsupported else left_out, "exported")
+        if not skip_unsupported:
+            refuse_unsupported(left_out, "exported")
+
         total_bytes = sum(tensor.nbytes for tensor in plan.tensors)
         with appearing(target, total_bytes, folder_readers) as unfinished:
             plan.write(unfinished)
@@ -199,6 +204,8 @@ def _plan_pretrained(
     checkpoint_files = pretrained.stored_files(state)
     files = checkpoint_files | user_files
     tensors = pretrained.as_loaded(pretrained.model_tensors(state, prefix), files)
+
+    # A config is known to fit the tensors if the checkpoint has saved the two together.
     config_name = ADAPTER_CONFIG if is_adapter(files) else MODEL_CONFIG
     key = pretrained.MODEL_KEY
     exports_saved_model = key in fields_of(state) and prefix in (None, key, f"{key}.")
@@ -211,16 +218,19 @@ def _plan_pretrained(
             what=f"its adapter was not saved with this {config_name}, and peft makes up missing tensors",
             fix="if that is the training's configuration, add --no-check",
         )
+
+    # `save_pretrained` leaves out tied weights.
     for name, original in saved_form.tied.items():
         # A training may have untied them, whatever its config says.
         if {name, original} <= tensors.keys() and stored.are_equal(tensors[name], tensors[original]):
             del tensors[name]
+
     layout = SafetensorsLayout([replace(tensor, name=name) for name, tensor in tensors.items()])
     header = layout.new_header(saved_form.names)
     ordered = [tensors[tensor.name] for tensor in layout.tensors]
     tokenizer = pretrained.tokenizer_files(stored.flat.entries)
     if not tokenizer.keys().isdisjoint(files):
-        tokenizer = {}  # the user gives another, and a mix of the two would be neither
+        tokenizer = {}  # the user gives another tokenizer, and the files of the two must not be mixed
 
     def write(path: Path) -> None:
         path.mkdir(0o700)
@@ -256,6 +266,7 @@ def _translate_os_errors(target: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
+        # The export is written through a descriptor's path, which would tell the user nothing.
         has_useful_path = error.filename and not str(error.filename).startswith("/proc/self/fd/")
         raise ExportRefusedError(
             what=f"{error.filename if has_useful_path else target}: {error.strerror or error}",

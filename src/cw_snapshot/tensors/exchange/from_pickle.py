@@ -1,4 +1,10 @@
-"""Turning a parsed pickle into a value, by a fixed table of the names that a pickle may use."""
+"""Turning a parsed pickle into a value, by a fixed table of the names that a pickle may use.
+
+The input comes from `pickle_parser.py`. A value is tagged JSON, such as `{"tuple": [1, 2]}`.
+
+A pickle may refer to one object many times, so a small file can describe a huge value. Each converted object
+therefore has a cost, which is paid from a budget that grows with the pickle's size.
+"""
 
 from __future__ import annotations
 
@@ -26,13 +32,14 @@ _FACTORIES = {f"builtins.{name}": name for name in ("int", "float", "list", "dic
 _FACTORIES["builtins.long"] = "int"
 _PLAIN_TENSORS = ("torch.Tensor", "torch.nn.parameter.Parameter")
 _EXACT_INTEGERS = 1 << 53
+"""From here on, a double can't hold every integer, so integers are stored as text."""
 _COST_OF_A_VALUE = 8
 _COST_OF_A_TENSOR = 256
 _COST_PER_CHECK = 4 << 20
 _BYTES_PER_COST = 32
 _GROWTH = 64
 _ALLOWANCE = 1 << 20
-"""A pickle may refer to one object many times. Its value may cost `_GROWTH` times its bytes, and this."""
+"""The budget is `_GROWTH` times the pickle's bytes, plus this allowance."""
 
 
 class PickleConverter:
@@ -64,7 +71,9 @@ class PickleConverter:
             self._depth -= 1
 
     def spend(self, cost: int) -> None:
-        if cost > self._budget % _COST_PER_CHECK and cost <= self._budget:
+        """Pay from the budget, and check the free memory each time that `_COST_PER_CHECK` has been spent."""
+        check_is_due = cost > self._budget % _COST_PER_CHECK
+        if check_is_due and cost <= self._budget:
             require_memory(_COST_PER_CHECK * _BYTES_PER_COST, "reading a pickle")
         self._budget -= cost
         if self._budget < 0:
@@ -96,9 +105,9 @@ class PickleConverter:
 
     def values(self, pickled: Any, *kinds: type) -> list[Any]:
         """Convert a list or tuple. If `kinds` are given, each member must be of one of those."""
-        if type(pickled) not in (list, tuple) or (
-            kinds and not all(type(member) in kinds for member in pickled)
-        ):
+        is_sequence = type(pickled) in (list, tuple)
+        has_right_types = is_sequence and (not kinds or all(type(member) in kinds for member in pickled))
+        if not has_right_types:
             raise ValueError("its pickle gives a class the wrong arguments")
         return [self.value(member) for member in pickled]
 
@@ -125,8 +134,9 @@ class PickleConverter:
         return base64.b64encode(self.data(pickled)).decode()
 
     def tensor(self, call: PickledCall) -> FileTensor:
+        """Convert a call of torch's `_rebuild_tensor_v2` or `_rebuild_tensor_v3`."""
         self.spend(_COST_OF_A_TENSOR)
-        storage, offset, shape, strides, _, _, *rest = call.arguments
+        storage, offset, shape, strides, _requires_grad, _hooks, *rest = call.arguments
         if storage.name != PERSISTENT:
             raise NotConvertibleError(f"a tensor in {storage.name}")
         storage_class, key, count = storage_of(storage)
@@ -136,13 +146,17 @@ class PickleConverter:
         storage_bytes = self._storage(key)
         if storage_bytes.size != count * DTYPES[dtype].width:
             raise ValueError(f"its storage {key[:80]!r} has the wrong size")
+
+        # v3 has an untyped storage, and the dtype as one more argument.
         if call.name.endswith("v3"):
             pickled_dtype = rest.pop(0).name
             dtype = _DTYPE_NAMES.get(pickled_dtype)
             if dtype is None:
                 raise NotConvertibleError(f"a tensor of {pickled_dtype}")
-        if rest and rest[0] is not None and rest[0].items:
+        view_flags = rest[0] if rest else None
+        if view_flags is not None and view_flags.items:
             raise NotConvertibleError("a tensor that is a conjugated or negated view")
+
         whole = unnamed_tensor(dtype, shape)
         start = checked_shape([offset])[0] * whole.width if whole.nbytes else 0
         shard = FileShard(
@@ -161,7 +175,9 @@ def storage_of(call: PickledCall) -> tuple[str, str, int]:
 
 def _ordered_dict(converter: PickleConverter, call: PickledCall) -> Any:
     # Python 2 gave the pairs as an argument.
-    pairs = [converter.values([key, one]) for given in call.arguments for key, one in given]
+    pairs = []
+    for argument in call.arguments:
+        pairs += [converter.values([key, member]) for key, member in argument]
     pairs += converter.pairs(call)
     match call.state:
         case None:
@@ -175,10 +191,12 @@ def _defaultdict(converter: PickleConverter, call: PickledCall) -> Any:
     factory = call.arguments[0].name if call.arguments else None
     if factory is not None and factory not in _FACTORIES:
         raise NotConvertibleError(f"a defaultdict of {factory}")
-    return {"defaultdict": [factory and _FACTORIES[factory], converter.pairs(call)]}
+    factory_name = None if factory is None else _FACTORIES[factory]
+    return {"defaultdict": [factory_name, converter.pairs(call)]}
 
 
 def _members(converter: PickleConverter, call: PickledCall) -> list[Any]:
+    """Convert a collection's members, which a pickle passes to the constructor or adds afterwards."""
     return converter.values(call.arguments[0] if call.arguments else []) + converter.values(call.items)
 
 
@@ -188,7 +206,9 @@ def _deque(converter: PickleConverter, call: PickledCall) -> Any:
 
 
 def _attributes(converter: PickleConverter, call: PickledCall) -> Any:
-    return {call.name.partition(".")[2]: {"dict": [] if call.state is None else converter.pairs(call.state)}}
+    _, _, class_name = call.name.partition(".")
+    attributes = [] if call.state is None else converter.pairs(call.state)
+    return {class_name: {"dict": attributes}}
 
 
 def _subclass(converter: PickleConverter, call: PickledCall) -> Any:
@@ -202,6 +222,7 @@ def _subclass(converter: PickleConverter, call: PickledCall) -> Any:
 def _numpy_parts(
     converter: PickleConverter, dtype: Any, shape: Any, data: Any, order: Any = "C"
 ) -> list[Any]:
+    """Return an array as a checkpoint stores it: its dtype, its shape, and its bytes in C order as base64."""
     match dtype:
         case PickledCall("numpy.dtype", (str(code), *_), (_, str(byte_order), *_)):
             text = byte_order + code[:20]
@@ -236,6 +257,7 @@ def _datetime(converter: PickleConverter, call: PickledCall) -> Any:
     year = int.from_bytes(packed[:2], "big")
     month, day, hour, minute, second = packed[2:7]
     microsecond = int.from_bytes(packed[7:], "big")
+    # The highest bit of the month's byte is datetime's `fold`.
     return {"datetime": datetime(year, month % 128, day, hour, minute, second, microsecond, zone).isoformat()}
 
 
@@ -251,38 +273,43 @@ def _range(converter: PickleConverter, call: PickledCall) -> Any:
 
 
 _CALLS: dict[str, Callable[[PickleConverter, PickledCall], Any]] = {
-    DICT: lambda to, call: {"dict": to.pairs(call)},
+    DICT: lambda converter, call: {"dict": converter.pairs(call)},
     "collections.OrderedDict": _ordered_dict,
-    "collections.Counter": lambda to, call: {"Counter": to.pairs(call.arguments[0])},
+    "collections.Counter": lambda converter, call: {"Counter": converter.pairs(call.arguments[0])},
     "collections.defaultdict": _defaultdict,
     "collections.deque": _deque,
-    "builtins.set": lambda to, call: {"set": _members(to, call)},
-    "builtins.frozenset": lambda to, call: {"frozenset": _members(to, call)},
-    "builtins.complex": lambda to, call: {"complex": to.values(call.arguments, float)},
+    "builtins.set": lambda converter, call: {"set": _members(converter, call)},
+    "builtins.frozenset": lambda converter, call: {"frozenset": _members(converter, call)},
+    "builtins.complex": lambda converter, call: {"complex": converter.values(call.arguments, float)},
     "builtins.range": _range,
     "builtins.xrange": _range,
-    "builtins.bytes": lambda to, call: {"bytes": to.base64(call)},
-    "_codecs.encode": lambda to, call: {"bytes": to.base64(call)},
-    "builtins.bytearray": lambda to, call: {"bytearray": to.base64(*call.arguments or [b""])},
-    "_io.BytesIO": lambda to, call: {"BytesIO": to.base64(*call.arguments or call.state[:1])},
+    "builtins.bytes": lambda converter, call: {"bytes": converter.base64(call)},
+    "_codecs.encode": lambda converter, call: {"bytes": converter.base64(call)},
+    "builtins.bytearray": lambda converter, call: {"bytearray": converter.base64(*call.arguments or [b""])},
+    "_io.BytesIO": lambda converter, call: {"BytesIO": converter.base64(*call.arguments or call.state[:1])},
     "argparse.Namespace": _attributes,
     "types.SimpleNamespace": _attributes,
-    "pathlib.PosixPath": lambda to, call: {"Path": str(PurePosixPath(*to.values(call.arguments, str)))},
-    "datetime.datetime": _datetime,
-    "datetime.timedelta": lambda to, call: {"timedelta": to.values(call.arguments, int)},
-    "numpy._core.multiarray._reconstruct": _array,
-    "numpy._core.multiarray.scalar": lambda to, call: {
-        "numpy.generic": _numpy_parts(to, call.arguments[0], (), call.arguments[1])
+    "pathlib.PosixPath": lambda converter, call: {
+        "Path": str(PurePosixPath(*converter.values(call.arguments, str)))
     },
-    "torch.Size": lambda to, call: {"torch.Size": to.values(call.arguments[0], int)},
+    "datetime.datetime": _datetime,
+    "datetime.timedelta": lambda converter, call: {"timedelta": converter.values(call.arguments, int)},
+    "numpy._core.multiarray._reconstruct": _array,
+    "numpy._core.multiarray.scalar": lambda converter, call: {
+        "numpy.generic": _numpy_parts(converter, call.arguments[0], (), call.arguments[1])
+    },
+    "torch.Size": lambda converter, call: {"torch.Size": converter.values(call.arguments[0], int)},
     "torch.device": _device,
-    "torch.torch_version.TorchVersion": lambda to, call: {"TorchVersion": to.values(call.arguments, str)[0]},
+    "torch.torch_version.TorchVersion": lambda converter, call: {
+        "TorchVersion": converter.values(call.arguments, str)[0]
+    },
     "torch._utils._rebuild_tensor_v2": PickleConverter.tensor,
     "torch._utils._rebuild_tensor_v3": PickleConverter.tensor,
-    "torch._utils._rebuild_parameter": lambda to, call: to.value(call.arguments[0]),
-    "torch._utils._rebuild_parameter_with_state": lambda to, call: to.value(call.arguments[0]),
+    "torch._utils._rebuild_parameter": lambda converter, call: converter.value(call.arguments[0]),
+    "torch._utils._rebuild_parameter_with_state": lambda converter, call: converter.value(call.arguments[0]),
     "torch._tensor._rebuild_from_type_v2": _subclass,
 }
+"""The conversion for each class or function that a pickle may call."""
 KNOWN_NAMES = frozenset([*_CALLS, *STORAGE_DTYPES, *_DTYPE_NAMES, *_FACTORIES, *_PLAIN_TENSORS]) | {
     "numpy.ndarray",
     "numpy.dtype",

@@ -39,7 +39,7 @@ MAX_INLINE = 32 << 20
 """The most bytes of tensors within values that DCP keeps whole, such as a Namespace."""
 _GROWTH = 64
 _ALLOWANCE = 256 << 20
-"""Tensors may share and repeat bytes. All together may have `_GROWTH` times the files' bytes, and this."""
+"""Tensors may share and repeat bytes. Their total may be `_GROWTH` times the files' bytes, plus this."""
 _PIECE_ROW = 100
 """About the bytes that a manifest needs for a tensor, beside its name."""
 _VALUE = "value"
@@ -65,6 +65,8 @@ class ImportedCheckpoint:
 
 @dataclass(frozen=True)
 class _SourceState:
+    """The state that was read from the imported file or folder."""
+
     form: str
     flat: FlatState
     file_bytes: int
@@ -101,9 +103,11 @@ def import_checkpoint(
     left_out: list[str] = []
     try:
         source_state = _read(source, follow_links, left_out)
-        refuse_unsupported(
-            left_out if not (skip_unsupported and source_state.flat.entries) else [], "imported"
-        )
+        # Skipping must leave something to import.
+        may_skip = skip_unsupported and bool(source_state.flat.entries)
+        if not may_skip:
+            refuse_unsupported(left_out, "imported")
+
         tensors = {
             name: entry for name, entry in source_state.flat.entries.items() if isinstance(entry, FileTensor)
         }
@@ -151,7 +155,9 @@ def _read(source: Path, follow_links: bool, left_out: list[str]) -> _SourceState
         pretrained.refuse_empty(model, source)
         state = {"dict": [[pretrained.MODEL_KEY, model]]}
         return _SourceState("pretrained", _flatten_supported(state, left_out), file.size)
+
     folder = InputFolder(source, follow_links=follow_links)
+    weights = pretrained.weights_file(folder)
     if METADATA in folder.names:
         form = "dcp"
         flat = read_dcp_folder(folder, left_out)
@@ -161,12 +167,13 @@ def _read(source: Path, follow_links: bool, left_out: list[str]) -> _SourceState
             except NotConvertibleError as refusal:
                 left_out.append(described(name, refusal))
                 del flat.entries[name]
-    elif weights := pretrained.weights_file(folder):
+    elif weights:
         form = "pretrained"
         state = pretrained.read_pretrained(folder, weights)
         flat = _flatten_supported(state, left_out)
         if left_out:  # the config would vouch for a model that lacks tensors
-            flat = _flatten_supported({"dict": state["dict"][:1]}, [])
+            model_pair, _files_pair = state["dict"]
+            flat = _flatten_supported({"dict": [model_pair]}, [])
             left_out.append(described(pretrained.FILES, "the config of a model that is not whole"))
     elif any(name.endswith(".distcp") for name in folder.names):
         raise _unknown_form(source, f"it has no {METADATA}, which DCP writes last and `cp *` leaves out")
@@ -189,22 +196,26 @@ def _require_supported(value: Any) -> Any:
 
 
 def _flatten_supported(state: Any, left_out: list[str]) -> FlatState:
+    """Return the state as flat entries. Unsupported entries are dropped, and noted in `left_out`."""
     if isinstance(state, UnsupportedObject):
         raise NotConvertibleError(f"reading it would run {state.what}")
     if is_taken_apart(state):
         flat = flattened(converted(state, _require_supported, left_out))
     else:
+        # Entries need names, so wrap the state in a mapping. The outline is unwrapped again, for exports.
         flat = flattened(converted({"dict": [[_VALUE, state]]}, _require_supported, left_out))
         flat.outline = flat.outline["dict"][0][1] if flat.entries else None
-    # The modules' versions belong to no entry, so they can't be left out.
-    for leaf in leaves([flat.outline, *(entry for entry in flat.entries.values() if type(entry) is dict)]):
+
+    # The modules' versions (`_metadata`) belong to no entry, so they can't be left out.
+    tagged_entries = [entry for entry in flat.entries.values() if type(entry) is dict]
+    for leaf in leaves([flat.outline, *tagged_entries]):
         if isinstance(leaf, UnsupportedObject):
             raise NotConvertibleError(f"reading it would run {leaf.what}")
     return flat
 
 
 def _manifest_values(source_state: _SourceState, tensor_bytes: int) -> dict[str, Any]:
-    """Return the manifest's `values`. Refuse a state that is empty, is a bomb, or fits no manifest."""
+    """Return the manifest's `values`. Refuse a state that is empty, expands too much, or fits no manifest."""
     flat = source_state.flat
     if not flat.entries:
         raise NotConvertibleError("it holds no tensor and no value")
@@ -213,19 +224,20 @@ def _manifest_values(source_state: _SourceState, tensor_bytes: int) -> dict[str,
             f"its {source_state.file_bytes} bytes expand to {tensor_bytes} bytes of tensors"
         )
     objects = {name: entry for name, entry in flat.entries.items() if not isinstance(entry, FileTensor)}
-    if (
-        sum(len(leaf) for leaf in leaves([objects, flat.outline]) if isinstance(leaf, FileTensor))
-        > MAX_INLINE
-    ):
+    inline_bytes = sum(len(leaf) for leaf in leaves([objects, flat.outline]) if isinstance(leaf, FileTensor))
+    if inline_bytes > MAX_INLINE:
         raise NotConvertibleError(
             f"it has more than {MAX_INLINE >> 20} MiB of tensors outside dicts and lists"
         )
+
     values = {
         "objects": {name: _inline(entry, keep_versions=False) for name, entry in objects.items()},
         "paths": {name: list(flat.paths.get(name, (name,))) for name in flat.entries},
     }
     if flat.outline is not None:
         values["outline"] = _inline(flat.outline, keep_versions=True)
+
+    # The JSON is measured as it is encoded, so that an oversized text is never built.
     room = MAX_HEADER_SIZE - sum(len(name) + _PIECE_ROW for name in flat.entries)
     sizes = accumulate(map(len, json.JSONEncoder(separators=(",", ":")).iterencode(values)))
     if any(size > room for size in sizes):
@@ -236,7 +248,10 @@ def _manifest_values(source_state: _SourceState, tensor_bytes: int) -> dict[str,
 
 
 def _inline(value: Any, *, keep_versions: bool) -> Any:
-    """Return plain JSON, in which each tensor has its bytes. A Reader knows no modules' versions."""
+    """Return plain JSON, in which each tensor has its bytes.
+
+    :param keep_versions: keep the `_metadata` of modules' states. A Reader can't decode that form.
+    """
     if isinstance(value, FileTensor):
         text = base64.b64encode(value[:].data).decode()
         return {"torch.Tensor": [value.whole.dtype, list(value.whole.shape), text]}
@@ -268,6 +283,8 @@ class _Tally:
 
 @dataclass(frozen=True)
 class _CountedTensor:
+    """A tensor whose reads are added to a tally, for the progress report."""
+
     tensor: FileTensor
     tally: _Tally
 

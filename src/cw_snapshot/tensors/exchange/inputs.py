@@ -25,6 +25,7 @@ _LONGEST_READ = 4 << 20
 _CHEAP_READ = 64 << 10
 """Reading this many bytes in vain costs about as much as another call."""
 _UNCHECKED_BYTES = 1 << 20
+"""A stream checks the free memory each time that it has read this much."""
 _TEXT_GROWTH = 6
 """A text is held as bytes, and then with up to four bytes a character."""
 _LFS_POINTER = b"version https://git-lfs.github.com/spec/"
@@ -54,9 +55,13 @@ class InputFile:
     def read_into(self, offset: int, target: memoryview) -> None:
         descriptor = os.open(self.real_path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
         try:
-            while target and (count := os.preadv(descriptor, [target], offset)):
+            while target:
+                count = os.preadv(descriptor, [target], offset)
+                if not count:
+                    break
                 offset += count
                 target = target[count:]
+            # Room left in the target means that the file has shrunk.
             if target or _identity(os.fstat(descriptor)) != self._identity:
                 raise ImportDamagedError(file=self.path, what="it has changed during the read")
         finally:
@@ -80,7 +85,7 @@ def _identity(status: os.stat_result) -> tuple[int, ...]:
 
 
 class InputFolder:
-    """A folder whose files name each other. No name leads out of the folder.
+    """A folder to import. Its index files name other files, and no such name may lead out of the folder.
 
     :param follow_links: accept symbolic links to files elsewhere, as Hugging Face's cache has them.
     """
@@ -98,7 +103,8 @@ class InputFolder:
         return self.opened[name]
 
     def _open(self, name: str) -> InputFile:
-        if name.startswith("/") or ".." in name.split("/") or "\0" in name:
+        leaves_folder = name.startswith("/") or ".." in name.split("/")
+        if leaves_folder or "\0" in name:
             raise ImportRefusedError(
                 path=self.path,
                 what=f"it names the file {name[:200]!r}, which is outside the folder",
@@ -113,7 +119,8 @@ class InputFolder:
                 what=f"{name[:200]!r} is a symbolic link that leads out of the folder",
                 fix="if you trust the links, as in Hugging Face's cache, add --follow-links",
             )
-        if name.endswith(".distcp") or not is_small_file(name):  # a model loads without its pictures
+        # Only weights must have been downloaded: a model loads without other LFS files, such as pictures.
+        if name.endswith(".distcp") or not is_small_file(name):
             file.refuse_lfs_pointer()
         return file
 
@@ -128,7 +135,8 @@ class Extent:
 
     def part(self, offset: int, size: int) -> Extent:
         """Return a part of these bytes. Raises ValueError if the part reaches beyond them."""
-        if type(offset) is not int or type(size) is not int or not 0 <= offset <= offset + size <= self.size:
+        are_integers = type(offset) is int and type(size) is int  # they may come from the file
+        if not are_integers or not 0 <= offset <= offset + size <= self.size:
             raise ValueError("it refers to bytes beyond the end of its data")
         return Extent(self.file, self.at + offset, size)
 
@@ -156,7 +164,8 @@ class _ExtentStream(io.RawIOBase):
         return True
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        new_position = offset + (0, self._position, self._extent.size)[whence]
+        origins = (0, self._position, self._extent.size)  # for SEEK_SET, SEEK_CUR and SEEK_END
+        new_position = origins[whence] + offset
         if not 0 <= new_position <= self._extent.size:
             raise OSError("a position outside the data")
         self._position = new_position
@@ -212,22 +221,28 @@ class FileShard:
         if target.flags.c_contiguous and all(
             size == 1 or stride == dense_stride for size, stride, dense_stride in steps
         ):
+            # The file has the bytes in the target's order.
             extent.file.read_into(extent.at, target.reshape(-1).data)
         elif span <= min(_LONGEST_READ, 8 * part.nbytes + _CHEAP_READ):
+            # Little is read in vain, so read the whole span and pick the elements from it.
             strides = (*(stride * part.width for stride in self.strides), 1)
             element = f"V{part.width}"  # numpy copies whole elements many times faster than their bytes
             source: ByteArray = np.ndarray(target.shape, np.uint8, extent.read(), strides=strides)
             target.view(element)[...] = source.view(element)
         else:
             # Halving the dimension that reaches farthest through the file shortens the reads most.
-            axis = max(range(len(part.sizes)), key=lambda at: (part.sizes[at] - 1) * self.strides[at])
+            axis = max(
+                range(len(part.sizes)), key=lambda index: (part.sizes[index] - 1) * self.strides[index]
+            )
             half = part.sizes[axis] // 2
             for start, end in ((0, half), (half, part.sizes[axis])):
                 offsets = _replace_axis(part.offsets, axis, part.offsets[axis] + start)
                 smaller = replace(part, offsets=offsets, sizes=_replace_axis(part.sizes, axis, end - start))
-                self.gather(smaller, target[(*[slice(None)] * axis, slice(start, end))])
+                outer_axes = (slice(None),) * axis
+                self.gather(smaller, target[(*outer_axes, slice(start, end))])
 
     def _span(self, part: Piece) -> int:
+        """Return the bytes in the file from the part's first element to the end of its last."""
         steps = zip(part.sizes, self.strides, strict=True)
         return (1 + sum((size - 1) * stride for size, stride in steps)) * part.width
 
@@ -261,11 +276,14 @@ class FileTensor:
 
     def __getitem__(self, byte_range: slice) -> ByteArray:
         start, end, _ = byte_range.indices(len(self))
+        # Only whole elements can be read, so the range is widened here and trimmed at the end.
         aligned_start = start - start % self.whole.width
-        data = np.empty(max(end + -end % self.whole.width - aligned_start, 0), np.uint8)
+        aligned_end = end + -end % self.whole.width
+        data = np.empty(max(aligned_end - aligned_start, 0), np.uint8)
         filled = 0
         for box in boxes_between(self.whole, aligned_start, aligned_start + len(data)):
-            for number in self._index.touching(box) if len(self.shards) > 1 else [0]:
+            shard_numbers = self._index.touching(box) if len(self.shards) > 1 else [0]
+            for number in shard_numbers:
                 shard = self.shards[number]
                 overlap = shard.box.overlap(box)
                 if overlap:

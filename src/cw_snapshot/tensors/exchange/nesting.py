@@ -3,6 +3,12 @@
 DCP makes an entry of each leaf, named by its keys joined with dots. That loses empty dicts, the types of keys
 and the types of containers. So an import also stores an *outline*: the nested value, with `{"entry": NAME}`
 for each leaf.
+
+Values are tagged JSON, such as `{"tuple": [1, 2]}` or `{"dict": [[key, value], ...]}`. A container is *taken
+apart* if its members become entries of their own. Any other container is a leaf.
+
+An *adapter* is our integration with Lightning, the Hugging Face Trainer or accelerate. It stores an outline
+of its own, with None for each tensor, and *places*: for each tensor's name, its path of keys in that outline.
 """
 
 from __future__ import annotations
@@ -28,9 +34,11 @@ _BESIDE_OUTLINE = re.compile(r"pretrained_files|(files|random|accelerate)\.[0-9]
 """The entries that the adapters for the Trainer and accelerate store whole, beside their outline."""
 _ENTRY = "entry"
 _PAIRS_AT = {"dict": None, "OrderedDict": None, "Counter": None, "defaultdict": 1, MODULE_STATE: 0}
+"""For each tag of a mapping, the index of the pairs in its content. None if the content is the pairs."""
 _LARGE_TUPLE = 1 << 20
 """A tuple with more bytes of tensors is taken apart. DCP keeps a tuple whole, but a manifest is small."""
 _LONGEST_GAP = 1 << 10
+"""The most indexes of a list that may have no entry."""
 _LONGEST_NAME = 1 << 10
 _MOST_ENTRIES = 1 << 19
 """Each name repeats the keys above its entry, so without limits a small file could fill the memory."""
@@ -75,12 +83,17 @@ def dotted(path: Sequence[object]) -> str:
 def parse_path(path: object) -> KeyPath:
     if not isinstance(path, list | tuple) or not 0 < len(path) <= MAX_DEPTH:
         raise ValueError("a key's path is no short list")
-    if not all(type(key) is str or (type(key) is int and 0 <= key < 1 << 32) for key in path):
+    if not all(_is_name_or_index(key) for key in path):
         raise ValueError("a key's path is not made of names and indexes")
     return tuple(path)
 
 
+def _is_name_or_index(key: object) -> bool:
+    return type(key) is str or (type(key) is int and 0 <= key < 1 << 32)
+
+
 def tag_of(value: Any) -> str | None:
+    """Return the name of a tagged value's type, such as "tuple", or None for any other value."""
     return next(iter(value), None) if type(value) is dict else None
 
 
@@ -90,14 +103,15 @@ def is_tensor(value: object) -> bool:
 
 def leaves(value: Any) -> Iterator[Any]:
     if type(value) in (list, dict):
-        for child in value.values() if type(value) is dict else value:
+        children = value.values() if type(value) is dict else value
+        for child in children:
             yield from leaves(child)
     else:
         yield value
 
 
 def pairs_of(value: Any) -> list[list[Any]] | None:
-    """Return a mapping's own list of keys and values, or None for any other value."""
+    """Return a mapping's list of `[key, value]` pairs, not a copy. Return None for any other value."""
     tag = tag_of(value)
     if tag not in _PAIRS_AT:
         return None
@@ -169,6 +183,7 @@ def converted(value: Any, convert: Callable[[Any], Any], left_out: list[str]) ->
 
 
 def described(name: str, why: object) -> str:
+    """Return "name: reason" for a message, with the name shortened and its control characters escaped."""
     return f"{ascii(name[:200])[1:-1]}: {why}"
 
 
@@ -206,6 +221,7 @@ def _flatten_for_adapter(adapter: str, state: Any, flat: FlatState) -> None:
     places = []
 
     def outline(value: Any, place: list[Any]) -> Any:
+        """Return the value with None for each tensor, and add those tensors to `flat` and `places`."""
         if is_tensor(value):
             places.append([flat.add((dotted(place),), value), {"tuple": place}])
             return None
@@ -215,11 +231,13 @@ def _flatten_for_adapter(adapter: str, state: Any, flat: FlatState) -> None:
             return value
         copy = rebuilt(value, lambda _, leaf: leaf)
         for pair in pairs_of(copy) or ():
-            pair[1] = outline(pair[1], [*place, pair[0]])
+            key, child = pair
+            pair[1] = outline(child, [*place, key])
         return copy
 
     fields = fields_of(state)
     model: Any = fields.get(_ADAPTERS[adapter])
+    # After the outline and the places, an adapter stores the model's `_metadata`. accelerate's stores more.
     extras = [model[MODULE_STATE][1] if tag_of(model) == MODULE_STATE else None]
     if adapter == _ACCELERATE:
         extras = fields[_ACCELERATE]["tuple"]
@@ -258,6 +276,7 @@ def nested(flat: FlatState) -> Any:
 
 
 def _fill_outline(outline: Any, entries: Mapping[str, Any]) -> Any:
+    """Return a copy of an import's outline, with each `{"entry": NAME}` replaced by that entry."""
     if type(outline) is list:
         return [_fill_outline(child, entries) for child in outline]
     tag = tag_of(outline)
@@ -279,18 +298,23 @@ def _put_together(outline: Any, places: list[Any], entries: dict[str, Any]) -> A
             pair[1] = fill(pair[1], [*place, pair[0]])
         return value
 
-    state = fill(_fill_outline(outline, {}), [])
+    outline_copy = _fill_outline(outline, {})
+    state = fill(outline_copy, [])
     if names:
         raise ValueError("its outline has no place for a tensor")
     return state
 
 
 def _attach_versions(state: Any, model_key: str, versions: Any) -> None:
-    if type(versions) is list:  # accelerate's has the versions of each model
+    """Give the model's state its `_metadata`, the versions of its modules, in place."""
+    if type(versions) is list:  # the adapter for accelerate stores the versions of each model
         versions = versions[0]
+    if versions is None:
+        return
     for pair in pairs_of(state) or ():
-        if pair[0] == model_key and versions is not None and pairs_of(pair[1]) is not None:
-            pair[1] = {MODULE_STATE: [pairs_of(pair[1]), versions]}
+        key, child = pair
+        if key == model_key and pairs_of(child) is not None:
+            pair[1] = {MODULE_STATE: [pairs_of(child), versions]}
 
 
 class _Branch(dict[str | int, Any]):
@@ -320,7 +344,7 @@ def _value_of(branch: Any) -> Any:
     if indexes:
         if len(indexes) < len(values) or max(indexes) > len(values) + _LONGEST_GAP:
             raise ValueError("its paths don't describe a list")
-        # Only a mapping without leaves gives no entry.
+        # A missing index was a mapping without leaves: DCP makes an entry of anything else.
         return [values.get(index, {"dict": []}) for index in range(max(indexes) + 1)]
     _restore_integer_keys(values)
     return {"dict": [list(pair) for pair in values.items()]}
@@ -335,9 +359,8 @@ def _restore_integer_keys(fields: dict[Any, Any]) -> None:
     if type(groups) is list:
         state = fields.setdefault("state", {"dict": []})
         # `get_state_dict` names the parameters, and those names may be digits too.
-        if all(
-            type(child) is int for group in groups for child in leaves(fields_of(group).get("params", []))
-        ):
+        parameter_ids = (leaf for group in groups for leaf in leaves(fields_of(group).get("params", [])))
+        if all(type(parameter_id) is int for parameter_id in parameter_ids):
             fields["state"] = _with_integer_keys(state, "dict")
     if "milestones" in fields and "last_epoch" in fields:
         fields["milestones"] = _with_integer_keys(fields["milestones"], "Counter")

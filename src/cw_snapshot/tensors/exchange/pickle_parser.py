@@ -53,10 +53,13 @@ PERSISTENT = "a persistent id"
 """The name of the call that stands for a storage of torch."""
 
 _CONSTANTS = {pickle.NONE: None, pickle.NEWTRUE: True, pickle.NEWFALSE: False, pickle.EMPTY_TUPLE: ()}
+# The struct format of each opcode's argument.
 _NUMBERS = {pickle.BININT1: "<B", pickle.BININT2: "<H", pickle.BININT: "<i", pickle.BINFLOAT: ">d"}
 _PUTS = {pickle.BINPUT: "<B", pickle.LONG_BINPUT: "<I"}
 _GETS = {pickle.BINGET: "<B", pickle.LONG_BINGET: "<I"}
+# The bytes to skip after each opcode.
 _IGNORED = {pickle.PROTO: 1, pickle.FRAME: 8}
+# The number of objects that each opcode takes from the stack.
 _TUPLES = {pickle.TUPLE1: 1, pickle.TUPLE2: 2, pickle.TUPLE3: 3}
 _SINGLE_ITEMS = {pickle.APPEND: 1, pickle.SETITEM: 2}
 
@@ -69,6 +72,7 @@ def _integer(data: bytes) -> int:
     return int.from_bytes(data, "little", signed=True)
 
 
+# Opcodes that a length and that many bytes follow: the length's format, and what converts the bytes.
 _SIZED: dict[bytes, tuple[str, Callable[[bytes], object]]] = {
     pickle.SHORT_BINUNICODE: ("<B", _text),
     pickle.BINUNICODE: ("<I", _text),
@@ -96,6 +100,7 @@ class PickleParser:
         """Every persistent id of the pickles so far."""
         self._stack: list[Any] = []
         self._outer_stacks: list[list[Any]] = []
+        """The stacks that MARK opcodes have set aside."""
         self._memo: dict[int, Any] = {}
 
     @property
@@ -111,15 +116,20 @@ class PickleParser:
         self._outer_stacks = []
         self._memo = {}
         count = 0
-        while (opcode := self._read(1)) != pickle.STOP:
+        while True:
+            opcode = self._read(1)
+            if opcode == pickle.STOP:
+                break
             count += 1
             if count % _OPCODES_PER_CHECK == 0:
                 require_memory(_OPCODES_PER_CHECK * _BYTES_PER_OPCODE, "reading a pickle")
-            if not (
+            # Each of these methods returns whether the opcode is of its kind.
+            is_supported = (
                 self._run_plain_opcode(opcode)
                 or self._run_container_opcode(opcode)
                 or self._run_object_opcode(opcode)
-            ):
+            )
+            if not is_supported:
                 raise ValueError(f"its pickle has the unsupported opcode {opcode!r}")
         (root,) = self._stack
         return root
@@ -156,11 +166,12 @@ class PickleParser:
             self._stack = []
             return True
         if opcode in _SINGLE_ITEMS or opcode in (pickle.APPENDS, pickle.SETITEMS, pickle.ADDITEMS):
-            items = self._take(_SINGLE_ITEMS[opcode]) if opcode in _SINGLE_ITEMS else self._pop_to_mark()
+            items = self._pop(_SINGLE_ITEMS[opcode]) if opcode in _SINGLE_ITEMS else self._pop_to_mark()
             container = self._stack.pop()
-            (container.items if isinstance(container, PickledCall) else container).extend(items)
+            members = container.items if isinstance(container, PickledCall) else container
+            members.extend(items)
         elif opcode in _TUPLES:
-            container = tuple(self._take(_TUPLES[opcode]))
+            container = tuple(self._pop(_TUPLES[opcode]))
         elif opcode == pickle.TUPLE:
             container = tuple(self._pop_to_mark())
         elif opcode == pickle.EMPTY_LIST:
@@ -179,22 +190,23 @@ class PickleParser:
     def _run_object_opcode(self, opcode: bytes) -> bool:
         new_object: object
         if opcode == pickle.GLOBAL:
-            new_object = self._name(self._read_line(), self._read_line())
+            new_object = self._record_name(self._read_line(), self._read_line())
         elif opcode == pickle.STACK_GLOBAL:
-            new_object = self._name(*self._take(2))
+            new_object = self._record_name(*self._pop(2))
         elif opcode in (pickle.REDUCE, pickle.NEWOBJ):
-            function, arguments = self._take(2)
+            function, arguments = self._pop(2)
             if type(arguments) is not tuple:
                 raise ValueError("its pickle has a call without arguments")
             name = function.name if type(function) is PickledName else "the result of another call"
             new_object = PickledCall(name, arguments)
         elif opcode == pickle.NEWOBJ_EX:
-            new_object = PickledCall(f"{self._take(3)[0].name[:_LONGEST_NAME]} with keyword arguments")
+            pickled_class, _arguments, _keywords = self._pop(3)
+            new_object = PickledCall(f"{pickled_class.name[:_LONGEST_NAME]} with keyword arguments")
         elif opcode == pickle.BINPERSID:
             new_object = PickledCall(PERSISTENT, (self._stack.pop(),))
             self.persistent.append(new_object)
         elif opcode == pickle.BUILD:
-            new_object, state = self._take(2)
+            new_object, state = self._pop(2)
             if not isinstance(new_object, PickledCall):
                 raise ValueError("its pickle sets the state of a plain value")
             new_object.state = state
@@ -203,15 +215,17 @@ class PickleParser:
         self._stack.append(new_object)
         return True
 
-    def _name(self, module: object, name: object) -> PickledName:
-        if type(module) is not str or type(name) is not str or len(module) + len(name) > _LONGEST_NAME:
+    def _record_name(self, module: Any, name: Any) -> PickledName:
+        are_text = type(module) is str and type(name) is str
+        if not are_text or len(module) + len(name) > _LONGEST_NAME:
             raise ValueError("its pickle has an impossible name of a class")
         # A name gets into messages, so it must not hold a terminal's control characters.
         pickled_name = PickledName(ascii(f"{_MODULE_ALIASES.get(module, module)}.{name}")[1:-1])
         self.names.add(pickled_name.name)
         return pickled_name
 
-    def _take(self, count: int) -> list[Any]:
+    def _pop(self, count: int) -> list[Any]:
+        """Remove the top `count` objects from the stack, and return them in the order they were pushed."""
         return [self._stack.pop() for _ in range(count)][::-1]
 
     def _pop_to_mark(self) -> list[Any]:

@@ -60,6 +60,8 @@ _TOKENIZER_PREFIX = "tokenizer_files."
 MODEL_KEY = "model"
 MAX_STORED_FILES = 40 << 20
 """The most bytes of small files in a checkpoint. As base64 they must fit into a manifest."""
+_LENGTH = struct.Struct("<Q")
+"""The start of a safetensors file: the size of the JSON header that follows."""
 _MAX_JSON = 100 << 20
 _BYTES_PER_JSON_VALUE = 200
 """The memory of a parsed value, with its share of what an import makes of it."""
@@ -91,18 +93,18 @@ def read_pretrained(folder: InputFolder, weights: str) -> Any:
     else:
         model = _read_weights(folder.file(weights))
     refuse_empty(model, folder.path / weights)
-    small = {name: folder.file(name) for name in _small_files(folder)}
-    nbytes = sum(file.size for file in small.values())
+    small_files = {name: folder.file(name) for name in _small_files(folder)}
+    nbytes = sum(file.size for file in small_files.values())
     if nbytes > MAX_STORED_FILES:
         raise ImportRefusedError(
             path=folder.path,
             what=f"its files beside the weights have more than {MAX_STORED_FILES >> 20} MiB",
-            fix=f"move {max(small, key=lambda name: small[name].size)} out of the folder",
+            fix=f"move {max(small_files, key=lambda name: small_files[name].size)} out of the folder",
         )
     require_memory(_TEXT_COPIES * nbytes, f"the files beside the weights in {folder.path}")
     files = [
         {"tuple": [name, {"bytes": base64.b64encode(file.whole.read()).decode()}]}
-        for name, file in small.items()
+        for name, file in small_files.items()
     ]
     return {"dict": [[MODEL_KEY, model], [FILES, {"tuple": files}]]}
 
@@ -118,13 +120,14 @@ def _small_files(folder: InputFolder) -> list[str]:
     return [path.name for path in paths if path.exists() and not path.is_dir()]
 
 
-def _parse_json(data: Extent) -> dict[str, Any]:
+def _parse_json(extent: Extent) -> dict[str, Any]:
     """Parse a JSON object if the result fits into memory, where three bytes can become a hundred."""
-    purpose = f"parsing {data.file.path}"
-    require_memory(2 * data.size, purpose)
-    text = bytes(data.read())
-    values = sum(map(text.count, b"[{,:"))
-    require_memory(_TEXT_COPIES * data.size + _BYTES_PER_JSON_VALUE * values, purpose)
+    purpose = f"parsing {extent.file.path}"
+    require_memory(2 * extent.size, purpose)
+    text = bytes(extent.read())
+    # An upper estimate: each nested value follows one of these characters.
+    value_count = sum(map(text.count, b"[{,:"))
+    require_memory(_TEXT_COPIES * extent.size + _BYTES_PER_JSON_VALUE * value_count, purpose)
     return parse_object(text)
 
 
@@ -136,45 +139,51 @@ def _read_shards(folder: InputFolder, index: InputFile) -> Any:
     with reading_file(index.path):
         if index.size > _MAX_JSON:
             raise ValueError("it is too large for an index")
-        homes = JsonFields(_parse_json(index.whole)).mapping("weight_map")
-        shards = {name: _read_weights(folder.file(name)) for name in sorted(set(homes.values()))}
-        refused = [one for one in shards.values() if isinstance(one, UnsupportedObject)]
-        if refused:
-            return refused[0]
-        found = {name: fields_of(shard) for name, shard in shards.items()}
-        missing = [name for name, home in homes.items() if name not in found[home]]
+        file_by_tensor = JsonFields(_parse_json(index.whole)).mapping("weight_map")
+        shards = {name: _read_weights(folder.file(name)) for name in sorted(set(file_by_tensor.values()))}
+        unsupported = [shard for shard in shards.values() if isinstance(shard, UnsupportedObject)]
+        if unsupported:
+            return unsupported[0]
+        tensors_by_file = {name: fields_of(shard) for name, shard in shards.items()}
+        missing = [
+            name for name, file_name in file_by_tensor.items() if name not in tensors_by_file[file_name]
+        ]
         if missing:
             raise ValueError(f"the file that it names for {missing[0][:200]!r} lacks that tensor")
     # transformers also loads tensors that the index does not list.
-    return {"dict": [[name, one] for fields in found.values() for name, one in fields.items()]}
+    return {
+        "dict": [[name, tensor] for fields in tensors_by_file.values() for name, tensor in fields.items()]
+    }
 
 
 def is_safetensors(file: InputFile) -> bool:
-    return file.whole.stream().read(9)[8:] == b"{"
+    return file.whole.stream().read(_LENGTH.size + 1)[_LENGTH.size :] == b"{"
 
 
 def read_safetensors(file: InputFile) -> Any:
     """Return the tensors as a mapping. The format has no checksum, so only the structure is checked."""
     with reading_file(file.path):
-        (size,) = struct.unpack("<Q", file.whole.part(0, 8).read())
-        if size > _MAX_JSON:
+        (header_size,) = _LENGTH.unpack(file.whole.part(0, _LENGTH.size).read())
+        if header_size > _MAX_JSON:
             raise ValueError("it begins neither as safetensors nor as `torch.save` begins a file")
-        table = _parse_json(file.whole.part(8, size))
+        table = _parse_json(file.whole.part(_LENGTH.size, header_size))
         table.pop("__metadata__", None)
-        data = file.whole.part(8 + size, file.size - 8 - size)
+        data_start = _LENGTH.size + header_size
+        data = file.whole.part(data_start, file.size - data_start)
+
         pairs: list[list[Any]] = []
         covered = 0
-        for name, about in sorted(table.items(), key=lambda row: row[1]["data_offsets"]):
-            start, end = about["data_offsets"]
+        for name, description in sorted(table.items(), key=lambda row: row[1]["data_offsets"]):
+            start, end = description["data_offsets"]
             part = data.part(start, end - start)
             if start != covered:
                 raise ValueError("its tensors overlap or leave a gap")
             covered = end
-            dtype = _DTYPES.get(str(about["dtype"]))
+            dtype = _DTYPES.get(str(description["dtype"]))
             if dtype is None:
-                pairs.append([name, UnsupportedObject(f"a tensor of {str(about['dtype'])[:20]!a}")])
+                pairs.append([name, UnsupportedObject(f"a tensor of {str(description['dtype'])[:20]!a}")])
                 continue
-            whole = unnamed_tensor(dtype, about["shape"])
+            whole = unnamed_tensor(dtype, description["shape"])
             if whole.nbytes != part.size:
                 raise ValueError(f"the bytes of {name[:200]!r} don't fit its shape")
             pairs.append([name, FileTensor(whole, [FileShard(whole, part, dense_strides(whole.shape))])])
@@ -208,7 +217,7 @@ def stored_files(state: Any) -> dict[str, bytes]:
 
 
 def files_in(path: Path, *, follow_links: bool) -> dict[str, bytes]:
-    """Return the small files of a folder that the user has named, by an import's rule for links."""
+    """Return the small files of a folder that the user has named. Links are treated as in an import."""
     folder = InputFolder(path, follow_links=follow_links)
     try:
         files = {name: folder.file(name) for name in _small_files(folder) if (path / name).is_file()}
@@ -228,39 +237,44 @@ def files_in(path: Path, *, follow_links: bool) -> dict[str, bytes]:
 
 def model_tensors(state: Any, prefix: str | None) -> dict[str, Piece]:
     """Return the tensors under `prefix`, by the names that they have in the model."""
-    found: dict[KeyPath, Any] = {}
+    tensors_by_path: dict[KeyPath, Any] = {}
 
     def note(path: KeyPath, leaf: Any) -> None:
         if isinstance(leaf, Piece) or tag_of(leaf) == "subclass":
-            found[path] = leaf
+            tensors_by_path[path] = leaf
 
     rebuilt(state, note)
-    # By keys and not by names: a flat state of Llama has `model.norm.weight` beside `lm_head.weight`.
-    keys = sorted({str(path[0]) for path in found if len(path) > 1})
+
+    # The default prefix must be a key of the nested state, not just the start of some names: a flat state of
+    # Llama has `model.norm.weight` beside `lm_head.weight`.
+    top_keys = sorted({str(path[0]) for path in tensors_by_path if len(path) > 1})
     if prefix is None:
-        if "unfrozen" in keys:
+        if "unfrozen" in top_keys:
             raise ExportRefusedError(
                 what="it has trained parameters beside its adapter, which an adapter's folder can't hold",
                 fix="export it with --to torch, or add --prefix model to export the adapter alone",
             )
-        prefix = next((key for key in (MODEL_KEY, "state_dict") if key in keys), "")
+        prefix = next((key for key in (MODEL_KEY, "state_dict") if key in top_keys), "")
+
     stem = prefix.removesuffix(".") + "." if prefix else ""
-    chosen = {
-        dotted(path).removeprefix(stem): one for path, one in found.items() if dotted(path).startswith(stem)
+    tensors = {
+        dotted(path).removeprefix(stem): tensor
+        for path, tensor in tensors_by_path.items()
+        if dotted(path).startswith(stem)
     }
-    if not chosen:
-        firsts = sorted({dotted(path).partition(".")[0][:80] for path in found})
+    if not tensors:
+        prefixes = sorted({dotted(path).partition(".")[0][:80] for path in tensors_by_path})
         raise ExportRefusedError(
-            what=f"it has no tensors under {stem!r}", fix=f"give --prefix one of these: {firsts[:10]!a}"
+            what=f"it has no tensors under {stem!r}", fix=f"give --prefix one of these: {prefixes[:10]!a}"
         )
-    for name, one in chosen.items():
-        if not isinstance(one, Piece) or DTYPES[one.dtype].safetensors is None:
-            kind = one.dtype if isinstance(one, Piece) else dotted(one["subclass"][:2])
+    for name, tensor in tensors.items():
+        if not isinstance(tensor, Piece) or DTYPES[tensor.dtype].safetensors is None:
+            kind = tensor.dtype if isinstance(tensor, Piece) else dotted(tensor["subclass"][:2])
             raise ExportRefusedError(
                 what=f"safetensors can't hold {name[:200]!a}, a tensor of {kind[:200]!a}",
                 fix="load the checkpoint with a Reader, and call the model's `save_pretrained`",
             )
-    return {plain: chosen[name] for name, plain in unwrapped_names(chosen).items()}
+    return {plain: tensors[name] for name, plain in unwrapped_names(tensors).items()}
 
 
 def as_loaded(tensors: Mapping[str, Piece], files: dict[str, bytes]) -> dict[str, Piece]:
@@ -268,31 +282,37 @@ def as_loaded(tensors: Mapping[str, Piece], files: dict[str, bytes]) -> dict[str
 
     :raises ExportRefusedError: the config is missing, or the names fit neither a model nor an adapter.
     """
-    adapter = ADAPTER_CONFIG in files and all(_PEFT_NAME.match(name) for name in tensors)
-    files.pop(MODEL_CONFIG if adapter else ADAPTER_CONFIG, None)
-    if not adapter and MODEL_CONFIG not in files:
+    is_peft_adapter = ADAPTER_CONFIG in files and all(_PEFT_NAME.match(name) for name in tensors)
+    files.pop(MODEL_CONFIG if is_peft_adapter else ADAPTER_CONFIG, None)
+    if not is_peft_adapter and MODEL_CONFIG not in files:
         raise ExportRefusedError(
             what=f"`from_pretrained` needs {MODEL_CONFIG}, or {ADAPTER_CONFIG} and peft's names",
             fix="give --files a folder with the model's config and tokenizer",
         )
-    wrong = unmerged_adapter_name(tensors, files)
-    wrong = wrong or next(filter(_UNSAVED_PEFT_NAME.search, tensors), None)
-    if wrong:
+    unreadable_name = unmerged_adapter_name(tensors, files)
+    unreadable_name = unreadable_name or next(filter(_UNSAVED_PEFT_NAME.search, tensors), None)
+    if unreadable_name:
         raise ExportRefusedError(
-            what=f"it has a model with a peft adapter within. No loader reads names like {wrong[:200]!a}",
+            what="it has a model with a peft adapter within. "
+            f"No loader reads names like {unreadable_name[:200]!a}",
             fix="load the checkpoint with a Reader, and call the model's `save_pretrained`",
         )
-    if not adapter:
+    if not is_peft_adapter:
         return dict(tensors)
-    renamed = {name: replace(one, name=name) for name, one in tensors.items()}
+
+    renamed = {name: replace(tensor, name=name) for name, tensor in tensors.items()}
     names = adapter_names(list(renamed.values()))
-    saved = {names.parts_of(renamed[name])[0][0]: one for name, one in tensors.items()}
-    if len(saved) < len(tensors):
+    by_saved_name = {}
+    for name, tensor in tensors.items():
+        saved_name, _shape = names.parts_of(renamed[name])[0]
+        by_saved_name[saved_name] = tensor
+    # The saved names lack the adapter's own name, so those of two adapters collide.
+    if len(by_saved_name) < len(tensors):
         raise ExportRefusedError(
             what="it has several adapters, and a folder holds only one",
             fix="load the checkpoint with a Reader, and call the model's `save_pretrained`",
         )
-    return saved
+    return by_saved_name
 
 
 @dataclass(frozen=True)
@@ -328,7 +348,10 @@ def check_names(
                 f"the folder would have {list(tensors)[:3]!a}",
             ],
         )
-    if "missing" not in answer and (python or not trusted):
+
+    has_answered = "missing" in answer
+    needs_answer = bool(python) or not trusted
+    if needs_answer and not has_answered:
         raise ExportRefusedError(
             what=f"nothing shows that its tensors have the names that {MODEL_CONFIG} calls for. transformers "
             "fills the tensors that it does not find with random numbers",
@@ -336,13 +359,14 @@ def check_names(
             "look at `missing_keys` of `from_pretrained(..., output_loading_info=True)` yourself",
             evidence=[f"transformers could not be asked: {answer['error'][:300]!a}"],
         )
-    if "missing" not in answer:
+    if not has_answered:
         _log.warning(
             "warning: transformers could not be asked (%a), so the tensors keep their names from the "
             "training, which only its version of transformers may read. Name its Python with --python.",
             answer["error"][:300],
         )
         return PretrainedNames()
+
     if answer["unconverted"]:
         _log.warning(
             "warning: %d tensors, such as %a, may not be as save_pretrained writes them. For another "
@@ -360,16 +384,19 @@ def check_names(
 def _ask_transformers(
     tensors: Mapping[str, Piece], config: bytes, python: str | os.PathLike[str] | None
 ) -> dict[str, Any]:
-    if python is None and "transformers" not in sys.modules and find_spec("transformers") is None:
-        return {"error": "this Python does not have it"}
+    """Run `saved_names.py` and return its answer, or `{"error": reason}` if it gives none."""
+    if python is None:
+        has_transformers = "transformers" in sys.modules or find_spec("transformers") is not None
+        if not has_transformers:
+            return {"error": "this Python does not have it"}
     question = {
         "config": config.decode(errors="replace"),
-        "tensors": [[name, one.dtype, one.shape] for name, one in tensors.items()],
+        "tensors": [[name, tensor.dtype, tensor.shape] for name, tensor in tensors.items()],
     }
-    isolated = ["-I"] if sys.flags.isolated and python is None else []
+    python_flags = ["-I"] if sys.flags.isolated and python is None else []
     try:
-        done = subprocess.run(
-            [python or sys.executable, *isolated, Path(__file__).with_name("saved_names.py")],
+        process = subprocess.run(
+            [python or sys.executable, *python_flags, Path(__file__).with_name("saved_names.py")],
             input=json.dumps(question).encode(),
             # Kernels from the hub are downloaded code, and refuse the meta device.
             env=os.environ | {"HF_HUB_OFFLINE": "1", "USE_HUB_KERNELS": "NO"},
@@ -377,10 +404,10 @@ def _ask_transformers(
             timeout=_CHECK_SECONDS,
             check=False,
         )
-        if done.returncode:
-            lines = done.stderr.decode(errors="replace").strip().splitlines()
-            return {"error": lines[-1] if lines else f"status {done.returncode}"}
-        answer = parse_object(done.stdout)
+        if process.returncode:
+            lines = process.stderr.decode(errors="replace").strip().splitlines()
+            return {"error": lines[-1] if lines else f"status {process.returncode}"}
+        answer = parse_object(process.stdout)
         return answer | {"missing": JsonFields(answer).sequence("missing")}
     except (OSError, ValueError, subprocess.TimeoutExpired) as error:
         return {"error": str(error)}

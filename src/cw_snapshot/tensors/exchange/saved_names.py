@@ -18,14 +18,18 @@ _Part = tuple[str, tuple[int, ...]]
 
 
 def saved_parts(model: Any) -> tuple[dict[_Part, Sequence[_Part]], list[str]]:
-    """Return the fields of `EngineNames` for a model on the meta device."""
+    """Return how `save_pretrained` splits and renames the tensors of a model on the meta device.
+
+    The results are the fields of `EngineNames`: the saved parts of each tensor that changes, and the names of
+    the tensors whose saved form has its bytes in another order.
+    """
     if int(import_module("transformers").__version__.split(".")[0]) < 5:
         return {}, []  # the names in memory are the saved ones
     torch = import_module("torch")
     dispatch: Any = import_module("torch.utils._python_dispatch")
 
     class CopiesAsViews(dispatch.TorchDispatchMode):  # type: ignore[misc]
-        """Makes a copy the tensor itself, so that a result still shows from which bytes it comes."""
+        """Makes `clone` return a view, so that a converted tensor still shows from which bytes it comes."""
 
         def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
             if operator is torch.ops.aten.clone.default:
@@ -37,6 +41,8 @@ def saved_parts(model: Any) -> tuple[dict[_Part, Sequence[_Part]], list[str]]:
     state = {name: torch.empty(tensor.shape, device="meta") for name, tensor in model.state_dict().items()}
     with CopiesAsViews():
         saved_state = revert(model, dict(state))
+
+    # A saved tensor shares the storage of the tensor that it was cut from. `_cdata` identifies a storage.
     by_storage: dict[int, list[tuple[str, Any]]] = {}
     for name, tensor in saved_state.items():
         by_storage.setdefault(tensor.untyped_storage()._cdata, []).append((name, tensor))
@@ -73,6 +79,7 @@ def answer(config: str, tensors: Mapping[_Part, str]) -> dict[str, Any]:
     unchanged = {"missing": missing, "parts": [], "unconverted": [], "tied": {}}
     if missing:
         return unchanged
+
     tied = dict(getattr(model, "all_tied_weights_keys", None) or {})
     # The model remembers how our names were converted, and would save them so. Ask for the usual form.
     model._weight_conversions = None
@@ -80,14 +87,18 @@ def answer(config: str, tensors: Mapping[_Part, str]) -> dict[str, Any]:
         converted, unconverted = saved_parts(model)
     except Exception:  # a private part of transformers has changed, but it loads the tensors as they are
         return unchanged | {"unconverted": [name for name, _ in tensors]}
+
     in_memory = {(name, tuple(weight.shape)) for name, weight in model.named_parameters() if name not in tied}
     if not in_memory <= tensors.keys():  # they are in a saved form already, as after an import
         return unchanged
     saved_tensors = {
         part: dtype for whole, dtype in tensors.items() for part in converted.get(whole, [whole])
     }
-    if converted and _load(config, saved_tensors)[1]:  # it may not read a mixture of both forms
-        return unchanged | {"unconverted": [*unconverted, *(name for name, _ in converted)]}
+    if converted:
+        # transformers may not read a mixture of converted and unconverted tensors, so try it.
+        _, missing_after_conversion = _load(config, saved_tensors)
+        if missing_after_conversion:
+            return unchanged | {"unconverted": [*unconverted, *(name for name, _ in converted)]}
     return {"missing": [], "parts": list(converted.items()), "unconverted": unconverted, "tied": tied}
 
 
@@ -109,6 +120,7 @@ def _load(config: str, tensors: Mapping[_Part, str]) -> tuple[Any, list[str]]:
         if isinstance(candidate, type) and issubclass(candidate, transformers.PreTrainedModel)
     ]
     model_class: Any = classes[0] if classes else transformers.MODEL_MAPPING[type(model_config)]
+
     state = {
         name: torch.empty(shape, dtype=getattr(torch, dtype), device="meta")
         for (name, shape), dtype in tensors.items()
@@ -129,6 +141,6 @@ def _load(config: str, tensors: Mapping[_Part, str]) -> tuple[Any, list[str]]:
 if __name__ == "__main__":
     question = json.load(sys.stdin)
     dtypes = {(name, tuple(shape)): dtype for name, dtype, shape in question["tensors"]}
-    with redirect_stdout(sys.stderr):
-        result = answer(question["config"], dtypes)
-    json.dump(result, sys.stdout)
+    with redirect_stdout(sys.stderr):  # stdout is only for the reply
+        reply = answer(question["config"], dtypes)
+    json.dump(reply, sys.stdout)

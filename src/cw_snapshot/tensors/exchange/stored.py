@@ -1,7 +1,8 @@
 """A checkpoint in a repository as the source of an export.
 
 An export first writes its files with a gap for each tensor. Then each rank's stream is read once, from front
-to back, and its bytes go to their positions. In the files' order, each tensor would cost a request a rank.
+to back, and its bytes go to their positions. Reading in the order of the files would instead cost a request
+for each tensor and rank.
 """
 
 from __future__ import annotations
@@ -34,14 +35,14 @@ RANKS_AT_ONCE = 32
 _FILES_AT_ONCE = 16
 """The most files that one thread holds open, so that all stay below the usual limit of 1,024."""
 _FEWEST_THREADS = 8
-"""Each makes one request at a time, and a few requests do not saturate a network."""
+"""Each thread makes one request at a time, and a few requests do not saturate a network."""
 _PLANS_AT_ONCE = 256
 """A plan has a row for each of its chunks, so those of a whole checkpoint would be large."""
 _CHECKED_AT_ONCE = 1 << 20
 
 
 class _RangeCopy(NamedTuple):
-    """Bytes that are adjacent both in a rank's stream and in a file."""
+    """`size` bytes to copy from the offset `source` of a rank's stream to the offset `at` of a file."""
 
     source: int
     size: int
@@ -59,8 +60,10 @@ class _RankBatch:
 
 
 class _Interleaving(NamedTuple):
-    """A box whose parts, such as shards of columns, first lie one behind the other in its place in the file.
-    To write them where they belong would take a system call for each row of each part.
+    """A box at the offset `at` of a file whose bytes must still be put in order.
+
+    Its parts, such as shards of columns, are first written one after the other. To write them where they
+    belong would take a system call for each row of each part.
     """
 
     box: Piece
@@ -77,6 +80,7 @@ class StoredState:
     def __init__(self, entry: Entry, progress: Callable[[int], None]) -> None:
         self._progress = progress
         self._places: dict[str, dict[Piece, tuple[RankReader, int]]] = {name: {} for name in entry.tensors}
+        """By a tensor's name and piece: the rank that has the piece, and its offset in the stream."""
         for rank in entry.ranks:
             for piece, (stream_offset, size) in rank.places.items():
                 if size != piece.nbytes:
@@ -85,6 +89,7 @@ class StoredState:
                     self._places[piece.name][piece] = (rank, stream_offset)
         for name, whole in entry.tensors.items():
             check_cover(whole, self.shards(name))
+
         self.flat = FlatState(dict(entry.tensors))
         for values in entry.metadata:
             fields = JsonFields(values)
@@ -93,8 +98,9 @@ class StoredState:
             self.flat.outline = values.get("outline", self.flat.outline)
         for value in list(self.flat.entries.values()):
             if tag_of(value) == "subclass":  # its inner tensors mean nothing without the class
-                for _, inner in value["subclass"][-1]:
-                    self.flat.entries.pop(inner, None)
+                inner_tensors = value["subclass"][-1]
+                for _attribute, inner_name in inner_tensors:
+                    self.flat.entries.pop(inner_name, None)
 
     def shards(self, name: str) -> list[Piece]:
         """Return the pieces of a tensor that the ranks have stored, without empty pieces."""
@@ -129,6 +135,7 @@ class StoredState:
         interleavings = [self._plan(gap, copies) for gap in gaps]
         batches = [batch for rank, rank_copies in copies.items() for batch in _batches(rank, rank_copies)]
         largest_batch = max((batch.nbytes for batch in batches), default=1)
+
         unreported_bytes = 0
         with _thread_pool(min(WINDOW // largest_batch, RANKS_AT_ONCE)) as pool:
             for nbytes in _copy_all(batches, pool):
@@ -137,6 +144,7 @@ class StoredState:
                     self._progress(unreported_bytes)
                     unreported_bytes = 0
         self._progress(unreported_bytes)
+
         tasks = list(zip(gaps, interleavings, strict=True))
         with _thread_pool(_FEWEST_THREADS) as pool:
             list(pool.map(_finish_gaps, _groups(tasks)))
@@ -152,11 +160,14 @@ class StoredState:
                 copies[rank].append(_RangeCopy(source, shard.nbytes, gap.file, file_offset))
                 file_offset += shard.nbytes
             return []
+
+        # The shards don't simply follow each other. Work in boxes that are small enough to reorder in memory.
         index = BoxIndex(shards)
         interleavings = []
         for box in cut(gap.piece, max(WINDOW // (2 * _FEWEST_THREADS), gap.piece.width)):
             parts = []
-            for shard in (shards[number] for number in index.touching(box)):
+            for number in index.touching(box):
+                shard = shards[number]
                 part = shard.overlap(box)
                 assert part
                 rank, source = places[shard]
@@ -225,11 +236,18 @@ _Unfinished = tuple[FileGap, Sequence[_Interleaving]]
 
 def _groups(tasks: Iterable[_Unfinished]) -> Iterator[list[_Unfinished]]:
     """Join the gaps that begin in one window of one file, since a DCP folder has a gap for each shard."""
-    return (list(group) for _, group in groupby(tasks, lambda task: (task[0].file, task[0].at // WINDOW)))
+
+    def window_of(task: _Unfinished) -> tuple[str, int]:
+        gap, _ = task
+        return gap.file, gap.at // WINDOW
+
+    return (list(group) for _, group in groupby(tasks, window_of))
 
 
 def _finish_gaps(tasks: Sequence[_Unfinished]) -> None:
-    with _opened(tasks[0][0].file) as file:
+    """Put the bytes of some gaps of one file in order, and write their checksums."""
+    first_gap, _ = tasks[0]
+    with _opened(first_gap.file) as file:
         for gap, interleavings in tasks:
             for interleaving in interleavings:
                 _interleave(file, interleaving)

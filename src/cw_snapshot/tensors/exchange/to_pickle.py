@@ -1,4 +1,9 @@
-"""Writing a value as a pickle of protocol 2, which is all that `torch.load` reads with `weights_only`."""
+"""Writing a value as a pickle of protocol 2, which is all that `torch.load` reads with `weights_only`.
+
+A value is tagged JSON, such as `{"tuple": [1, 2]}` (docs/internals/tensors.md). The opcodes are written
+directly, because neither torch nor the training's classes can be imported here. The builder's methods return
+opcodes.
+"""
 
 from __future__ import annotations
 
@@ -77,6 +82,7 @@ class PickleBuilder:
         return value if kind is PickleOpcodes else _plain(value)
 
     def batch(self, values: Iterable[Any], opcode: bytes) -> bytes:
+        """Return opcodes that add the values to the container on the stack, by APPENDS or SETITEMS."""
         opcodes = b"".join(map(self.value, values))
         return pickle.MARK + opcodes + opcode if opcodes else b""
 
@@ -107,6 +113,7 @@ class PickleBuilder:
         )
         self.storages.append(data)
         hooks = self.call("collections.OrderedDict")
+        # The storage, the offset in it, the shape, the strides, requires_grad and the backward hooks.
         arguments = (PickleOpcodes(storage), 0, piece.sizes, dense_strides(piece.sizes), False, hooks)
         if has_typed_storage:
             return self.call("torch._utils._rebuild_tensor_v2", *arguments)
@@ -137,8 +144,8 @@ class PickleBuilder:
         self._last_memo_slot += 1
         slot = struct.pack("<I", self._last_memo_slot)
         creation = self.own_class(module, name, ()) + pickle.LONG_BINPUT + slot
-        # The form of state that BUILD needs depends on `slots` and `frozen`, which are not stored. This way
-        # is right for every dataclass.
+        # The form of state that BUILD needs depends on `slots` and `frozen`, which are not stored. Calling
+        # `object.__setattr__` for each field is right for every dataclass.
         setter = self.call("builtins.getattr", self.name("builtins.object"), "__setattr__")
         itself = PickleOpcodes(pickle.LONG_BINGET + slot)
         calls = (
@@ -168,14 +175,14 @@ def _plain(value: object) -> bytes:
     return pickle.LONG4 + struct.pack("<i", len(data)) + data
 
 
-def _data(text: str) -> bytes:
+def _from_base64(text: str) -> bytes:
     return base64.b64decode(text, validate=True)
 
 
 def _inline_tensor(builder: PickleBuilder, parts: list[Any]) -> bytes:
     dtype, shape, text = parts
     piece = unnamed_tensor(dtype, shape)
-    data = _data(text)
+    data = _from_base64(text)
     if len(data) != piece.nbytes:
         raise ValueError("a tensor's bytes don't fit its shape")
     return builder.tensor(piece, data)
@@ -191,13 +198,15 @@ def _numpy_dtype(builder: PickleBuilder, text: str) -> PickleOpcodes:
 def _array(builder: PickleBuilder, parts: list[Any]) -> bytes:
     dtype, shape, text = parts
     empty = builder.call("numpy._core.multiarray._reconstruct", builder.name("numpy.ndarray"), (0,), b"b")
-    state = (1, tuple(shape), _numpy_dtype(builder, dtype), False, _data(text))
+    # numpy's state: version, shape, dtype, whether it is in Fortran order, and the bytes.
+    state = (1, tuple(shape), _numpy_dtype(builder, dtype), False, _from_base64(text))
     return empty + builder.value(state) + pickle.BUILD
 
 
 def _datetime(builder: PickleBuilder, text: str) -> bytes:
     moment = datetime.fromisoformat(text)
-    packed = moment.__reduce__()[1][0]
+    constructor_arguments = moment.__reduce__()[1]
+    packed = constructor_arguments[0]
     offset = moment.utcoffset()
     if offset is None:
         return builder.call("datetime.datetime", packed)
@@ -222,35 +231,37 @@ def _module_state(builder: PickleBuilder, parts: list[Any]) -> bytes:
 _FORMS: dict[str, Callable[[PickleBuilder, Any], bytes]] = {
     "int": lambda _, text: _plain(int(text, 16)),
     "float": lambda _, text: _plain(float(text)),
-    "complex": lambda to, parts: to.call("builtins.complex", *parts),
-    "bytes": lambda to, text: to.value(_data(text)),
-    "bytearray": lambda to, text: to.call("builtins.bytearray", _data(text)),
-    "BytesIO": lambda to, text: to.call("_io.BytesIO", _data(text)),
-    "tuple": lambda to, parts: to.value(tuple(parts)),
-    "set": lambda to, parts: to.call("builtins.set", parts),
-    "frozenset": lambda to, parts: to.call("builtins.frozenset", parts),
-    "range": lambda to, parts: to.call("builtins.range", *parts),
-    "deque": lambda to, parts: to.call("collections.deque", *parts),
-    "dict": lambda to, pairs: pickle.EMPTY_DICT + to.pairs(pairs),
-    "OrderedDict": lambda to, pairs: to.call("collections.OrderedDict") + to.pairs(pairs),
+    "complex": lambda builder, parts: builder.call("builtins.complex", *parts),
+    "bytes": lambda builder, text: builder.value(_from_base64(text)),
+    "bytearray": lambda builder, text: builder.call("builtins.bytearray", _from_base64(text)),
+    "BytesIO": lambda builder, text: builder.call("_io.BytesIO", _from_base64(text)),
+    "tuple": lambda builder, parts: builder.value(tuple(parts)),
+    "set": lambda builder, parts: builder.call("builtins.set", parts),
+    "frozenset": lambda builder, parts: builder.call("builtins.frozenset", parts),
+    "range": lambda builder, parts: builder.call("builtins.range", *parts),
+    "deque": lambda builder, parts: builder.call("collections.deque", *parts),
+    "dict": lambda builder, pairs: pickle.EMPTY_DICT + builder.pairs(pairs),
+    "OrderedDict": lambda builder, pairs: builder.call("collections.OrderedDict") + builder.pairs(pairs),
     MODULE_STATE: _module_state,
-    "Counter": lambda to, pairs: to.call("collections.Counter", {"dict": pairs}),
+    "Counter": lambda builder, pairs: builder.call("collections.Counter", {"dict": pairs}),
     "defaultdict": _defaultdict,
-    "Namespace": lambda to, fields: to.instance("argparse.Namespace", fields),
-    "SimpleNamespace": lambda to, fields: to.instance("types.SimpleNamespace", fields),
-    "Path": lambda to, text: to.call("pathlib.PosixPath", text),
+    "Namespace": lambda builder, fields: builder.instance("argparse.Namespace", fields),
+    "SimpleNamespace": lambda builder, fields: builder.instance("types.SimpleNamespace", fields),
+    "Path": lambda builder, text: builder.call("pathlib.PosixPath", text),
     "datetime": _datetime,
-    "timedelta": lambda to, parts: to.call("datetime.timedelta", *parts),
+    "timedelta": lambda builder, parts: builder.call("datetime.timedelta", *parts),
     "numpy.ndarray": _array,
-    "numpy.generic": lambda to, parts: to.call(
-        "numpy._core.multiarray.scalar", _numpy_dtype(to, parts[0]), _data(parts[2])
+    "numpy.generic": lambda builder, parts: builder.call(
+        "numpy._core.multiarray.scalar", _numpy_dtype(builder, parts[0]), _from_base64(parts[2])
     ),
     "torch.Tensor": _inline_tensor,
-    "torch.Size": lambda to, parts: to.call("torch.Size", tuple(parts)),
+    "torch.Size": lambda builder, parts: builder.call("torch.Size", tuple(parts)),
     "torch.dtype": PickleBuilder.dtype,
-    "torch.device": lambda to, text: to.call("torch.device", text),
-    "TorchVersion": lambda to, text: to.call("torch.torch_version.TorchVersion", text),
-    "enum": lambda to, parts: to.own_class(parts[0], parts[1], [parts[3]]),
-    "namedtuple": lambda to, parts: to.own_class(parts[0], parts[1], parts[3]),
+    "torch.device": lambda builder, text: builder.call("torch.device", text),
+    "TorchVersion": lambda builder, text: builder.call("torch.torch_version.TorchVersion", text),
+    # The parts of these two are the module, the class, the member's or fields' names, and the content.
+    "enum": lambda builder, parts: builder.own_class(parts[0], parts[1], [parts[3]]),
+    "namedtuple": lambda builder, parts: builder.own_class(parts[0], parts[1], parts[3]),
     "dataclass": PickleBuilder.dataclass,
 }
+"""For each tag of a value, the function that returns its opcodes."""

@@ -15,7 +15,9 @@ from cw_snapshot.tensors.exchange.to_pickle import PickleBuilder
 from cw_snapshot.tensors.layout import DTYPES
 
 _OLD_MAGIC = b"\x8a\x0a" + (0x1950A86A20F9469CFC6C).to_bytes(10, "little")
-"""The number that the first pickle of the format before torch 1.6 holds. Many published models have that."""
+"""The pickled magic number that begins the format before torch 1.6, which many published models have."""
+_PICKLE_START = b"\x80"
+_ELEMENT_COUNT = struct.Struct("<Q")
 _HEAD_SIZE = 32
 
 
@@ -34,7 +36,7 @@ def write_torch_file(file: BinaryIO, builder: PickleBuilder, pickled: bytes) -> 
 
 def is_torch_file(data: Extent) -> bool:
     head = data.part(0, min(data.size, _HEAD_SIZE)).read()
-    return head.startswith(MAGIC) or (head.startswith(b"\x80") and _OLD_MAGIC in head)
+    return head.startswith(MAGIC) or (head.startswith(_PICKLE_START) and _OLD_MAGIC in head)
 
 
 def read_torch_file(data: Extent) -> Any:
@@ -55,7 +57,9 @@ def read_torch_file(data: Extent) -> Any:
             pickled, pickle_size, storages = _read_old_format(data, parser)
         converter = PickleConverter(pickle_size, storages.__getitem__)
         value = converter.value(pickled)
-    # No ordinary pickle has a name that its value does not use, so nothing in such a file is trusted.
+
+    # An unknown name that the converter has not met is imported without being part of the value. No ordinary
+    # pickle does that, so nothing in such a file is trusted.
     unknown_names = parser.names - KNOWN_NAMES
     if unknown_names and not converter.refused:
         return UnsupportedObject(min(unknown_names))
@@ -63,8 +67,11 @@ def read_torch_file(data: Extent) -> Any:
 
 
 def _read_old_format(data: Extent, parser: PickleParser) -> tuple[Any, int, dict[str, Extent]]:
-    """Read five pickles, and then for each storage its number of elements and its bytes."""
-    _, _, system, pickled, keys = (parser.parse() for _ in range(5))
+    """Return the parsed object, the size of the pickles, and the storages by key.
+
+    The file has five pickles, and then for each storage its number of elements and its bytes.
+    """
+    _magic, _version, system, pickled, keys = (parser.parse() for _ in range(5))
     _require_little_endian(data, any(key == "little_endian" and flag is True for key, flag in system.pairs()))
     storage_classes = {key: kind for kind, key, _ in map(storage_of, parser.persistent)}
     pickle_size = parser.position
@@ -73,9 +80,11 @@ def _read_old_format(data: Extent, parser: PickleParser) -> tuple[Any, int, dict
     for key in keys:
         if type(key) is not str or storage_classes.get(key) not in STORAGE_DTYPES:
             raise ValueError("it has a storage of an unknown type")
-        (count,) = struct.unpack("<Q", data.part(offset, 8).read())
-        storages[key] = data.part(offset + 8, count * DTYPES[STORAGE_DTYPES[storage_classes[key]]].width)
-        offset += 8 + storages[key].size
+        (count,) = _ELEMENT_COUNT.unpack(data.part(offset, _ELEMENT_COUNT.size).read())
+        offset += _ELEMENT_COUNT.size
+        dtype = STORAGE_DTYPES[storage_classes[key]]
+        storages[key] = data.part(offset, count * DTYPES[dtype].width)
+        offset += storages[key].size
     return pickled, pickle_size, storages
 
 
