@@ -48,12 +48,12 @@ def take_apart(
             tensors[name] = value
             return None
         if type(value) is list:
-            return [outline(one, (*place, at)) for at, one in enumerate(value)]
+            return [outline(child, (*place, index)) for index, child in enumerate(value)]
         if isinstance(value, Mapping):
             # Others, such as Lightning's AttributeDict, become plain dicts.
             fields: Any = copy(value) if type(value) in (OrderedDict, Counter, defaultdict) else {}
-            for key, one in value.items():
-                fields[key] = outline(one, (*place, key))
+            for key, child in value.items():
+                fields[key] = outline(child, (*place, key))
             return fields
         encode_value(name, value)  # here a refusal can name the key
         return value
@@ -106,12 +106,12 @@ def load_flat(
     A tensor in `targets` is filled in place. Any other tensor is loaded whole into host memory.
     """
     state = {
-        name: targets[name] if name in targets else _empty(about)
-        for name, about in stored.state_dict_metadata.items()
+        name: targets[name] if name in targets else _empty(description)
+        for name, description in stored.state_dict_metadata.items()
         if wanted(name)
     }
-    which = stored.storage_meta.save_id
-    dcp.load(state, storage_reader=reader, checkpoint_id=which, process_group=group, no_dist=group is None)
+    entry_id = stored.storage_meta.save_id
+    dcp.load(state, storage_reader=reader, checkpoint_id=entry_id, process_group=group, no_dist=group is None)
     return state
 
 
@@ -129,12 +129,12 @@ def decode_pointer(data: bytes) -> SnapshotRef:
     return SnapshotRef(pointer["name"], pointer["id"])
 
 
-def _empty(about: Any) -> torch.Tensor | None:
-    if not isinstance(about, dcp.TensorStorageMetadata):
+def _empty(description: Any) -> torch.Tensor | None:
+    if not isinstance(description, dcp.TensorStorageMetadata):
         return None
-    return torch.empty(about.size, dtype=about.properties.dtype, device="cpu")
+    return torch.empty(description.size, dtype=description.properties.dtype, device="cpu")
 
 
 def parameters_of(optimizer: Any) -> list[Any]:
     """Return the parameters in the order in which the optimizer's state_dict numbers them."""
-    return [one for group in optimizer.param_groups for one in group["params"]]
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]

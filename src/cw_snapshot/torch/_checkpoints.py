@@ -145,8 +145,8 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
         staged = StagedState(
             state, self._series.name, self._next, self._follow, defer=self._defer, alone=alone
         )
-        earlier = [turn for turn in getattr(self._staged, "turns", ()) if not turn.ended.is_set()]
-        self._staged.turns = [*earlier, staged.turn]
+        unfinished_turns = [turn for turn in getattr(self._staged, "turns", ()) if not turn.ended.is_set()]
+        self._staged.turns = [*unfinished_turns, staged.turn]
         return staged
 
     def synchronize_staging(self) -> None:
@@ -207,9 +207,9 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
         paths = plan.planner_data if isinstance(plan.planner_data, dict) else {}
         names = dict.fromkeys(item.index.fqn for item in plan.items)
         metadata = {"objects": objects, "paths": {name: list(paths[name]) for name in names if name in paths}}
-        with nullcontext(turn) if turn else saves().turns.take() as held:
+        with nullcontext(turn) if turn else saves().turns.take() as held_turn:
             stored = self._series.write(
-                self._rank, _in_host_memory(tensors, saves().staging_for(held)), metadata
+                self._rank, _in_host_memory(tensors, saves().staging_for(held_turn)), metadata
             )
         # With the result and not with the plan, which a planner may replace with one that it has cached.
         part = _RankPart(identity, stored, subclasses)
@@ -240,14 +240,14 @@ def _resolve(
     subclasses: dict[str, list[str]] = {}
     for item in items:
         name = item.index.fqn
-        about = item.tensor_data
-        if not about:
+        tensor_data = item.tensor_data
+        if not tensor_data:
             objects[name] = encode_value(name, _object_of(item, planner))
             continue
         # With gradients, a DTensor gives a view of its shard, and a subclass's view may lose its context.
         with torch.no_grad():
-            given = planner.resolve_data(item)
-        flat = _subclasses.flatten(name, given)
+            resolved_tensor = planner.resolve_data(item)
+        flat = _subclasses.flatten(name, resolved_tensor)
         if flat:
             description, pieces = _subclasses.stored_form(flat, item)
             tensors.update(pieces)
@@ -255,23 +255,28 @@ def _resolve(
             if description:
                 objects[name] = description.encode()
         else:
-            tensor = checked_local_tensor(name, given)
-            box = (tuple(one) for one in (about.size, about.chunk.offsets, about.chunk.sizes))
+            tensor = checked_local_tensor(name, resolved_tensor)
+            box = (
+                tuple(sizes)
+                for sizes in (tensor_data.size, tensor_data.chunk.offsets, tensor_data.chunk.sizes)
+            )
             tensors[Piece(name, dtype_name(tensor.dtype), *box)] = tensor
     return tensors, objects, subclasses
 
 
 def _check_subclasses(parts: list[_RankPart], planned: Mapping[str, Any]) -> None:
     """Refuse subclasses that no load could put together."""
-    for name, shards in Counter(name for part in parts for name in part.subclasses).items():
+    for name, shard_count in Counter(name for part in parts for name in part.subclasses).items():
         # torchao decides for each shard, by its size, whether to quantize it.
-        if shards != len(planned[name].chunks):
+        if shard_count != len(planned[name].chunks):
             raise UnsupportedShardsError(key=name, what="quantized on some ranks only")
     for part in parts:
-        for name, inner in part.subclasses.items():
-            taken = [one for one in inner if one in planned]
-            if taken:
-                raise UnsupportedValueError(key=name, what=f"an inner tensor named like the key {taken[0]}")
+        for name, inner_names in part.subclasses.items():
+            collisions = [inner_name for inner_name in inner_names if inner_name in planned]
+            if collisions:
+                raise UnsupportedValueError(
+                    key=name, what=f"an inner tensor named like the key {collisions[0]}"
+                )
 
 
 def _object_of(item: Any, planner: Any) -> object:
@@ -288,12 +293,16 @@ def _in_host_memory(tensors: Mapping[Piece, torch.Tensor], staging: Staging) -> 
             raise UsageError(
                 what=f"{piece.name} has the shape {list(tensor.shape)}, but DCP plans for {piece}."
             )
-    scattered = sum(one.nbytes for one in tensors.values() if one.is_cpu and not one.is_contiguous())
-    if scattered:
-        require_memory(scattered, "a copy of the tensors that are not contiguous")
-    elsewhere = {piece: tensor for piece, tensor in tensors.items() if not tensor.is_cpu}
-    copies = staging.begin(elsewhere).result() if elsewhere else {}
-    return {piece: copies[piece] if piece in copies else bytes_of(one) for piece, one in tensors.items()}
+    scattered_bytes = sum(
+        tensor.nbytes for tensor in tensors.values() if tensor.is_cpu and not tensor.is_contiguous()
+    )
+    if scattered_bytes:
+        require_memory(scattered_bytes, "a copy of the tensors that are not contiguous")
+    device_tensors = {piece: tensor for piece, tensor in tensors.items() if not tensor.is_cpu}
+    copies = staging.begin(device_tensors).result() if device_tensors else {}
+    return {
+        piece: copies[piece] if piece in copies else bytes_of(tensor) for piece, tensor in tensors.items()
+    }
 
 
 class Reader(StorageReader):  # type: ignore[misc]
@@ -342,7 +351,7 @@ class Reader(StorageReader):  # type: ignore[misc]
         commit = self._series.find(which)
         with self._series.reading(commit):
             entry = self._series.open(commit)
-        found = {}
+        descriptions = {}
         paths = {}
         objects = {}
         with parsing(entry.name):
@@ -351,17 +360,19 @@ class Reader(StorageReader):  # type: ignore[misc]
                 shape = torch.Size(tensor.shape)
                 chunk = dcp_metadata.ChunkStorageMetadata(torch.Size(tensor.offsets), shape)
                 properties = dcp_metadata.TensorProperties(dtype_named(tensor.dtype))
-                found[name] = dcp_metadata.TensorStorageMetadata(properties, shape, [chunk])
+                descriptions[name] = dcp_metadata.TensorStorageMetadata(properties, shape, [chunk])
             for fields in map(JsonFields, entry.metadata):
                 objects.update(fields.mapping("objects"))
                 paths.update({name: _path(path) for name, path in fields.mapping("paths").items()})
-        found.update({name: dcp_metadata.BytesStorageMetadata() for name in objects})
+        descriptions.update({name: dcp_metadata.BytesStorageMetadata() for name in objects})
         self._which = which
         self._entry = entry
         self._objects = objects
         self._commit = commit
-        about = dcp_metadata.StorageMeta(checkpoint_id=commit.summary.get("label"), save_id=commit.snapshot)
-        return dcp_metadata.Metadata(found, planner_data=paths, storage_meta=about)
+        storage_meta = dcp_metadata.StorageMeta(
+            checkpoint_id=commit.summary.get("label"), save_id=commit.snapshot
+        )
+        return dcp_metadata.Metadata(descriptions, planner_data=paths, storage_meta=storage_meta)
 
     def set_up_storage_reader(self, metadata: Any, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
         # DCP calls `reset` only for a load that names a checkpoint.
@@ -372,9 +383,9 @@ class Reader(StorageReader):  # type: ignore[misc]
         return replace(plan, storage_data=self._entry.name)
 
     def prepare_global_plan(self, plans: list[Any]) -> list[Any]:
-        found = {plan.storage_data for plan in plans}
-        if len(found) > 1:
-            raise LatestChangedError(evidence=sorted(map(str, found)))
+        entry_names = {plan.storage_data for plan in plans}
+        if len(entry_names) > 1:
+            raise LatestChangedError(evidence=sorted(map(str, entry_names)))
         return plans
 
     def read_data(self, plan: Any, planner: Any) -> Any:
@@ -463,7 +474,8 @@ def _read_subclass(
     entry.read(arrays)
     with parsing(entry.name):
         inner = {
-            name: tensor_of(arrays[one], dtype_named(one.dtype), one.shape) for name, one in pieces.items()
+            name: tensor_of(arrays[piece], dtype_named(piece.dtype), piece.shape)
+            for name, piece in pieces.items()
         }
         torch.save(_subclasses.rebuild(description, inner), file := io.BytesIO())
     file.seek(0)
@@ -472,42 +484,42 @@ def _read_subclass(
 
 def _read_tensors(entry: Entry, targets: Iterable[_Target], planner: Any) -> None:
     """Read into each target's own memory if possible, and otherwise through buffers, in batches."""
-    wanted: dict[Piece, ByteArray] = {}
+    arrays: dict[Piece, ByteArray] = {}
     batch: list[tuple[Any, torch.Tensor, Piece, bool]] = []
     storages: set[int] = set()
-    buffered = 0
+    buffered_bytes = 0
 
     def read_batch() -> None:
-        require_memory(buffered, "loading tensors")
-        entry.read(wanted)
+        require_memory(buffered_bytes, "loading tensors")
+        entry.read(arrays)
         for item, target, piece, in_place in batch:
             if not in_place:
-                _copy_into(target, tensor_of(wanted[piece], dtype_named(piece.dtype), piece.sizes))
+                _copy_into(target, tensor_of(arrays[piece], dtype_named(piece.dtype), piece.sizes))
             if item is not None:
                 planner.commit_tensor(item, target)
-        for collection in (wanted, batch, storages):
+        for collection in (arrays, batch, storages):
             collection.clear()
 
     for piece, resolve, item in targets:
-        if piece in wanted or (buffered and buffered + piece.nbytes > LOAD_BUFFER):
+        if piece in arrays or (buffered_bytes and buffered_bytes + piece.nbytes > LOAD_BUFFER):
             read_batch()
-            buffered = 0
+            buffered_bytes = 0
         target = resolve().detach()
         # Of tied tensors only one: two threads must not decompress into the same memory.
         in_place = _has_layout(target, piece) and target.untyped_storage().data_ptr() not in storages
         if in_place:
             storages.add(target.untyped_storage().data_ptr())
         else:
-            buffered += piece.nbytes
-        wanted[piece] = bytes_of(target) if in_place else np.empty(piece.nbytes, np.uint8)
+            buffered_bytes += piece.nbytes
+        arrays[piece] = bytes_of(target) if in_place else np.empty(piece.nbytes, np.uint8)
         batch.append((item, target, piece, in_place))
     read_batch()
 
 
 def _has_layout(target: torch.Tensor, piece: Piece) -> bool:
-    plain = type(target) is torch.Tensor and not (target.is_conj() or target.is_neg())
-    alike = (dtype_name(target.dtype), tuple(target.shape)) == (piece.dtype, piece.sizes)
-    return bool(plain and alike and target.is_cpu and target.is_contiguous())
+    is_plain = type(target) is torch.Tensor and not (target.is_conj() or target.is_neg())
+    matches_piece = (dtype_name(target.dtype), tuple(target.shape)) == (piece.dtype, piece.sizes)
+    return bool(is_plain and matches_piece and target.is_cpu and target.is_contiguous())
 
 
 def _copy_into(target: torch.Tensor, source: torch.Tensor) -> None:

@@ -35,10 +35,10 @@ def imported_class(module: str, qualname: str) -> Any:
     """
     if type(module) is not str or type(qualname) is not str:
         raise ValueError("a class's name is not text")
-    found = _look_up(module, qualname)
-    if found is None:
-        raise _unfit(module, qualname, "this process has not imported that class")
-    return found
+    kind = _look_up(module, qualname)
+    if kind is None:
+        raise _class_error(module, qualname, "this process has not imported that class")
+    return kind
 
 
 def tag_of(kind: type) -> str | None:
@@ -56,7 +56,7 @@ def check_keys(keys: Iterable[Any]) -> None:
         kind = type(key)
         if kind is str or kind is int:  # nearly all keys, and this runs during a save's stall
             continue
-        if tag_of(kind) and not all(_is_plain(kind, method) for method in ("__hash__", "__eq__")):
+        if tag_of(kind) and not all(_has_builtin_method(kind, method) for method in ("__hash__", "__eq__")):
             raise UnstorableError(f"a {class_name(kind)} as a key or in a set")
         if issubclass(kind, tuple):
             check_keys(tuple.__iter__(key))
@@ -66,7 +66,7 @@ def enum_parts(member: Any) -> list[Any]:
     kind = type(member)
     # A combination of flags has a name such as "A|B", or None.
     is_named = kind.__members__.get(member._name_) is member
-    if not is_named and not _combines(kind):
+    if not is_named and not _is_flag_enum(kind):
         raise UnstorableError(f"a value of {class_name(kind)} that is not among the enum's members")
     return [*_address(kind), member._name_ if is_named else None, member._value_]
 
@@ -76,19 +76,21 @@ def build_enum(parts: list[Any]) -> Any:
     kind = _class_with_tag(module, qualname, "enum")
     if type(name) is str:
         member = getattr_static(kind, "_member_map_").get(name)
-    elif name is None and type(value) is int and _combines(kind):
+    elif name is None and type(value) is int and _is_flag_enum(kind):
         member = _combination(kind, value)
     else:
-        raise _unfit(module, qualname, "that class is no enum of flags here")
+        raise _class_error(module, qualname, "that class is no enum of flags here")
     # The types come first, so that the checkpoint can't choose whose `__eq__` is called.
     if type(member) is not kind or not _is_same(member._value_, value):
-        raise _unfit(module, qualname, f"that enum has no member {name!r:.80} with the stored value here")
+        raise _class_error(
+            module, qualname, f"that enum has no member {name!r:.80} with the stored value here"
+        )
     return member
 
 
 def namedtuple_parts(value: Any) -> list[Any]:
     kind = type(value)
-    _refuse_losses(value, ())
+    _refuse_extra_attributes(value, ())
     return [*_address(kind), list(kind._fields), list(tuple.__iter__(value))]
 
 
@@ -104,7 +106,7 @@ def build_namedtuple(parts: list[Any]) -> Any:
 def dataclass_parts(value: Any) -> list[Any]:
     kind = type(value)
     names = _field_names(kind)
-    _refuse_losses(value, names)
+    _refuse_extra_attributes(value, names)
     unset = [name for name in names if not hasattr(value, name)]
     if unset:
         raise UnstorableError(f"a {class_name(kind)} whose field {unset[0]} is not set")
@@ -122,32 +124,32 @@ def build_dataclass(parts: list[Any]) -> Any:
 
 
 def _look_up(module: str, qualname: str) -> type | None:
-    found: Any = sys.modules.get(module)
+    scope: Any = sys.modules.get(module)
     for name in qualname.split("."):
         # `getattr` would make a lazy module, such as transformers, import the name.
-        found = None if found is None else getattr_static(found, name, None)
-        if not issubclass(type(found), type):
+        scope = None if scope is None else getattr_static(scope, name, None)
+        if not issubclass(type(scope), type):
             return None
-    kind: type = found
+    kind: type = scope
     return kind
 
 
 def _address(kind: type) -> list[str]:
     if _look_up(kind.__module__, kind.__qualname__) is not kind:
         raise UnstorableError(f"a {class_name(kind)}, whose class a load could not find under that name")
-    what = _needs_own_code(kind)
-    if what:
-        raise UnstorableError(f"a {class_name(kind)}, whose class {what}")
+    obstacle = _needs_own_code(kind)
+    if obstacle:
+        raise UnstorableError(f"a {class_name(kind)}, whose class {obstacle}")
     return [kind.__module__, kind.__qualname__]
 
 
 def _class_with_tag(module: str, qualname: str, tag: str) -> Any:
     kind = imported_class(module, qualname)
     if tag_of(kind) != tag:
-        raise _unfit(module, qualname, f"that class is no {tag} here")
-    what = _needs_own_code(kind)
-    if what:
-        raise _unfit(module, qualname, f"that class {what}")
+        raise _class_error(module, qualname, f"that class is no {tag} here")
+    obstacle = _needs_own_code(kind)
+    if obstacle:
+        raise _class_error(module, qualname, f"that class {obstacle}")
     return kind
 
 
@@ -163,13 +165,13 @@ def _needs_own_code(kind: type) -> str:
     if any(type(vars(base).get("__new__")) is type(object.__new__) for base in kind.__mro__[:-1]):
         return "extends a built-in type"
     for name in _field_names(kind):
-        attribute = type(getattr_static(kind, name, None))
-        if attribute is not MemberDescriptorType and hasattr(attribute, "__set__"):
+        attribute_type = type(getattr_static(kind, name, None))
+        if attribute_type is not MemberDescriptorType and hasattr(attribute_type, "__set__"):
             return f"sets the field {name} through a descriptor"
     return ""
 
 
-def _refuse_losses(value: Any, fields: Iterable[str]) -> None:
+def _refuse_extra_attributes(value: Any, fields: Iterable[str]) -> None:
     """Refuse attributes that are no fields. `__post_init__` may have set them, which a load skips."""
     kind = type(value)
     slots = (
@@ -178,23 +180,27 @@ def _refuse_losses(value: Any, fields: Iterable[str]) -> None:
         for name, attribute in vars(base).items()
         if type(attribute) is MemberDescriptorType and hasattr(value, name)
     )
-    others = sorted({*getattr(value, "__dict__", ()), *slots} - {*fields})
-    if others:
-        raise UnstorableError(f"a {class_name(kind)} with the attribute {others[0]}, which is no field")
+    extra_attributes = sorted({*getattr(value, "__dict__", ()), *slots} - {*fields})
+    if extra_attributes:
+        raise UnstorableError(
+            f"a {class_name(kind)} with the attribute {extra_attributes[0]}, which is no field"
+        )
 
 
 def _field_names(kind: Any) -> list[str]:
     return [field.name for field in dataclasses.fields(kind)]
 
 
-def _require_fields(module: str, qualname: str, stored: list[Any], here: Iterable[str]) -> None:
+def _require_fields(module: str, qualname: str, stored: list[Any], current: Iterable[str]) -> None:
     if type(stored) is not list or not all(type(name) is str for name in stored):
         raise ValueError("a field's name is not text")
-    if stored != list(here):
-        raise _unfit(module, qualname, f"that class has the fields {list(here)} here, not {stored!s:.200}")
+    if stored != list(current):
+        raise _class_error(
+            module, qualname, f"that class has the fields {list(current)} here, not {stored!s:.200}"
+        )
 
 
-def _combines(kind: type) -> bool:
+def _is_flag_enum(kind: type) -> bool:
     return issubclass(kind, enum.Flag) and getattr_static(kind, "_member_type_") in (object, int)
 
 
@@ -207,20 +213,20 @@ def _combination(kind: Any, value: int) -> Any:
         return None
 
 
-def _is_same(own: Any, stored: Any) -> bool:
-    if type(own) is not type(stored):
+def _is_same(current: Any, stored: Any) -> bool:
+    if type(current) is not type(stored):
         return False
-    if type(own) in (tuple, list):
-        return len(own) == len(stored) and all(map(_is_same, own, stored))
-    if type(own) in (bool, int, str, bytes):
-        return bool(own == stored)
+    if type(current) in (tuple, list):
+        return len(current) == len(stored) and all(map(_is_same, current, stored))
+    if type(current) in (bool, int, str, bytes):
+        return bool(current == stored)
     # Comparing other values could call their code. The member's name decides for those.
-    return type(own) is not float or repr(own) == repr(stored)
+    return type(current) is not float or repr(current) == repr(stored)
 
 
-def _is_plain(kind: type, method: str) -> bool:
+def _has_builtin_method(kind: type, method: str) -> bool:
     return next(base for base in kind.__mro__ if method in vars(base)) in _PLAIN_HASHERS
 
 
-def _unfit(module: str, qualname: str, what: str) -> StoredClassError:
+def _class_error(module: str, qualname: str, what: str) -> StoredClassError:
     return StoredClassError(name=f"{module:.200}.{qualname:.200}", module=f"{module:.200}", what=what)

@@ -47,11 +47,11 @@ class BackgroundSave:
                     break
                 before_repeat()
                 try:
-                    result = self.run()
-                except BaseException as again:
-                    error = again
+                    metadata = self.run()
+                except BaseException as next_error:
+                    error = next_error
                 else:
-                    future.set_result(result)
+                    future.set_result(metadata)
                     return
             on_failure(error)
             fail(error)
@@ -77,13 +77,13 @@ def background_save() -> BackgroundSave | None:
     return None
 
 
-def _save_of(item: Any) -> BackgroundSave | None:
+def _save_of(work_item: Any) -> BackgroundSave | None:
     try:
         # Python 3.14 keeps the call in a tuple.
         function, arguments, keywords = (
-            item.task if hasattr(item, "task") else (item.fn, item.args, item.kwargs)
+            work_item.task if hasattr(work_item, "task") else (work_item.fn, work_item.args, work_item.kwargs)
         )
-        future = item.future
+        future = work_item.future
     except (AttributeError, TypeError, ValueError):
         return None
     # Any other function may do more after the save, so its future says nothing about the save.

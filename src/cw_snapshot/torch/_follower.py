@@ -118,11 +118,11 @@ def _pairs(targets: Mapping[str, torch.Tensor], update: Update) -> list[tuple[to
     """Return each of the model's tensors or shards with what to copy into it, tied ones once."""
     sources = update.state_dict()
     aliases = update._staged.aliases
-    used = {aliases.get(name, name) for name in targets}
+    used_names = {aliases.get(name, name) for name in targets}
     faults = [
         f"{name} is in the published weights, but not in the model"
         for name in sources
-        if aliases.get(name, name) not in used
+        if aliases.get(name, name) not in used_names
     ][:5]
     pairs = {}
     for name, target in targets.items():
@@ -134,10 +134,12 @@ def _pairs(targets: Mapping[str, torch.Tensor], update: Update) -> list[tuple[to
             faults.append(f"{name} is {list(source.shape)} in the version, {list(target.shape)} in the model")
         else:
             piece = piece_of(name, target, target.dtype)
-            local = local_tensor(target)
-            box = tuple(slice(at, at + size) for at, size in zip(piece.offsets, piece.sizes, strict=True))
-            if local.numel():
-                pairs[id(source), local.data_ptr() or id(local)] = copyable(local, source[box])
+            shard = local_tensor(target)
+            box = tuple(
+                slice(offset, offset + size) for offset, size in zip(piece.offsets, piece.sizes, strict=True)
+            )
+            if shard.numel():
+                pairs[id(source), shard.data_ptr() or id(shard)] = copyable(shard, source[box])
     if faults:
         fix = "apply the update to a model of the published architecture, with no tensors on the meta device."
         raise TensorMismatchError(what=f"the model (version {update.version})", fix=fix, evidence=faults[:10])

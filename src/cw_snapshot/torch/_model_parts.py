@@ -74,24 +74,24 @@ class PeftStateCapture:
         self._buffers: set[str] = set()
         self._digests: dict[str, str] = {}
         """Of the tensors that are left out."""
-        self._marks: dict[str, list[Any]] = {}
+        self._fingerprints: dict[str, list[Any]] = {}
         """Of those among them that are watched for changes."""
 
     def begin(self, model: Any) -> None:
         """Hash the frozen weights. That reads them all, so it belongs before the training."""
         state = model.state_dict(keep_vars=True)
-        buffers = {id(buffer) for buffer in model.buffers()}
-        self._buffers = {name for name, value in state.items() if id(value) in buffers}
-        small = {name for name in self._buffers if state[name].numel() <= _SMALL_BUFFER}
+        buffer_ids = {id(buffer) for buffer in model.buffers()}
+        self._buffers = {name for name, value in state.items() if id(value) in buffer_ids}
+        small_buffers = {name for name in self._buffers if state[name].numel() <= _SMALL_BUFFER}
         trained = {name for name, value in state.items() if getattr(value, "requires_grad", False)}
-        stored = self._restored | small | trained | adapter_tensor_names(model, state)
+        stored_names = self._restored | small_buffers | trained | adapter_tensor_names(model, state)
         frozen = {
             name: value
             for name, value in state.items()
-            if isinstance(value, torch.Tensor) and not (name in stored or name.endswith("_extra_state"))
+            if isinstance(value, torch.Tensor) and not (name in stored_names or name.endswith("_extra_state"))
         }
         self._digests = {name: _digest(tensor) for name, tensor in frozen.items()}
-        self._marks = _marks(frozen)
+        self._fingerprints = _fingerprints(frozen)
         self._has_begun = True
 
     def of(self, model: Any) -> dict[str, Any]:
@@ -112,8 +112,10 @@ class PeftStateCapture:
         """
         state = model.state_dict(keep_vars=True)
         # A parameter that is unfrozen only now has its first value still.
-        wanted = {*saved_names} | adapter_tensor_names(model, state)
-        return {"named": {name: _empty_like(value) for name, value in state.items() if name in wanted}}
+        required_names = {*saved_names} | adapter_tensor_names(model, state)
+        return {
+            "named": {name: _empty_like(value) for name, value in state.items() if name in required_names}
+        }
 
     def restore(self, model: Any, parts: Mapping[str, Any]) -> None:
         # peft's file may have more than the state_dict, such as SHiRA's indexes.
@@ -140,12 +142,14 @@ class PeftStateCapture:
         ]
 
     def _note_changes(self, state: Mapping[str, Any]) -> None:
-        watched = {name: state[name] for name in self._marks}
-        marks = _marks(watched)
-        are_touched = _on_any_shard([marks[name] != self._marks[name] for name in watched], watched.values())
-        self._marks = marks
+        watched = {name: state[name] for name in self._fingerprints}
+        fingerprints = _fingerprints(watched)
+        are_touched = _on_any_shard(
+            [fingerprints[name] != self._fingerprints[name] for name in watched], watched.values()
+        )
+        self._fingerprints = fingerprints
         for name in itertools.compress(watched, are_touched):
-            if name not in self._marks:
+            if name not in self._fingerprints:
                 continue
             has_changed = _digest(state[name]) != self._digests[name]
             if not _on_any_shard([has_changed], watched.values())[0]:
@@ -158,11 +162,13 @@ class PeftStateCapture:
                 "the repository lack them. If a resume needs the change, save it in a callback.",
                 name,
             )
-            self._marks = {name: mark for name, mark in self._marks.items() if name in self._buffers}
+            self._fingerprints = {
+                name: fingerprint for name, fingerprint in self._fingerprints.items() if name in self._buffers
+            }
 
     def _store_from_now(self, name: str) -> None:
         del self._digests[name]
-        self._marks.pop(name, None)
+        self._fingerprints.pop(name, None)
 
 
 def peft_module() -> Any:
@@ -191,8 +197,8 @@ def adapter_state(model: Any, state: Mapping[str, Any], name: str, embeddings: b
 
 def load_adapter_state(model: Any, name: str, file: Mapping[str, Any]) -> list[str]:
     """Undo `adapter_state`, and return the keys for which the model's state_dict has no place."""
-    own = {key.removeprefix(_file_prefix(model)): value for key, value in file.items()}
-    return list(peft_module().set_peft_model_state_dict(model, own, name).unexpected_keys)
+    unprefixed = {key.removeprefix(_file_prefix(model)): value for key, value in file.items()}
+    return list(peft_module().set_peft_model_state_dict(model, unprefixed, name).unexpected_keys)
 
 
 def adapter_tensor_names(model: Any, state: Mapping[str, Any]) -> set[str]:
@@ -227,7 +233,7 @@ def pretrained_files(model: Any) -> tuple[tuple[str, bytes], ...]:
     configs = {"config.json": config}
     if model.can_generate():
         configs["generation_config.json"] = model.generation_config
-    return tuple((name, one.to_json_string().encode()) for name, one in configs.items())
+    return tuple((name, config.to_json_string().encode()) for name, config in configs.items())
 
 
 def _file_prefix(model: Any) -> str:
@@ -265,17 +271,17 @@ def _digest(tensor: torch.Tensor) -> str:
     return hasher.hexdigest()
 
 
-def _marks(tensors: Mapping[str, torch.Tensor]) -> dict[str, list[Any]]:
+def _fingerprints(tensors: Mapping[str, torch.Tensor]) -> dict[str, list[Any]]:
     """Return a cheap sign of each tensor's changes: torch's count of them, and some elements.
 
     torch does not count a change through `.data`, which is how peft merges an adapter.
     """
-    marks: dict[str, list[Any]] = {}
+    fingerprints: dict[str, list[Any]] = {}
     groups: dict[Any, list[tuple[str, torch.Tensor]]] = {}
     for name, tensor in tensors.items():
         # Quantized weights may be buffers, which DDP overwrites in each step. Each save would hash them.
         is_packed = tensor.dim() > 1 and not tensor.is_floating_point()
-        marks[name] = [0 if is_packed or tensor.is_inference() else tensor._version]
+        fingerprints[name] = [0 if is_packed or tensor.is_inference() else tensor._version]
         for part in _plain_parts(tensor):
             if part.numel():
                 groups.setdefault((part.device, part.dtype), []).append((name, _sample(part)))
@@ -283,8 +289,8 @@ def _marks(tensors: Mapping[str, torch.Tensor]) -> dict[str, list[Any]]:
     for group in groups.values():
         rows = bytes_of(torch.cat([sample for _, sample in group]).cpu()).reshape(len(group), -1)
         for (name, _), row in zip(group, rows, strict=True):
-            marks[name].append(row.tobytes())
-    return marks
+            fingerprints[name].append(row.tobytes())
+    return fingerprints
 
 
 def _sample(tensor: torch.Tensor) -> torch.Tensor:

@@ -118,7 +118,10 @@ class Publisher:
         if facts.names != engine_names.EngineNames():
             self._files[engine_names.FILE] = facts.names.encode()
         self._in_float32 = facts.in_float32
-        self._keep_dtype = (*_ROUTER_BIASES, *([keep_dtype] if isinstance(keep_dtype, str) else keep_dtype))
+        self._keep_patterns = (
+            *_ROUTER_BIASES,
+            *([keep_dtype] if isinstance(keep_dtype, str) else keep_dtype),
+        )
         self._keeps_dtype: dict[str, bool] = {}
         """By name, so that the patterns are matched once."""
         self._group = group
@@ -186,8 +189,8 @@ class Publisher:
             unmerged = engine_names.unmerged_adapter_name(state, self._files)
             if unmerged:
                 raise UnmergedAdapterError(name=unmerged)
-        cast = self._names_to_cast(state)
-        dtypes = {name: self._dtype if name in cast else tensor.dtype for name, tensor in state.items()}
+        cast_names = self._names_to_cast(state)
+        dtypes = {name: self._dtype if name in cast_names else tensor.dtype for name, tensor in state.items()}
         return [piece_of(name, state[name], dtype) for name, dtype in dtypes.items()], dtypes
 
     def _names_to_cast(self, state: Mapping[str, torch.Tensor]) -> set[str]:
@@ -195,9 +198,9 @@ class Publisher:
             return set()
         width = self._dtype.itemsize
         floats = {name: tensor for name, tensor in state.items() if tensor.is_floating_point()}
-        wide = sum(tensor.numel() for tensor in floats.values() if tensor.itemsize > width)
+        wide_elements = sum(tensor.numel() for tensor in floats.values() if tensor.itemsize > width)
         # In a model that is mostly narrow already, somebody has chosen to keep the wide tensors.
-        if 2 * wide < sum(tensor.numel() for tensor in floats.values()):
+        if 2 * wide_elements < sum(tensor.numel() for tensor in floats.values()):
             names = [name for name, tensor in floats.items() if tensor.itemsize == width]
         else:
             names = [name for name, tensor in floats.items() if tensor.itemsize >= width]
@@ -205,14 +208,14 @@ class Publisher:
 
     def _is_kept(self, name: str) -> bool:
         if name not in self._keeps_dtype:
-            by_pattern = any(fnmatchcase(name, pattern) for pattern in self._keep_dtype)
+            by_pattern = any(fnmatchcase(name, pattern) for pattern in self._keep_patterns)
             self._keeps_dtype[name] = by_pattern or any(re.search(part, name) for part in self._in_float32)
         return self._keeps_dtype[name]
 
     def _make_writer(self, state: Mapping[str, torch.Tensor]) -> VersionWriter:
         if self._group is None and any(isinstance(tensor, DTensor) for tensor in state.values()):
-            waiting = "publish waits for the other ranks: with DTensors, every rank must call it"
-            warning = threading.Timer(_PATIENCE_SECONDS, _log.warning, [waiting])
+            message = "publish waits for the other ranks: with DTensors, every rank must call it"
+            warning = threading.Timer(_PATIENCE_SECONDS, _log.warning, [message])
             warning.start()
             try:
                 self._group = dist.new_group(backend="gloo")
@@ -276,7 +279,7 @@ def _read_files(files: _FilePath | Mapping[str, bytes] | None) -> dict[str, byte
         return dict(files or {})
     try:
         paths = [
-            one for one in Path(files).expanduser().iterdir() if is_small_file(one.name) and one.is_file()
+            path for path in Path(files).expanduser().iterdir() if is_small_file(path.name) and path.is_file()
         ]
         if sum(path.stat().st_size for path in paths) > MAX_FILES_SIZE:
             raise too_large

@@ -30,9 +30,9 @@ def optimizer_arguments(optimizers: Iterable[Any]) -> dict[str, object]:
         for name in ("lr", "weight_decay", "betas", "eps", "momentum"):
             arguments[f"optimizers.{number}.{name}"] = defaults.get(name)
         # A group may have a rate of its own, which a scheduler notes before it changes that.
-        for at, group in enumerate(optimizer.param_groups):
+        for group_number, group in enumerate(optimizer.param_groups):
             if "initial_lr" in group:
-                arguments[f"optimizers.{number}.groups.{at}.initial_lr"] = group["initial_lr"]
+                arguments[f"optimizers.{number}.groups.{group_number}.initial_lr"] = group["initial_lr"]
     return arguments
 
 
@@ -54,28 +54,32 @@ def check_resume(
     :param is_main: whether this rank is the one that logs.
     :raises OtherRunError: the run would end at once, with another run's model.
     """
-    which = f"{label} of {name} ({id_})"
+    checkpoint = f"{label} of {name} ({id_})"
     # An argument that only one side has comes from another version of a library.
     differences = [
-        f"{argument} was {value} and is {current[argument]}"
-        for argument, value in (saved or {}).items()
-        if current.get(argument, value) != value
+        f"{argument} was {saved_text} and is {current[argument]}"
+        for argument, saved_text in (saved or {}).items()
+        if current.get(argument, saved_text) != saved_text
     ]
     if differences and is_finished:
-        raise OtherRunError(which=which, differences="; ".join(differences))
+        raise OtherRunError(which=checkpoint, differences="; ".join(differences))
     if not is_main:
         return
     # Without a handler Python shows only warnings, and most training scripts set up none.
     level = logging.INFO if _log.hasHandlers() else logging.WARNING
     _log.log(
-        level, "Resuming %s at step %d.%s", which, step, " No step is left to train." if is_finished else ""
+        level,
+        "Resuming %s at step %d.%s",
+        checkpoint,
+        step,
+        " No step is left to train." if is_finished else "",
     )
     if differences:
         _log.warning(
             "This run resumes %s, which was saved with other arguments: %s. The optimizer goes on with its "
             "saved settings, and new checkpoints replace that run's. If it is meant to be a new run, "
             "give it a name of its own in the repository.",
-            which,
+            checkpoint,
             "; ".join(differences),
         )
 
@@ -87,7 +91,7 @@ def _text(value: object) -> str:
         # A parser gives 3.0 where a script has 3.
         return repr(value) if isinstance(value, str) else str(value).removesuffix(".0")
     if isinstance(value, Mapping):
-        return "{" + ", ".join(sorted(f"{key}: {_text(item)}" for key, item in value.items())) + "}"
+        return "{" + ", ".join(sorted(f"{key}: {_text(member)}" for key, member in value.items())) + "}"
     if isinstance(value, list | tuple):
         return "[" + ", ".join(map(_text, value)) + "]"
     return type(value).__name__  # its repr may have an address

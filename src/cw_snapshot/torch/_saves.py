@@ -110,10 +110,10 @@ os.register_at_fork(after_in_child=saves.cache_clear)
 
 def _causes(error: BaseException) -> list[str]:
     failures = error.failures if isinstance(error, CheckpointException) else {}
-    first: dict[str, int] = {}
+    first_rank_by_cause: dict[str, int] = {}
     for rank, (cause, _) in sorted(failures.items()):
-        first.setdefault(" ".join(f"{type(cause).__name__}: {cause}".split()), rank)
-    return [f"rank {rank}: {text}" for text, rank in first.items()][:5] or [
+        first_rank_by_cause.setdefault(" ".join(f"{type(cause).__name__}: {cause}".split()), rank)
+    return [f"rank {rank}: {text}" for text, rank in first_rank_by_cause.items()][:5] or [
         f"{type(error).__name__}: {error}"
     ]
 
@@ -226,10 +226,10 @@ class StagedState(Mapping[str, Any]):
             self._state = {}
             self._begin_save()
             try:
-                late = self._late.collect() if self._late else {}
+                late_entries = self._late.collect() if self._late else {}
                 if self._error:
                     raise self._error
-                self._state = {**self._build(self._copied.result()), **late}
+                self._state = {**self._build(self._copied.result()), **late_entries}
             except Exception as error:
                 # The Writer raises it in a step whose errors DCP tells the other ranks.
                 self._save.error = error
@@ -255,43 +255,48 @@ def _capture(key: str, value: Any, tensors: dict[str, torch.Tensor]) -> _Build:
             tuple(shard.metadata.shard_offsets): _capture_tensor(key, shard.tensor, tensors)
             for shard in value.local_shards()
         }
-        return lambda copies: _StagedShards.of(value, {at: build(copies) for at, build in shards.items()})
+        return lambda copies: _StagedShards.of(
+            value, {offsets: build(copies) for offsets, build in shards.items()}
+        )
     if isinstance(value, torch.Tensor):
         flat = flatten(key, value)
         if flat:
             return _capture_subclass(key, value, flat, tensors)
-        local = _capture_tensor(key, value, tensors)
+        build_local = _capture_tensor(key, value, tensors)
         if isinstance(value, DTensor):
             spec = value._spec
-            return lambda copies: DTensor(local(copies), spec, requires_grad=False)
-        return local
+            return lambda copies: DTensor(build_local(copies), spec, requires_grad=False)
+        return build_local
     prefix = key and f"{key}."
     if isinstance(value, Mapping):
-        fields = {name: _capture(f"{prefix}{name}", one, tensors) for name, one in value.items()}
+        fields = {name: _capture(f"{prefix}{name}", child, tensors) for name, child in value.items()}
         return lambda copies: {name: build(copies) for name, build in fields.items()}
     if isinstance(value, list) and any(issubclass(kind, _CONTAINERS) for kind in set(map(type, value))):
-        items = [_capture(f"{prefix}{at}", one, tensors) for at, one in enumerate(value)]
-        return lambda copies: [build(copies) for build in items]
+        member_builders = [_capture(f"{prefix}{index}", child, tensors) for index, child in enumerate(value)]
+        return lambda copies: [build(copies) for build in member_builders]
     return partial(lambda encoded, _: decode_value(encoded), encode_value(key, value))
 
 
-def _capture_tensor(key: str, given: torch.Tensor, tensors: dict[str, torch.Tensor]) -> _Build:
-    local = checked_local_tensor(key, given)
+def _capture_tensor(key: str, tensor: torch.Tensor, tensors: dict[str, torch.Tensor]) -> _Build:
+    local = checked_local_tensor(key, tensor)
     # The shards of a ShardedTensor have one key.
     name = f"{key} ({len(tensors)})" if key in tensors else key
-    tensors[name], dtype, shape = given, local.dtype, local.shape
+    tensors[name], dtype, shape = tensor, local.dtype, local.shape
     return lambda copies: tensor_of(copies[name], dtype, shape)
 
 
 def _capture_subclass(
-    key: str, given: torch.Tensor, flat: FlattenedSubclass, tensors: dict[str, torch.Tensor]
+    key: str, tensor: torch.Tensor, flat: FlattenedSubclass, tensors: dict[str, torch.Tensor]
 ) -> _Build:
-    inner = {name: _capture_tensor(f"{key}.{name}", one, tensors) for name, one in flat.inner.items()}
+    inner = {
+        name: _capture_tensor(f"{key}.{name}", inner_tensor, tensors)
+        for name, inner_tensor in flat.inner.items()
+    }
 
     def build(copies: Mapping[str, ByteArray]) -> torch.Tensor:
-        copied = replace(flat, inner={name: one(copies) for name, one in inner.items()})
+        copied = replace(flat, inner={name: build_inner(copies) for name, build_inner in inner.items()})
         # A rank has a single shard, at whichever offsets DCP finds.
-        return _StagedShards.of(given, defaultdict(lambda: copied))
+        return _StagedShards.of(tensor, defaultdict(lambda: copied))
 
     return build
 

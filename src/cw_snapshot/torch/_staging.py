@@ -53,12 +53,12 @@ def local_tensor(tensor: torch.Tensor) -> torch.Tensor:
         return tensor
     names, context = tensor.__tensor_flatten__()
     parts = [getattr(tensor, name) for name in names]
-    alike = [part for part in parts if (part.shape, part.dtype) == (tensor.shape, tensor.dtype)]
+    same_form = [part for part in parts if (part.shape, part.dtype) == (tensor.shape, tensor.dtype)]
     # What else a wrapper holds may be a scale. torchao's for float8 training holds only caches and options.
     module = type(tensor).__module__
     is_quantized = module.startswith(("torchao.optim.", "torchao.quantization."))
-    only_marks = (len(parts) == 1 and not context) or (module.startswith("torchao.") and not is_quantized)
-    return alike[0] if len(alike) == 1 and only_marks else tensor
+    is_marker = (len(parts) == 1 and not context) or (module.startswith("torchao.") and not is_quantized)
+    return same_form[0] if len(same_form) == 1 and is_marker else tensor
 
 
 def bytes_of(tensor: torch.Tensor) -> ByteArray:
@@ -120,37 +120,41 @@ class Staging:
         :raises HostMemoryError: there is no room for the copy.
         """
         self._wait()
-        places: dict[Key, int] = {}
-        seen: dict[Hashable, int] = {}
+        buffer_indexes: dict[Key, int] = {}
+        index_by_identity: dict[Hashable, int] = {}
         sources: list[tuple[Key, torch.Tensor, torch.Tensor]] = []
         layout = []
-        for key, given in tensors.items():
-            source = local_tensor(given)
+        for key, tensor in tensors.items():
+            source = local_tensor(tensor)
             form = dtypes.get(key, source.dtype) if dtypes else source.dtype, source.shape
             view = source.dtype, source.stride(), source.is_conj(), source.is_neg()
             # A subclass may have no address.
-            places[key] = seen.setdefault((source.data_ptr() or id(source), form, view), len(sources))
-            if places[key] == len(sources):
-                sources.append((key, given, source))
+            buffer_indexes[key] = index_by_identity.setdefault(
+                (source.data_ptr() or id(source), form, view), len(sources)
+            )
+            if buffer_indexes[key] == len(sources):
+                sources.append((key, tensor, source))
                 layout.append(form)
         self._allocate(layout, pinned=any(source.is_cuda for _, _, source in sources))
 
-        owned = _owned_by_optimizers() if self.defer else {}
-        now: list[_Copy] = []
-        later: list[_Copy] = []
-        for (key, given, source), (_, buffer) in zip(sources, self._buffers, strict=True):
-            deferred = 0 < source.numel() <= owned.get(source.data_ptr(), 0) and not given.is_inference()
-            (later if deferred else now).append(_Copy(key, given, source, buffer))
+        optimizer_sizes = _owned_by_optimizers() if self.defer else {}
+        immediate_copies: list[_Copy] = []
+        deferred_copies: list[_Copy] = []
+        for (key, tensor, source), (_, buffer) in zip(sources, self._buffers, strict=True):
+            deferred = (
+                0 < source.numel() <= optimizer_sizes.get(source.data_ptr(), 0) and not tensor.is_inference()
+            )
+            (deferred_copies if deferred else immediate_copies).append(_Copy(key, tensor, source, buffer))
         # On a GPU these are only queued, but before whatever the caller queues next.
-        _copy_all(now)
+        _copy_all(immediate_copies)
         streams = {}
         for device in {source.device for _, _, source in sources if source.is_cuda}:
             if device not in self._streams:
                 self._streams[device] = torch.cuda.Stream(device)
             streams[device] = self._streams[device]
             streams[device].wait_stream(torch.cuda.current_stream(device))
-        arrays = {key: self._buffers[place][0] for key, place in places.items()}
-        self._copying = _BackgroundCopy(later, streams, arrays)
+        arrays = {key: self._buffers[index][0] for key, index in buffer_indexes.items()}
+        self._copying = _BackgroundCopy(deferred_copies, streams, arrays)
         return self._copying.done
 
     def raise_before_next_copy(self, *, alone: bool) -> None:
@@ -198,22 +202,24 @@ class Staging:
             self._pinned = pinned
         arrays = [self._memory[start : start + size] for start, size in zip(starts, sizes, strict=False)]
         with torch.inference_mode(False):
-            self._buffers = [(one, tensor_of(one, *form)) for one, form in zip(arrays, layout, strict=True)]
+            self._buffers = [
+                (array, tensor_of(array, *form)) for array, form in zip(arrays, layout, strict=True)
+            ]
         self._layout = layout
 
 
 class _BackgroundCopy:
     """A thread that copies tensors; those of a GPU on a side stream."""
 
-    def __init__(self, copies: list[_Copy], streams: dict[torch.device, Any], result: Any) -> None:
+    def __init__(self, copies: list[_Copy], streams: dict[torch.device, Any], arrays: Any) -> None:
         self.done: Future[Any] = Future()
         self.done.set_running_or_notify_cancel()
-        self._versions = [(one.key, one.given, one.given._version) for one in copies]
+        self._versions = [(copy.key, copy.given, copy.given._version) for copy in copies]
         self._changed: list[Any] = []
         self._events: dict[torch.device, Any] = {}
         self._queued = threading.Event()
         self._lock = threading.Lock()
-        threading.Thread(target=self._run, args=(copies, streams, result), name="cw-snapshot staging").start()
+        threading.Thread(target=self._run, args=(copies, streams, arrays), name="cw-snapshot staging").start()
 
     def allow_changes(self) -> None:
         """Return when the caller may change the tensors. For a GPU's, its stream waits and not the caller."""
@@ -224,7 +230,7 @@ class _BackgroundCopy:
         for device, event in self._events.items():
             torch.cuda.current_stream(device).wait_event(event)
 
-    def _run(self, copies: list[_Copy], streams: dict[torch.device, Any], result: Any) -> None:
+    def _run(self, copies: list[_Copy], streams: dict[torch.device, Any], arrays: Any) -> None:
         try:
             self._queue(copies, streams)
             for event in self._events.values():
@@ -235,7 +241,7 @@ class _BackgroundCopy:
         except BaseException as error:
             self.done.set_exception(error)
         else:
-            self.done.set_result(result)
+            self.done.set_result(arrays)
 
     def _queue(self, copies: list[_Copy], streams: dict[torch.device, Any]) -> None:
         try:
@@ -243,9 +249,9 @@ class _BackgroundCopy:
                 # A new thread would otherwise make a context on the first GPU.
                 torch.cuda.set_device(device)
                 with torch.cuda.stream(stream):
-                    _copy_all([one for one in copies if one.source.device == device])
+                    _copy_all([copy for copy in copies if copy.source.device == device])
                 self._events[device] = stream.record_event(torch.cuda.Event(blocking=True))
-            _copy_all([one for one in copies if not one.source.is_cuda])
+            _copy_all([copy for copy in copies if not copy.source.is_cuda])
         finally:
             self._queued.set()
 
@@ -259,7 +265,7 @@ class _BackgroundCopy:
 def _copy_all(copies: list[_Copy]) -> None:
     """Copy in few calls, since each must get the GIL back from the training."""
     for cuda in (True, False):
-        pairs = [copyable(one.buffer, one.source) for one in copies if one.source.is_cuda == cuda]
+        pairs = [copyable(copy.buffer, copy.source) for copy in copies if copy.source.is_cuda == cuda]
         if pairs:
             # A copy that does not block casts on the GPU.
             with torch.no_grad():
@@ -305,11 +311,11 @@ def _owned_by_optimizers() -> dict[int, int]:
                     continue
                 state = optimizer.state.get(parameter)
                 tensors += [parameter, *(state.values() if isinstance(state, dict) else ())]
-    plain = (local_tensor(one) for one in tensors if isinstance(one, torch.Tensor))
+    local_tensors = (local_tensor(tensor) for tensor in tensors if isinstance(tensor, torch.Tensor))
     return {
-        one.data_ptr(): one.numel()
-        for one in plain
-        if type(one) in (torch.Tensor, torch.nn.Parameter) and one.layout is torch.strided
+        tensor.data_ptr(): tensor.numel()
+        for tensor in local_tensors
+        if type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
     }
 
 

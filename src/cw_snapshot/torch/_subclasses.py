@@ -75,10 +75,11 @@ class FlattenedSubclass:
         context = self.context
         if class_name(self.kind) in _BLOCKWISE:
             # The context of 4-bit state has the shard's shape.
-            whole = [
-                torch.Size(shape) if isinstance(one, tuple | list) else one for one in decode_value(context)
+            whole_context = [
+                torch.Size(shape) if isinstance(part, tuple | list) else part
+                for part in decode_value(context)
             ]
-            context = encode_value(name, whole)
+            context = encode_value(name, whole_context)
         inner = [[attribute, f"{name}.{attribute}"] for attribute in self.inner]
         return StoredSubclass(
             self.kind.__module__, self.kind.__qualname__, self.dtype, [*shape], context, inner
@@ -94,7 +95,7 @@ class FlattenedSubclass:
             piece = Piece.of_whole(f"{name}.{attribute}", dtype_name(tensor.dtype), tensor.shape)
             if self.sizes != shape:
                 self._require_rows(shape)
-                piece = piece if attribute == _TABLE else self._among_rows(piece, shape[0], offsets[0])
+                piece = piece if attribute == _TABLE else self._locate_in_whole(piece, shape[0], offsets[0])
             pieces[piece] = tensor
         return pieces
 
@@ -106,7 +107,7 @@ class FlattenedSubclass:
                 "block-quantized state that is sharded along another dimension than the first"
             )
 
-    def _among_rows(self, piece: Piece, rows: int, first_row: int) -> Piece:
+    def _locate_in_whole(self, piece: Piece, rows: int, first_row: int) -> Piece:
         length, uneven_end = divmod(piece.sizes[0] * rows, self.sizes[0])
         start, uneven_start = divmod(piece.sizes[0] * first_row, self.sizes[0])
         if uneven_start or uneven_end:
@@ -114,18 +115,18 @@ class FlattenedSubclass:
         return replace(piece, shape=(length, *piece.shape[1:]), offsets=(start, *piece.offsets[1:]))
 
 
-def flatten(key: str, given: Any) -> FlattenedSubclass | None:
+def flatten(key: str, value: Any) -> FlattenedSubclass | None:
     """Take apart a subclass, or this rank's shard of a DTensor around a subclass. None for anything else.
 
     :raises UnsupportedValueError: its context or an inner tensor can't be stored.
     """
-    if isinstance(given, FlattenedSubclass):
-        return given
-    local = local_tensor(given) if isinstance(given, torch.Tensor) else None
+    if isinstance(value, FlattenedSubclass):
+        return value
+    local = local_tensor(value) if isinstance(value, torch.Tensor) else None
     if local is None or not hasattr(local, "__tensor_unflatten__") or hasattr(local, "trigger_wait"):
         return None
     # A subclass with an address has elements of its own, which its inner tensors don't show.
-    if isinstance(local, DTensor) or local.data_ptr() or unsupported_sharding(given):
+    if isinstance(local, DTensor) or local.data_ptr() or unsupported_sharding(value):
         return None
     attributes, context = local.__tensor_flatten__()
     inner = {}
@@ -152,7 +153,7 @@ def stored_form(
     except UnstorableError as error:
         raise UnsupportedShardsError(key=name, what=str(error)) from None
     if any(offsets):
-        return None, {piece: one for piece, one in pieces.items() if piece.name != f"{name}.{_TABLE}"}
+        return None, {piece: tensor for piece, tensor in pieces.items() if piece.name != f"{name}.{_TABLE}"}
     return flat.describe(name, shape), pieces
 
 
@@ -162,13 +163,13 @@ def description_in(encoded: Any) -> StoredSubclass | None:
         return None
     if type(encoded[_TAG]) is not list or len(encoded[_TAG]) != len(StoredSubclass._fields):
         raise ValueError("a tensor subclass is not described by six parts")
-    found = StoredSubclass(*encoded[_TAG])
-    pairs = _is_list_of(list, found.inner) and all(
-        _is_list_of(str, one) and len(one) == 2 for one in found.inner
+    description = StoredSubclass(*encoded[_TAG])
+    pairs = _is_list_of(list, description.inner) and all(
+        _is_list_of(str, one) and len(one) == 2 for one in description.inner
     )
-    if not (pairs and _is_list_of(str, list(found[:3])) and _is_list_of(int, found.shape)):
+    if not (pairs and _is_list_of(str, list(description[:3])) and _is_list_of(int, description.shape)):
         raise ValueError("a part of a tensor subclass's description has the wrong type")
-    return found
+    return description
 
 
 def pieces_to_fill(
@@ -181,7 +182,7 @@ def pieces_to_fill(
     shape = tuple(target.shape)
     flat = flatten(name, target)
     here = flat.describe(name, shape) if flat else None
-    if flat is None or here is None or _essence(here) != _essence(stored):
+    if flat is None or here is None or _comparable(here) != _comparable(stored):
         found = here or f"a {type(local_tensor(target)).__name__} of the shape {list(shape)}"
         raise _mismatch(name, stored, found)
     offsets = (0,) * len(shape)
@@ -203,15 +204,15 @@ def pieces_to_rebuild(name: str, stored: StoredSubclass, tensors: Mapping[str, P
     if stored.kind not in _BLOCKWISE or names_a_class(stored.context):
         raise _mismatch(name, stored, "no tensor")
     imported_class(stored.module, stored.qualname)
-    if not all(tensor in tensors for _, tensor in stored.inner):
+    if not all(tensor_name in tensors for _, tensor_name in stored.inner):
         raise ValueError(f"an inner tensor of {name[:200]!r} is missing")
-    return {attribute: tensors[tensor] for attribute, tensor in stored.inner}
+    return {attribute: tensors[tensor_name] for attribute, tensor_name in stored.inner}
 
 
 def rebuild(stored: StoredSubclass, inner: Mapping[str, torch.Tensor]) -> torch.Tensor:
     """Return the subclass around the tensors that `pieces_to_rebuild` has named."""
     kind = imported_class(stored.module, stored.qualname)
-    strides = [math.prod(stored.shape[at + 1 :]) for at in range(len(stored.shape))]
+    strides = [math.prod(stored.shape[axis + 1 :]) for axis in range(len(stored.shape))]
     try:
         return kind.__tensor_unflatten__(inner, decode_value(stored.context), stored.shape, strides)
     except (AssertionError, TypeError, LookupError, ArithmeticError, RuntimeError) as error:
@@ -219,22 +220,22 @@ def rebuild(stored: StoredSubclass, inner: Mapping[str, torch.Tensor]) -> torch.
 
 
 def _is_list_of(kind: type, value: Any) -> bool:
-    return type(value) is list and all(type(one) is kind for one in value)
+    return type(value) is list and all(type(member) is kind for member in value)
 
 
-def _essence(description: StoredSubclass) -> StoredSubclass:
+def _comparable(description: StoredSubclass) -> StoredSubclass:
     """Leave out the dtype that blockwise state only appears to have, which torchao's views change."""
     if description.kind not in _BLOCKWISE or type(description.context) is not list:
         return description
-    context = [one for one in description.context if not (type(one) is dict and "torch.dtype" in one)]
+    context = [part for part in description.context if not (type(part) is dict and "torch.dtype" in part)]
     return description._replace(dtype="", context=context)
 
 
-def _mismatch(name: str, stored: object, found: object) -> TensorMismatchError:
+def _mismatch(name: str, stored: object, in_state: object) -> TensorMismatchError:
     return TensorMismatchError(
         what=f"the state's {name}, which was saved as a tensor subclass",
         fix="load into tensors of the saved class and settings. For quantized optimizer state, use the saved "
         "optimizer and block size, and a number of ranks at which each shard is quantized as at the save. "
         "The number of ranks that saved the state always fits.",
-        evidence=[f"stored: {stored!s:.400}", f"in the state: {found!s:.400}"],
+        evidence=[f"stored: {stored!s:.400}", f"in the state: {in_state!s:.400}"],
     )

@@ -57,8 +57,8 @@ def _model_on_meta(transformers: Any, config: Mapping[str, Any]) -> Any:
     """Return None for a model whose code is not in transformers. Such code saves the names that it has."""
     if config.get("model_type") not in transformers.CONFIG_MAPPING:
         return None
-    parsed = transformers.CONFIG_MAPPING[config["model_type"]].from_dict(dict(config))
-    kinds = (getattr(transformers, name, None) for name in config.get("architectures") or ())
-    build = next(filter(None, kinds), transformers.AutoModelForCausalLM.from_config)
+    model_config = transformers.CONFIG_MAPPING[config["model_type"]].from_dict(dict(config))
+    model_classes = (getattr(transformers, name, None) for name in config.get("architectures") or ())
+    build = next(filter(None, model_classes), transformers.AutoModelForCausalLM.from_config)
     with torch.device("meta"), torch.random.fork_rng(devices=()):
-        return build(parsed)
+        return build(model_config)

@@ -139,7 +139,7 @@ def _encode(value: Any) -> Any:
     if (kind is int and abs(value) < _EXACT_INTEGERS) or (kind is float and math.isfinite(value)):
         return value
     if kind is list:
-        return [_encode(one) for one in value]
+        return [_encode(member) for member in value]
     if isinstance(value, torch.Tensor):
         kind = torch.Tensor
     elif isinstance(value, np.generic):
@@ -154,15 +154,15 @@ def _encode(value: Any) -> Any:
 
 def _decode(encoded: Any) -> Any:
     if type(encoded) is list:
-        return [_decode(one) for one in encoded]
+        return [_decode(member) for member in encoded]
     if type(encoded) is dict:
         ((tag, parts),) = encoded.items()
-        form = _TYPES[tag]
+        value_type = _TYPES[tag]
         decoded = _decode(parts)
         if names_a_class(parts):
-            _check_depth(parts, form.depth)
-            _classes.check_keys(form.keys(decoded))
-        return form.build(decoded)
+            _check_depth(parts, value_type.depth)
+            _classes.check_keys(value_type.keys(decoded))
+        return value_type.build(decoded)
     return encoded
 
 
@@ -171,11 +171,11 @@ def _check_depth(parts: Any, depth: int | None) -> None:
     if depth is None or (depth and type(parts) is dict):
         raise ValueError("a value stands where its container's structure belongs")
     if depth and type(parts) is list:
-        for one in parts:
-            _check_depth(one, depth - 1)
+        for part in parts:
+            _check_depth(part, depth - 1)
 
 
-def _firsts(pairs: list[Any]) -> list[Any]:
+def _keys_of(pairs: list[Any]) -> list[Any]:
     return [key for key, _ in pairs]
 
 
@@ -262,15 +262,15 @@ _TYPES = {
     "deque": _ValueType(
         deque, lambda value: [list(value), value.maxlen], lambda parts: deque([*parts[0]], parts[1]), 2
     ),
-    "dict": _ValueType(dict, _pairs, dict, 2, _firsts),
-    "OrderedDict": _ValueType(OrderedDict, _pairs, OrderedDict, 2, _firsts),
-    "Counter": _ValueType(Counter, _pairs, lambda pairs: Counter(dict(pairs)), 2, _firsts),
+    "dict": _ValueType(dict, _pairs, dict, 2, _keys_of),
+    "OrderedDict": _ValueType(OrderedDict, _pairs, OrderedDict, 2, _keys_of),
+    "Counter": _ValueType(Counter, _pairs, lambda pairs: Counter(dict(pairs)), 2, _keys_of),
     "defaultdict": _ValueType(
         defaultdict,
         _defaultdict_parts,
         lambda parts: defaultdict(_FACTORIES[parts[0]], parts[1]),
         3,
-        lambda parts: _firsts(parts[1]),
+        lambda parts: _keys_of(parts[1]),
     ),
     "Namespace": _ValueType(Namespace, vars, lambda fields: Namespace(**_attributes(fields)), 0),
     "SimpleNamespace": _ValueType(
@@ -294,5 +294,5 @@ _TYPES = {
     "namedtuple": _ValueType(None, _classes.namedtuple_parts, _classes.build_namedtuple, 2),
     "dataclass": _ValueType(None, _classes.dataclass_parts, _classes.build_dataclass, 3),
 }
-_TAGS = {one.kind: tag for tag, one in _TYPES.items() if one.kind}
-_NAMING_TAGS = {tag for tag, one in _TYPES.items() if not one.kind}
+_TAGS = {value_type.kind: tag for tag, value_type in _TYPES.items() if value_type.kind}
+_NAMING_TAGS = {tag for tag, value_type in _TYPES.items() if not value_type.kind}

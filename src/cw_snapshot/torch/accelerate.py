@@ -121,7 +121,7 @@ class RepositoryCheckpointer:
         self._cursor = ResumableLoader(loader, position, replay=replay)
         if self._check_resume:
             # Only now is the run's end known. The load has logged the rest.
-            self._check_resume(is_finished=self._agree(self._cursor.has_finished(count)), is_main=False)
+            self._check_resume(is_finished=self._rank0_value(self._cursor.has_finished(count)), is_main=False)
         return self._epochs(self._cursor, count, save_every)
 
     def save_state(self, label: str | None = None) -> None:
@@ -153,10 +153,10 @@ class RepositoryCheckpointer:
             if files:
                 state["pretrained_files"] = files
         else:
-            state = {name: one for name, one in state.items() if isinstance(one, DTensor)}
+            state = {name: tensor for name, tensor in state.items() if isinstance(tensor, DTensor)}
         state.update(hook_files)
         # In a tuple, so that DCP takes the dict for one value.
-        state[f"{_OUTLINE}.{accelerator.process_index}"] = (self._own_values(prepared),)
+        state[f"{_OUTLINE}.{accelerator.process_index}"] = (self._rank_values(prepared),)
         self._saving = start_save(self._writer, state, label or self._default_label(), self._group)
         self._saved_steps = self.step
         self._check_first_save(prepared)
@@ -178,20 +178,20 @@ class RepositoryCheckpointer:
         if self._cursor is not None:
             raise UsageError(what="A load would not move the running epochs: call load_state before epochs.")
         prepared = self._prepared()
-        self._arguments = self._agree(self._arguments or arguments_of(self._accelerator, prepared))
-        which: str | None = self._agree(checkpoint_id or self._reader.find())
-        if which is None:
+        self._arguments = self._rank0_value(self._arguments or arguments_of(self._accelerator, prepared))
+        chosen_id: str | None = self._rank0_value(checkpoint_id or self._reader.find())
+        if chosen_id is None:
             if self._accelerator.is_main_process:
                 _log.info("%s has no checkpoint, so the run starts from its beginning.", self._name)
             self._states.begin(prepared)
             self._layout_at_load = PreparedLayout.of(prepared)
         else:
-            self._reader.reset(which)
+            self._reader.reset(chosen_id)
             stored = self._reader.read_metadata()
             self._load(prepared, stored, restart_epoch=restart_epoch, accept_other_base=accept_other_base)
-            which = stored.storage_meta.save_id
+            chosen_id = stored.storage_meta.save_id
         self._has_loaded = True
-        return which
+        return chosen_id
 
     def wait(self) -> None:
         """Return when the last save is durable, or raise its failure. Call this before `end_training`."""
@@ -252,19 +252,19 @@ class RepositoryCheckpointer:
         return prepared
 
     def _number_of(self, loader: Any) -> int:
-        for number, one in enumerate(self._prepared().loaders):
-            if one is loader:
+        for number, prepared_loader in enumerate(self._prepared().loaders):
+            if prepared_loader is loader:
                 return number
         raise UsageError(what="epochs needs the data loader that accelerator.prepare has returned.")
 
-    def _agree(self, value: Any) -> Any:
+    def _rank0_value(self, value: Any) -> Any:
         """Return rank 0's value. A rank that decided otherwise would leave the others waiting."""
-        chosen = [value]
+        message = [value]
         if self._group is not None:
-            dist.broadcast_object_list(chosen, src=0, group=self._group)
-        return chosen[0]
+            dist.broadcast_object_list(message, src=0, group=self._group)
+        return message[0]
 
-    def _own_values(self, prepared: PreparedObjects) -> dict[str, Any]:
+    def _rank_values(self, prepared: PreparedObjects) -> dict[str, Any]:
         accelerator = self._accelerator
         device = self._accelerator.device
         where = self._loaded_position
@@ -283,19 +283,19 @@ class RepositoryCheckpointer:
             "devices": {},
             "loaders": [
                 (
-                    one.iteration,
-                    loaders.own_generator_states(one),
-                    one.state_dict() if loaders.is_stateful(one) else None,
+                    loader.iteration,
+                    loaders.own_generator_states(loader),
+                    loader.state_dict() if loaders.is_stateful(loader) else None,
                 )
-                for one in prepared.loaders
+                for loader in prepared.loaders
             ],
             "position": None,
         }
         if device.type != "cpu":
             values["devices"] = {device.type: torch.get_device_module(device).get_rng_state(device)}
         if where:
-            division = BatchSharding.of(prepared.loaders[where[0]], accelerator.num_processes)
-            values["position"] = (where[0], tuple(where[1]), tuple(division))
+            sharding = BatchSharding.of(prepared.loaders[where[0]], accelerator.num_processes)
+            values["position"] = (where[0], tuple(where[1]), tuple(sharding))
         return values
 
     def _load(
@@ -310,46 +310,48 @@ class RepositoryCheckpointer:
                 "the repository."
             )
         is_new_rank = f"{_OUTLINE}.{accelerator.process_index}" not in entries
-        own_key = f"{_OUTLINE}.{0 if is_new_rank else accelerator.process_index}"
-        values = load_flat(self._reader, stored, {}, self._group, lambda name: name in (_OUTLINE, own_key))
+        rank_key = f"{_OUTLINE}.{0 if is_new_rank else accelerator.process_index}"
+        values = load_flat(self._reader, stored, {}, self._group, lambda name: name in (_OUTLINE, rank_key))
         outline, places, versions, progress = values[_OUTLINE]
-        (own,) = values[own_key]
+        (rank_values,) = values[rank_key]
         if progress["counts"] != prepared.counts():
             raise mismatch(label, [f"saved: {progress['counts']}", f"prepared: {prepared.counts()}"])
         same_ranks = progress["ranks"] == accelerator.num_processes
-        position = self._position_in(prepared, own, same_ranks=same_ranks, restart_epoch=restart_epoch)
-        which = (self._name, label, stored.storage_meta.save_id, progress["steps"])
+        position = self._position_in(
+            prepared, rank_values, same_ranks=same_ranks, restart_epoch=restart_epoch
+        )
+        checkpoint = (self._name, label, stored.storage_meta.save_id, progress["steps"])
         self._check_resume = partial(
-            check_resume, *which, saved=progress.get("arguments"), current=self._arguments
+            check_resume, *checkpoint, saved=progress.get("arguments"), current=self._arguments
         )
         self._check_resume(is_finished=False, is_main=accelerator.is_main_process)
 
         # A new rank keeps its generators as they were seeded: rank 0's would repeat rank 0's dropout.
-        random_state = loaders.host_random_state() if is_new_rank else own["random"]
+        random_state = loaders.host_random_state() if is_new_rank else rank_values["random"]
         self._run_load_hooks(stored, label, has_files=progress.get("has_run_hooks", False))
         targets = self._states.targets(prepared, outline, places, entries, label)
         tensors = load_flat(self._reader, stored, targets, self._group, places.__contains__)
         nested = put_together(outline, places, tensors)
         self._states.restore(prepared, nested, versions)
-        other_frozen = self._agree(self._states.other_frozen(prepared, nested))
+        other_frozen = self._rank0_value(self._states.other_frozen(prepared, nested))
         if other_frozen and not accept_other_base:
             raise OtherBaseModelError(label=label, names=", ".join(other_frozen[:5]))
         for number, (loader, (epoch, generators, state)) in enumerate(
-            zip(prepared.loaders, own["loaders"], strict=True)
+            zip(prepared.loaders, rank_values["loaders"], strict=True)
         ):
             loader.set_epoch(epoch)
             loaders.set_own_generator_states(loader, generators)
             is_in_epochs = position is not None and position[0] == number
             if state is not None and not (is_in_epochs or restart_epoch):
                 loader.load_state_dict(state)
-        accelerator.step = own["accumulated"]
+        accelerator.step = rank_values["accumulated"]
         self._steps = progress["steps"]
         self._saved_steps = self._steps
         self._loaded_position = position
         loaders.set_host_random_state(random_state)
-        if accelerator.device.type in own["devices"] and not is_new_rank:
+        if accelerator.device.type in rank_values["devices"] and not is_new_rank:
             device = accelerator.device
-            torch.get_device_module(device).set_rng_state(own["devices"][device.type], device)
+            torch.get_device_module(device).set_rng_state(rank_values["devices"][device.type], device)
 
     def _run_load_hooks(self, stored: Any, label: str, *, has_files: bool) -> None:
         accelerator = self._accelerator
@@ -367,24 +369,26 @@ class RepositoryCheckpointer:
         state_hooks.run_load_hooks(accelerator, load_flat(self._reader, stored, {}, None, keys.__contains__))
 
     def _position_in(
-        self, prepared: PreparedObjects, own: dict[str, Any], *, same_ranks: bool, restart_epoch: bool
+        self, prepared: PreparedObjects, rank_values: dict[str, Any], *, same_ranks: bool, restart_epoch: bool
     ) -> tuple[int, LoaderPosition] | None:
         """Return the saved position for this run's loader. Refuse before anything is loaded."""
-        for loader, (_, _, state) in zip(prepared.loaders, own["loaders"], strict=True):
+        for loader, (_, _, state) in zip(prepared.loaders, rank_values["loaders"], strict=True):
             fits = (state is not None) == loaders.is_stateful(loader) and (same_ranks or state is None)
             if not (fits or restart_epoch):
                 raise UsageError(
                     what="The state of a stateful data loader fits only a stateful loader on the saved "
                     "number of ranks. Pass restart_epoch=True to load_state, which leaves that state out."
                 )
-        if own["position"] is None:
+        if rank_values["position"] is None:
             return None
-        number, position, division = own["position"]
+        number, position, sharding = rank_values["position"]
         if restart_epoch:
             return number, LoaderPosition(LoaderPosition(*position).epoch)
         loader = prepared.loaders[number]
-        here = BatchSharding.of(loader, self._accelerator.num_processes)
-        return number, loaders.moved(LoaderPosition(*position), BatchSharding(*division), here, loader)
+        current_sharding = BatchSharding.of(loader, self._accelerator.num_processes)
+        return number, loaders.moved(
+            LoaderPosition(*position), BatchSharding(*sharding), current_sharding, loader
+        )
 
 
 def _refuse_unsupported(accelerator: Any) -> None:

@@ -84,8 +84,8 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
     def latest(self) -> str | None:
         """Return the id of the newest checkpoint, for `ckpt_path`. None if there is none."""
         self.teardown()
-        found: str | None = Reader(self._series.repository, self._name).find()
-        return found
+        latest_id: str | None = Reader(self._series.repository, self._name).find()
+        return latest_id
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out the connections: `ddp_spawn` sends the Trainer to new processes."""
@@ -120,11 +120,11 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
         pending = self._pending
         self._pending = []
         self._saving = None
-        files = self.__dict__.pop("_files", None)
-        if files:  # a fork would not have its thread
-            files.shutdown()
-        for one in pending:
-            one.result()
+        file_thread = self.__dict__.pop("_files", None)
+        if file_thread:  # a fork would not have its thread
+            file_thread.shutdown()
+        for future in pending:
+            future.result()
         Writer(self._series.repository, self._name).wait()
 
     # --- private ------------------------------------------------------------------------------
@@ -144,9 +144,9 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
         if storage_options is not None:
             raise UsageError(what="A checkpoint in a repository takes no storage_options: leave them out.")
         self.teardown()
-        first = group is None or group.rank() == 0
+        is_rank0 = group is None or group.rank() == 0
         outline, places, state = take_apart(checkpoint, reserved=[_OUTLINE, _ARGUMENTS])
-        if first:
+        if is_rank0:
             state[_OUTLINE] = (outline, places, getattr(checkpoint.get("state_dict"), "_metadata", None))
             trainer = _calling_trainer("save_checkpoint")
             if trainer:
@@ -154,8 +154,8 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
         defer = self._defer and not _averages_weights(checkpoint)
         writer = Writer(self._series.repository, self._name, defer=defer)
         self._saving = saving = start_save(writer, state, PurePath(path).name, group)
-        if first:
-            self._pending.append(self._files.submit(self._point, os.fspath(path), saving))
+        if is_rank0:
+            self._pending.append(self._files.submit(self._write_pointer, os.fspath(path), saving))
         # Others go on to load the checkpoint, to copy it, or to have Slurm requeue the job.
         if not _is_periodic_save():
             self.teardown()
@@ -182,17 +182,19 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
         _check_resumed_fit(name, stored.storage_meta, checkpoint, arguments)
         return checkpoint
 
-    def _point(self, path: str, saving: Future[Any]) -> None:
+    def _write_pointer(self, path: str, saving: Future[Any]) -> None:
         """Make `path` name the new checkpoint, and delete the one that it named before."""
         if saving.exception():  # the Writer raises it
             return
-        files = get_filesystem(path)
-        before = _read_pointer(path)
-        part = f"{path}.part"
-        files.makedirs(files._parent(path), exist_ok=True)
-        files.pipe_file(part, encode_pointer(_POINTER_SCHEMA, SnapshotRef(self._name, saved_id(saving))))
-        files.mv(part, path)
-        self._delete(before)
+        file_system = get_filesystem(path)
+        replaced_ref = _read_pointer(path)
+        temporary = f"{path}.part"
+        file_system.makedirs(file_system._parent(path), exist_ok=True)
+        file_system.pipe_file(
+            temporary, encode_pointer(_POINTER_SCHEMA, SnapshotRef(self._name, saved_id(saving)))
+        )
+        file_system.mv(temporary, path)
+        self._delete(replaced_ref)
 
     def _remove(self, path: str, replacement: Future[Any] | None) -> None:
         if replacement is None or not replacement.exception():
@@ -235,11 +237,11 @@ class RepositoryModelParallelStrategy(ModelParallelStrategy):  # type: ignore[mi
     def load_checkpoint(self, checkpoint_path: _FilePath, weights_only: bool | None = None) -> Any:
         path = self.broadcast(checkpoint_path)
         optimizers = self.optimizers if self.lightning_module.trainer.state.fn == "fit" else []
-        own = {
+        current_state = {
             "state_dict": self.lightning_module_state_dict(),
-            "optimizer_states": [self.optimizer_state(one) for one in optimizers],
+            "optimizer_states": [self.optimizer_state(optimizer) for optimizer in optimizers],
         }
-        shards = {name: one for name, one in take_apart(own)[2].items() if isinstance(one, DTensor)}
+        shards = {name: one for name, one in take_apart(current_state)[2].items() if isinstance(one, DTensor)}
         checkpoint = self.checkpoint_io._load(path, shards, self._saves_group)
         if checkpoint is None:
             return super().load_checkpoint(path, **_load_options(weights_only))
@@ -301,7 +303,7 @@ def _arguments_of(trainer: Any) -> dict[str, str]:
 
 
 def _check_resumed_fit(
-    name: str, about: Any, checkpoint: Mapping[str, Any], saved: dict[str, str] | None
+    name: str, storage_meta: Any, checkpoint: Mapping[str, Any], saved: dict[str, str] | None
 ) -> None:
     """Compare the runs if this load is for `fit(ckpt_path=...)`. Any script may test or tune a checkpoint."""
     trainer = _calling_trainer("_restore_modules_and_callbacks")
@@ -311,8 +313,8 @@ def _check_resumed_fit(
     limits = ((step, trainer.max_steps), (_trained_epochs(checkpoint), trainer.max_epochs))
     check_resume(
         name,
-        about.checkpoint_id,
-        about.save_id,
+        storage_meta.checkpoint_id,
+        storage_meta.save_id,
         step,
         saved=saved,
         current=trainer.strategy.broadcast(_arguments_of(trainer)),
@@ -344,7 +346,7 @@ def _averages_weights(checkpoint: Mapping[str, Any]) -> bool:
 
 def _read_pointer(path: str) -> SnapshotRef | None:
     """Return the checkpoint that the file names. None if there is no such file, or it is Lightning's own."""
-    files = get_filesystem(path)
-    if not files.isfile(path) or files.cat_file(path, 0, len(_POINTER_START)) != _POINTER_START:
+    file_system = get_filesystem(path)
+    if not file_system.isfile(path) or file_system.cat_file(path, 0, len(_POINTER_START)) != _POINTER_START:
         return None
-    return decode_pointer(files.cat_file(path))
+    return decode_pointer(file_system.cat_file(path))

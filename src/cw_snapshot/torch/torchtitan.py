@@ -79,11 +79,11 @@ class RepositoryCheckpointManager(CheckpointManager):  # type: ignore[misc]
         self._series = Series(config.repository, config.name, EntryKind.CHECKPOINT, key_file=config.key_file)
         self._keep_last: int | None = config.keep_latest_k or None
         self._defer = config.defer
-        own = copy(config)
+        base_config = copy(config)
         # The Writer has pinned buffers and retention of its own, and nothing in the folder is ours to delete.
-        own.async_mode = "disabled" if config.async_mode == "disabled" else "async"
-        own.keep_latest_k = 0
-        super().__init__(own, **components)
+        base_config.async_mode = "disabled" if config.async_mode == "disabled" else "async"
+        base_config.keep_latest_k = 0
+        super().__init__(base_config, **components)
         self._writer(exempt=False)  # from now on, optimizers are noted at their steps
         # A checkpointer is given only its own part of the configuration. The training's state has all of it.
         whole_config = getattr(self.states.get(TRAIN_STATE), "config", None)
@@ -148,7 +148,7 @@ class RepositoryCheckpointManager(CheckpointManager):  # type: ignore[misc]
         reader.reset(id_)
         stored = reader.read_metadata()
         values = load_flat(reader, stored, {}, None, lambda name: name == _ARGUMENTS)
-        (saved,) = values.get(_ARGUMENTS, (None,))
+        (saved_arguments,) = values.get(_ARGUMENTS, (None,))
         label = stored.storage_meta.checkpoint_id or id_
         step = (self._parse_step(label) or 0) if loads_step else 0
         check_resume(
@@ -156,12 +156,14 @@ class RepositoryCheckpointManager(CheckpointManager):  # type: ignore[misc]
             label,
             id_,
             step,
-            saved=saved,
+            saved=saved_arguments,
             current=self._arguments,
             is_finished=self._training is not None and step >= self._training.steps,
             is_main=not dist.is_initialized() or dist.get_rank() == 0,
         )
 
     def _writer(self, exempt: bool) -> Writer:
-        kind = _PinningWriter if exempt else Writer
-        return kind(self._series.repository, self._series.name, keep_last=self._keep_last, defer=self._defer)
+        writer_class = _PinningWriter if exempt else Writer
+        return writer_class(
+            self._series.repository, self._series.name, keep_last=self._keep_last, defer=self._defer
+        )

@@ -108,7 +108,9 @@ def has_begun_early(loader: Any) -> bool:
 def own_generator_states(loader: Any) -> tuple[Any, ...]:
     """Return the seed of the loader's seedable sampler or None, and the states of the loader's generators."""
     seed = _sampler_of(loader).initial_seed if _is_seedable(loader) else None
-    return seed, tuple(None if one is None else one.get_state() for one in _generators_of(loader))
+    return seed, tuple(
+        None if generator is None else generator.get_state() for generator in _generators_of(loader)
+    )
 
 
 def set_own_generator_states(loader: Any, states: tuple[Any, ...]) -> None:
@@ -150,24 +152,28 @@ class BatchSharding(NamedTuple):
         return cls(ranks, len(loader.dataset), total_batch_size(loader), shuffler)
 
 
-def moved(position: LoaderPosition, saved: BatchSharding, here: BatchSharding, loader: Any) -> LoaderPosition:
+def moved(
+    position: LoaderPosition, saved: BatchSharding, current: BatchSharding, loader: Any
+) -> LoaderPosition:
     """Return the position for a loader that may divide the data in another way than the saved one did."""
-    if saved == here or not position.batches:
+    if saved == current or not position.batches:
         return position
-    if saved.shuffler != here.shuffler:
+    if saved.shuffler != current.shuffler:
         raise UsageError(
             what=f"The saved epoch got its order from a {saved.shuffler}, and this loader has a "
-            f"{here.shuffler}. {_RESTART} With use_seedable_sampler=True in accelerate's "
+            f"{current.shuffler}. {_RESTART} With use_seedable_sampler=True in accelerate's "
             "DataLoaderConfiguration, one process and several processes have the same order."
         )
-    same_data = saved.samples is not None and saved.samples == here.samples
-    if is_stateful(loader) or not (same_data and saved.samples_per_batch and here.samples_per_batch):
+    same_data = saved.samples is not None and saved.samples == current.samples
+    if is_stateful(loader) or not (same_data and saved.samples_per_batch and current.samples_per_batch):
         raise UsageError(
-            what=f"The position in the epoch was saved for {saved}, and does not fit {here}. {_RESTART}"
+            what=f"The position in the epoch was saved for {saved}, and does not fit {current}. {_RESTART}"
         )
-    batches, repeated = divmod(position.batches * saved.samples_per_batch, here.samples_per_batch)
-    if repeated:
-        _log.warning("The batches have another size than at the save, so %d samples are repeated.", repeated)
+    batches, repeated_samples = divmod(position.batches * saved.samples_per_batch, current.samples_per_batch)
+    if repeated_samples:
+        _log.warning(
+            "The batches have another size than at the save, so %d samples are repeated.", repeated_samples
+        )
     if not batches:
         return LoaderPosition(position.epoch)
     return position._replace(batches=min(batches, len(loader)), digest=None)
@@ -236,7 +242,7 @@ class ResumableLoader:
     def _resumed(self) -> Iterator[Any]:
         loader = self.loader
         position = self.position
-        at_save = generator_states(loader)
+        states_at_save = generator_states(loader)
         skipped = position.skippable_batches()
         source = loader
         if skipped and position.loader_state is not None:
@@ -255,21 +261,21 @@ class ResumableLoader:
         self._recent_states.append(position.loader_state)
         set_generator_states(loader, position.at_start)
         batches: Iterator[Any] = iter(source)
-        before = {
+        states_before_batch = {
             position.batches - 1: position.before_previous_fetch,
             position.batches: position.before_fetch,
         }
-        for count in range(skipped + 1, position.batches + 1):
+        for batch_number in range(skipped + 1, position.batches + 1):
             # The first fetch draws the epoch's order, from the generators of the epoch's start.
-            if before.get(count) and count > skipped + 1:
-                set_host_random_state(before[count][0])
+            if states_before_batch.get(batch_number) and batch_number > skipped + 1:
+                set_host_random_state(states_before_batch[batch_number][0])
             batch = next(batches, self)
             if batch is self:
                 raise UsageError(
                     what=f"The loader ends before batch {position.batches}, the saved position. {_RESTART}"
                 )
             self._note_state()
-        set_generator_states(loader, at_save)
+        set_generator_states(loader, states_at_save)
         self._check_last_batch(batch, has_skipped=skipped > 0)
         return batches
 
@@ -342,6 +348,6 @@ def _is_seedable(loader: Any) -> bool:
 
 def _generators_of(loader: Any) -> list[torch.Generator | None]:
     # A seedable sampler seeds its generator anew in each epoch.
-    of_sampler = None if _is_seedable(loader) else getattr(_sampler_of(loader), "generator", None)
-    found = loader.generator, of_sampler, getattr(loader, "synchronized_generator", None)
-    return [one if isinstance(one, torch.Generator) else None for one in found]
+    sampler_generator = None if _is_seedable(loader) else getattr(_sampler_of(loader), "generator", None)
+    candidates = loader.generator, sampler_generator, getattr(loader, "synchronized_generator", None)
+    return [candidate if isinstance(candidate, torch.Generator) else None for candidate in candidates]

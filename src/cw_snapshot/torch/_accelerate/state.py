@@ -46,7 +46,7 @@ class PreparedObjects(NamedTuple):
         ):
             raise unsupported("FSDP1")
         return cls(
-            [accelerator.unwrap_model(one, keep_torch_compile=False) for one in accelerator._models],
+            [accelerator.unwrap_model(model, keep_torch_compile=False) for model in accelerator._models],
             accelerator._optimizers,
             accelerator._schedulers,
             accelerator._custom_objects,
@@ -77,19 +77,19 @@ class PreparedStateAccess:
 
     def begin(self, prepared: PreparedObjects) -> None:
         """Hash the frozen weights of new models with adapters, so that no save has to."""
-        for at, model in enumerate(prepared.models):
-            if at not in self._captures and _adapter_names(model):
-                self._capture_of(at).begin(model)
+        for index, model in enumerate(prepared.models):
+            if index not in self._captures and _adapter_names(model):
+                self._capture_of(index).begin(model)
 
     def capture(self, prepared: PreparedObjects) -> dict[str, Any]:
         nested = _nest(
-            self._capture_of(at).of(model) if _adapter_names(model) else {"model": model.state_dict()}
-            for at, model in enumerate(prepared.models)
+            self._capture_of(index).of(model) if _adapter_names(model) else {"model": model.state_dict()}
+            for index, model in enumerate(prepared.models)
         )
         for kind, objects in prepared.besides_models().items():
-            nested[kind] = [one.state_dict() for one in objects]
-        for at, optimizer in enumerate(prepared.optimizers):
-            _refuse_other_shards(f"optimizers.{at}", optimizer, nested["optimizers"][at])
+            nested[kind] = [stateful.state_dict() for stateful in objects]
+        for index, optimizer in enumerate(prepared.optimizers):
+            _refuse_other_shards(f"optimizers.{index}", optimizer, nested["optimizers"][index])
         return nested
 
     def targets(
@@ -104,9 +104,16 @@ class PreparedStateAccess:
 
         :raises TensorMismatchError: the models have other tensors than the checkpoint.
         """
-        wanted = [self._wanted(at, model, _parts_of(outline, at)) for at, model in enumerate(prepared.models)]
-        targets = take_apart(_nest(wanted))[2]
-        roots = {("models", at, part) if at else (part,) for at, parts in enumerate(wanted) for part in parts}
+        required_parts = [
+            self._required_parts(index, model, _parts_of(outline, index))
+            for index, model in enumerate(prepared.models)
+        ]
+        targets = take_apart(_nest(required_parts))[2]
+        roots = {
+            ("models", index, part) if index else (part,)
+            for index, parts in enumerate(required_parts)
+            for part in parts
+        }
         saved = {name for name, place in places.items() if place[:1] in roots or place[:3] in roots}
         faults = [f"the model lacks {name}" for name in sorted(saved - {*targets})]
         for name, tensor in targets.items():
@@ -122,36 +129,36 @@ class PreparedStateAccess:
 
     def restore(self, prepared: PreparedObjects, nested: Mapping[str, Any], versions: list[Any]) -> None:
         """:param versions: for each model, what `module_versions` gave at the save."""
-        for at, model in enumerate(prepared.models):
-            parts = _parts_of(nested, at)
+        for index, model in enumerate(prepared.models):
+            parts = _parts_of(nested, index)
             if "named" in parts:
-                self._capture_of(at).restore(model, parts)
+                self._capture_of(index).restore(model, parts)
             else:
-                _load_model(model, parts, versions[at])
+                _load_model(model, parts, versions[index])
         for kind, objects in prepared.besides_models().items():
-            for one, state in zip(objects, nested[kind], strict=True):
-                one.load_state_dict(state)
+            for stateful, state in zip(objects, nested[kind], strict=True):
+                stateful.load_state_dict(state)
 
     def other_frozen(self, prepared: PreparedObjects, nested: Mapping[str, Any]) -> list[str]:
         """After `restore`, return the names of the frozen weights that the saved run had otherwise."""
         names = []
-        for at, model in enumerate(prepared.models):
-            parts = _parts_of(nested, at)
+        for index, model in enumerate(prepared.models):
+            parts = _parts_of(nested, index)
             if "frozen" in parts:
-                names += self._capture_of(at).other_frozen(model, parts["frozen"])
+                names += self._capture_of(index).other_frozen(model, parts["frozen"])
         return names
 
-    def _capture_of(self, at: int) -> Any:
+    def _capture_of(self, index: int) -> Any:
         # accelerate's own save has the frozen weights, and so has their changes.
-        return self._captures.setdefault(at, _hugging_face().PeftStateCapture(store_changed=True))
+        return self._captures.setdefault(index, _hugging_face().PeftStateCapture(store_changed=True))
 
-    def _wanted(self, at: int, model: Any, saved: Mapping[str, Any]) -> Mapping[str, Any]:
+    def _required_parts(self, index: int, model: Any, saved: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the parts that the checkpoint must have of the model."""
         state = model.state_dict()
         if not _adapter_names(model):
             return {"model": state}
         if "named" in saved:
-            return dict(self._capture_of(at).targets(model, saved["named"]))
+            return dict(self._capture_of(index).targets(model, saved["named"]))
         # Release a357bd17 stored peft's file, and beside it only these parts.
         buffers = {name: state[name] for name, _ in model.named_buffers() if name in state}
         return {**_hugging_face().AdapterCapture().of(model), "buffers": buffers}
@@ -162,13 +169,13 @@ def _nest(models: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
     return {**parts.pop(0, {}), "models": parts}
 
 
-def _parts_of(nested: Mapping[str, Any], at: int) -> Any:
-    return nested["models"][at] if at else nested
+def _parts_of(nested: Mapping[str, Any], index: int) -> Any:
+    return nested["models"][index] if index else nested
 
 
 def module_versions(nested: Mapping[str, Any]) -> list[Any]:
     """Return what torch keeps beside each model's state_dict. `take_apart` does not store that."""
-    return [getattr(one.get("model"), "_metadata", None) for one in (nested, *nested["models"].values())]
+    return [getattr(parts.get("model"), "_metadata", None) for parts in (nested, *nested["models"].values())]
 
 
 def pretrained_files(prepared: PreparedObjects) -> tuple[tuple[str, bytes], ...]:
@@ -212,13 +219,13 @@ def _load_model(model: Any, parts: Mapping[str, Any], versions: Any) -> None:
 
 def _refuse_other_shards(key: str, optimizer: Any, state: Mapping[str, Any]) -> None:
     """Refuse state that a load could not give back to its rank: only the parameter tells the sharding."""
-    for at, parameter in enumerate(parameters_of(optimizer)):
+    for index, parameter in enumerate(parameters_of(optimizer)):
         if not isinstance(parameter, DTensor):
             continue
-        for name, one in take_apart(state["state"].get(at, {}))[2].items():
+        for name, one in take_apart(state["state"].get(index, {}))[2].items():
             if one.dim() and not (isinstance(one, DTensor) and one.shape == parameter.shape):
                 raise UnsupportedValueError(
-                    key=f"{key}.state.{at}.{name}", what="a tensor that is not sharded like its parameter"
+                    key=f"{key}.state.{index}.{name}", what="a tensor that is not sharded like its parameter"
                 )
 
 
@@ -226,20 +233,20 @@ def _optimizer_shards(
     prepared: PreparedObjects, places: Mapping[str, Place], stored: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return an empty shard for each stored tensor of a sharded parameter. A new optimizer has no state."""
-    parameters = [dict(enumerate(parameters_of(one))) for one in prepared.optimizers]
+    parameters = [dict(enumerate(parameters_of(optimizer))) for optimizer in prepared.optimizers]
     shards = {}
     for name, place in places.items():
         if place[0] != "optimizers" or place[2] != "state":
             continue
         parameter = parameters[place[1]].get(place[3])
-        about = stored[name]
+        description = stored[name]
         if not isinstance(parameter, DTensor):
             continue
-        if not isinstance(about, TensorStorageMetadata):
+        if not isinstance(description, TensorStorageMetadata):
             shards[name] = _quantized_state(prepared.optimizers[place[1]].optimizer, parameter)[place[4]]
-        elif about.size == parameter.shape:
-            shards[name] = torch.empty_like(parameter, dtype=about.properties.dtype)
-        elif about.size:
+        elif description.size == parameter.shape:
+            shards[name] = torch.empty_like(parameter, dtype=description.properties.dtype)
+        elif description.size:
             raise mismatch(name, [f"{name} can't be sharded like its parameter"])
     return shards
 

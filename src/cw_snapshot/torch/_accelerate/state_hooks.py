@@ -47,8 +47,8 @@ def file_keys(stored: Iterable[str], rank: int) -> set[str]:
     else the lowest rank's.
     """
     keys = sorted(key for key in stored if key.startswith(_PREFIX))
-    own = [key for key in keys if key.startswith(f"{_PREFIX}{rank}.")]
-    by_path = {_path_of(key): key for key in (*reversed(keys), *own)}
+    own_keys = [key for key in keys if key.startswith(f"{_PREFIX}{rank}.")]
+    by_path = {_path_of(key): key for key in (*reversed(keys), *own_keys)}
     return set(by_path.values())
 
 

@@ -67,12 +67,12 @@ class CallbackFiles:
         """Note that this rank's callbacks have run."""
         listed = self._listed
         self._ready.set()
-        late = [] if listed is None else list(folders.stamps(self._folder, but=listed))
-        if late:
+        late_files = [] if listed is None else list(folders.stamps(self._folder, but=listed))
+        if late_files:
             _log.warning(
                 "The repository lacks %s of %s: the save had to go on before a callback wrote it. Put that "
                 "callback before those that wait for the checkpoint or take minutes.",
-                late[0],
+                late_files[0],
                 self._folder,
             )
 
@@ -80,9 +80,9 @@ class CallbackFiles:
         self._wait_for_callbacks()
         names = []
         if self._stored is not None:
-            new = folders.stamps(self._folder, but=self._stored)
-            self._listed = {**self._stored, **new}
-            names = list(new)
+            new_files = folders.stamps(self._folder, but=self._stored)
+            self._listed = {**self._stored, **new_files}
+            names = list(new_files)
         if self._group is not None:
             # On a shared file system, every node sees the files of all.
             of_rank_0 = [names]

@@ -40,8 +40,8 @@ FileStamp = tuple[int, int]
 
 
 def step_of(label: str) -> int | None:
-    found = _LABEL.fullmatch(label)
-    return int(found[1]) if found else None
+    match = _LABEL.fullmatch(label)
+    return int(match[1]) if match else None
 
 
 def is_stock(folder: Path) -> bool:
@@ -55,9 +55,11 @@ def is_ours(folder: Path) -> bool:
 
 
 def newest_stock(output_dir: Path) -> Path | None:
-    steps = {step_of(one.name): one for one in output_dir.glob("checkpoint-*") if is_stock(one)}
-    newest = max((step for step in steps if step is not None), default=None)
-    return None if newest is None else steps[newest]
+    folders_by_step = {
+        step_of(folder.name): folder for folder in output_dir.glob("checkpoint-*") if is_stock(folder)
+    }
+    newest = max((step for step in folders_by_step if step is not None), default=None)
+    return None if newest is None else folders_by_step[newest]
 
 
 def create(folder: Path) -> None:
@@ -101,10 +103,10 @@ def remove_interrupted(output_dir: Path, step: int) -> None:
 
 
 def write_pointer(folder: Path, ref: SnapshotRef) -> None:
-    part = folder / f".{_POINTER}.{secrets.token_hex(4)}"
+    temporary = folder / f".{_POINTER}.{secrets.token_hex(4)}"
     with suppress(FileNotFoundError):  # somebody has removed the folder; the entry counts
-        part.write_bytes(encode_pointer(_POINTER_SCHEMA, ref))
-        part.replace(folder / _POINTER)
+        temporary.write_bytes(encode_pointer(_POINTER_SCHEMA, ref))
+        temporary.replace(folder / _POINTER)
 
 
 def read_pointer(folder: Path) -> SnapshotRef | None:
@@ -132,16 +134,16 @@ def stamps(folder: Path, but: Mapping[str, FileStamp]) -> dict[str, FileStamp]:
 
 def read_files(folder: Path, names: Collection[str], *, with_state: bool) -> tuple[tuple[str, bytes], ...]:
     """Return the files that the Trainer and its subclasses have written, by their paths in the folder."""
-    others = {name: folder / name for name in names}
-    if sum(path.stat().st_size for path in others.values()) > _MOST_FILE_BYTES:
+    paths = {name: folder / name for name in names}
+    if sum(path.stat().st_size for path in paths.values()) > _MOST_FILE_BYTES:
         raise UsageError(
             what=f"The Trainer's subclass has written more than {_MOST_FILE_BYTES >> 20} MiB into {folder}: "
-            f"{', '.join(list(others)[:5])}. Only smaller files are stored with a checkpoint. Keep large "
+            f"{', '.join(list(paths)[:5])}. Only smaller files are stored with a checkpoint. Keep large "
             "tensors in the model's or the optimizer's state_dict."
         )
     if with_state:
-        others[STATE_FILE] = folder / STATE_FILE
-    return tuple((name, path.read_bytes()) for name, path in others.items())
+        paths[STATE_FILE] = folder / STATE_FILE
+    return tuple((name, path.read_bytes()) for name, path in paths.items())
 
 
 def place_for(folder: Path, name: str) -> Path:
@@ -156,9 +158,9 @@ def write_files(folder: Path, files: Mapping[str, bytes | memoryview]) -> None:
     for name, data in files.items():
         path = place_for(folder, name)
         # A file that exists must be whole, whoever is killed or writes it too.
-        part = path.with_name(f".cw-snapshot.{secrets.token_hex(4)}")
-        part.write_bytes(data)
-        part.replace(path)
+        temporary = path.with_name(f".cw-snapshot.{secrets.token_hex(4)}")
+        temporary.write_bytes(data)
+        temporary.replace(path)
 
 
 class CheckpointRotation:
@@ -173,12 +175,12 @@ class CheckpointRotation:
         """Return the label of each of the Trainer's entries by id, oldest first."""
         series = self._series
         ids = series.ids()
-        for found in series.newest_first([one for one in ids if one not in self._labels]):
-            if isinstance(found, Commit):
-                self._labels[found.snapshot] = str(found.summary.get("label"))
-        bad = {ref.snapshot for ref in bad_snapshots(series.repository, series.name)}
-        labels = {one: self._labels.get(one, "") for one in ids if one not in bad}
-        return {one: label for one, label in labels.items() if step_of(label) is not None}
+        for entry in series.newest_first([id_ for id_ in ids if id_ not in self._labels]):
+            if isinstance(entry, Commit):
+                self._labels[entry.snapshot] = str(entry.summary.get("label"))
+        bad_ids = {ref.snapshot for ref in bad_snapshots(series.repository, series.name)}
+        labels = {id_: self._labels.get(id_, "") for id_ in ids if id_ not in bad_ids}
+        return {id_: label for id_, label in labels.items() if step_of(label) is not None}
 
 
 def kept(entries: Mapping[str, str], limit: int | None, best: str | None) -> dict[str, str]:
@@ -191,6 +193,6 @@ def kept(entries: Mapping[str, str], limit: int | None, best: str | None) -> dic
         newest_first.setdefault(label, id_)
     if not limit or limit < 0:
         return newest_first
-    protected = [label for at, label in enumerate(newest_first) if at == 0 or label == best]
+    protected = [label for index, label in enumerate(newest_first) if index == 0 or label == best]
     others = [label for label in newest_first if label not in protected]
     return {label: newest_first[label] for label in protected + others[: max(limit - len(protected), 0)]}

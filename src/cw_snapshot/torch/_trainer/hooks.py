@@ -30,11 +30,15 @@ def adapt(trainer: Any, checkpoints: Any) -> None:
         raise UnsupportedTrainerError(
             what="it has a TrainerCheckpoints already", fix="make only one for each Trainer."
         )
-    own = type(trainer)
-    bases: tuple[type, ...] = (_BeforeSubclasses, *([] if own is Trainer else [own]), _AfterSubclasses)
+    user_class = type(trainer)
+    bases: tuple[type, ...] = (
+        _BeforeSubclasses,
+        *([] if user_class is Trainer else [user_class]),
+        _AfterSubclasses,
+    )
     trainer._cw_checkpoints = checkpoints
     # The name stays, since model cards and telemetry show it.
-    trainer.__class__ = type(own.__name__, bases, {"__module__": own.__module__})
+    trainer.__class__ = type(user_class.__name__, bases, {"__module__": user_class.__module__})
 
 
 class TrainingBegins(TrainerCallback):  # type: ignore[misc]
@@ -61,11 +65,11 @@ class _BeforeSubclasses(Trainer):  # type: ignore[misc]
         with self._cw_checkpoints._saving():
             self._cw_parameters = None
             super()._save_checkpoint(model, trial)
-            saved: object = self._cw_parameters
-            if saved is None:
+            versions_at_save: object = self._cw_parameters
+            if versions_at_save is None:
                 raise _bypassed("_save_checkpoint")
             # The tensors are copied only now, together with the subclass's files.
-            if saved != _parameter_versions(self.model):
+            if versions_at_save != _parameter_versions(self.model):
                 raise UnsupportedTrainerError(
                     what="its _save_checkpoint changes the parameters after it has called the Trainer's",
                     fix="keep averaged weights in the model's state_dict, and don't swap them for a save.",
@@ -119,11 +123,11 @@ class _AfterSubclasses(Trainer):  # type: ignore[misc]
         return super().get_resumed_dataloader(dataloader, num_batches)
 
     def get_batch_samples(self, epoch_iterator: Iterator[Any], *args: Any, **kwargs: Any) -> Any:
-        data = self._cw_checkpoints._data
-        data.compare(epoch_iterator)
+        batch_check = self._cw_checkpoints._data
+        batch_check.compare(epoch_iterator)
         batches, count = super().get_batch_samples(epoch_iterator, *args, **kwargs)
         if batches:
-            data.note(self.state.global_step + 1, batches[-1])
+            batch_check.note(self.state.global_step + 1, batches[-1])
         return batches, count
 
 
@@ -136,7 +140,7 @@ def _fetches_as_usual(trainer: Any) -> bool:
 
 
 def _parameter_versions(model: Any) -> list[tuple[int, int]]:
-    return [(one._version, one.data_ptr()) for one in model.parameters()]
+    return [(parameter._version, parameter.data_ptr()) for parameter in model.parameters()]
 
 
 def _bypassed(method: str) -> UnsupportedTrainerError:

@@ -16,7 +16,7 @@ from transformers.trainer_utils import has_length
 from cw_snapshot.torch._runs import run_arguments
 from cw_snapshot.torch._staging import bytes_of
 
-_DEFINING = (
+_DEFINING_ARGUMENTS = (
     *(
         "num_train_epochs",
         "max_steps",
@@ -30,7 +30,7 @@ _DEFINING = (
     *("label_smoothing_factor", "neftune_noise_alpha", "bf16", "fp16"),
 )
 """The Trainer's arguments that decide what is learned. Those for logs, saves and the machine may change."""
-_WORDS_OF_THE_MACHINE = {"vllm", "port", "proc", "workers", "timeout", "log", "print", "eval", "offloading"}
+_OPERATIONAL_WORDS = {"vllm", "port", "proc", "workers", "timeout", "log", "print", "eval", "offloading"}
 """In the name of a subclass's argument, these show that it does not define the run."""
 _SAMPLED_ELEMENTS = 1024
 _log = logging.getLogger("cw_snapshot")
@@ -40,12 +40,12 @@ def arguments_of(trainer: Any) -> dict[str, str]:
     args = trainer.args
     # As it was given: the working directory may differ from one start to the next.
     arguments: dict[str, object] = {"output_dir": os.path.normpath(args.output_dir)}
-    arguments |= {name: getattr(args, name) for name in _DEFINING if hasattr(args, name)}
+    arguments |= {name: getattr(args, name) for name in _DEFINING_ARGUMENTS if hasattr(args, name)}
     arguments["the total batch size"] = trainer.get_total_train_batch_size(args)
     if has_length(trainer.train_dataset):
         arguments["the length of train_dataset"] = len(trainer.train_dataset)
-    common = {field.name for field in dataclasses.fields(TrainingArguments)}
-    arguments |= {name: value for name, value in _settings(args).items() if name not in common}
+    base_fields = {field.name for field in dataclasses.fields(TrainingArguments)}
+    arguments |= {name: value for name, value in _settings(args).items() if name not in base_fields}
     for adapter, config in getattr(trainer.model, "peft_config", {}).items():
         arguments |= {f"{name} of the adapter {adapter}": value for name, value in _settings(config).items()}
     return run_arguments(arguments)
@@ -58,7 +58,7 @@ def _settings(config: Any) -> dict[str, object]:
         name: value
         for name, value in values.items()
         if isinstance(value, int | float | None) or name.endswith("_type")
-        if _WORDS_OF_THE_MACHINE.isdisjoint(name.split("_"))
+        if _OPERATIONAL_WORDS.isdisjoint(name.split("_"))
     }
 
 
@@ -111,8 +111,8 @@ def _leaves(value: Any) -> Iterator[Any]:
     if isinstance(value, Mapping):
         value = [value[key] for key in sorted(value, key=str)]
     if isinstance(value, list | tuple):
-        for item in value:
-            yield from _leaves(item)
+        for child in value:
+            yield from _leaves(child)
     elif type(value) is torch.Tensor:
         if value.layout is torch.strided and not value.is_nested:
             yield value
@@ -123,13 +123,13 @@ def _leaves(value: Any) -> Iterator[Any]:
 def _sample_of(batch: Any) -> list[Any]:
     """Prefer tokens, labels and text, since images and sound are usually augmented at random."""
     leaves = list(_leaves(batch))
-    exact = [leaf for leaf in leaves if not (torch.is_tensor(leaf) and leaf.is_floating_point())]
+    exact_leaves = [leaf for leaf in leaves if not (torch.is_tensor(leaf) and leaf.is_floating_point())]
     # Copies, since a loss may mask its labels in place.
     return [
         leaf.detach().flatten()[:: leaf.numel() // _SAMPLED_ELEMENTS + 1].clone()
         if torch.is_tensor(leaf)
         else leaf
-        for leaf in exact or leaves
+        for leaf in exact_leaves or leaves
     ]
 
 

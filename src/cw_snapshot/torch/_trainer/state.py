@@ -64,9 +64,11 @@ class _LoadableShapes(NamedTuple):
         names = adapter_names(model)
         if not names:
             return cls(_shapes({"model": state}), {}, "model")
-        loaded = [name for name in names if not (by_name and model.peft_config[name].is_prompt_learning)]
+        loaded_adapters = [
+            name for name in names if not (by_name and model.peft_config[name].is_prompt_learning)
+        ]
         # The checkpoint may also have the embeddings, which peft adds if they were resized.
-        files = {name: adapter_state(model, state, name, False) for name in loaded}
+        files = {name: adapter_state(model, state, name, False) for name in loaded_adapters}
         parts = {"model": files.pop(names[0], {}), "adapters": files}
         if not by_name:
             return cls(_shapes({**parts, "unfrozen": unfrozen_parameters(model, state)}), {}, "unfrozen")
@@ -75,14 +77,16 @@ class _LoadableShapes(NamedTuple):
 
     def faults(self, saved: Mapping[str, Any]) -> list[str]:
         """:param saved: the checkpoint's shapes. None for what is stored as several tensors."""
-        own = self.required | self.optional
+        model_shapes = self.required | self.optional
         faults = []
         for name, shape in saved.items():
-            if name not in own:
+            if name not in model_shapes:
                 if name.startswith(f"{self.part}."):
                     faults.append(f"the model lacks {name}")
-            elif shape not in (None, own[name]):
-                faults.append(f"{name} is {list(own[name])} in the model, and was saved as {list(shape)}")
+            elif shape not in (None, model_shapes[name]):
+                faults.append(
+                    f"{name} is {list(model_shapes[name])} in the model, and was saved as {list(shape)}"
+                )
         return faults + [f"the checkpoint lacks {name}" for name in self.required if name not in saved]
 
 
@@ -107,15 +111,15 @@ class StateCapture:
         if resumed is None or resumed.frozen is None:
             self.named.begin(model)
             return
-        others = self.named.other_frozen(model, resumed.frozen)
+        differing_names = self.named.other_frozen(model, resumed.frozen)
         # No refusal: a base that PiSSA or a quantizer computes has other bits on another processor.
-        if others and trainer.args.process_index == 0:
+        if differing_names and trainer.args.process_index == 0:
             _log.warning(
                 "The adapter of %s in the repository was trained on other frozen weights: %d differ, such as "
                 "%s. Load the saved run's base model, and call set_seed before you build the model.",
                 resumed.label,
-                len(others),
-                others[0],
+                len(differing_names),
+                differing_names[0],
             )
 
     def of(self, trainer: Any) -> dict[str, Any]:
@@ -137,7 +141,7 @@ class StateCapture:
             state[_OUTLINE] = (outline, places, getattr(nested["model"], "_metadata", None))
             state["pretrained_files"] = pretrained_files(model)
         else:
-            state = {name: one for name, one in state.items() if isinstance(one, DTensor)}
+            state = {name: tensor for name, tensor in state.items() if isinstance(tensor, DTensor)}
         if not args.save_only_model:
             state[f"random.{args.process_index}"] = _random_state(args)
         return state
@@ -171,12 +175,14 @@ class StoredCheckpoint:
                 "state. Give this run a name of its own in the repository. To continue a checkpoint that the "
                 "Trainer saved by itself, don't import it: pass its folder as resume_from_checkpoint."
             )
-        own = f"random.{rank}"
-        batch = f"batch.{rank}"
-        values = self._load({}, lambda name: name in (_OUTLINE, own, batch) or name.startswith("files."))
-        self.last_batch: str | None = values.pop(batch, None)
+        random_key = f"random.{rank}"
+        batch_key = f"batch.{rank}"
+        values = self._load(
+            {}, lambda name: name in (_OUTLINE, random_key, batch_key) or name.startswith("files.")
+        )
+        self.last_batch: str | None = values.pop(batch_key, None)
         self._outline, self._places, self._module_versions = values.pop(_OUTLINE)
-        self._random = values.pop(own, None)
+        self._random = values.pop(random_key, None)
         # Rank 0's come last, and replace those of other nodes.
         self.files = {name: data for key in sorted(values, reverse=True) for name, data in values[key]}
         self.ranks, self.samples_per_step = self._outline["step_size"]
@@ -203,8 +209,8 @@ class StoredCheckpoint:
         if names:
             self._load_adapters(model, names)
             return
-        own = take_apart({"model": model.state_dict()})[2]
-        weights = self._part(["model"], own)["model"]
+        targets = take_apart({"model": model.state_dict()})[2]
+        weights = self._part(["model"], targets)["model"]
         if self._module_versions is not None:
             weights._metadata = self._module_versions
         # Most tensors are filled already. A module's state_dict may give copies, though.
@@ -218,9 +224,9 @@ class StoredCheckpoint:
         for name, place in self._places.items():
             if place[:2] == ("optimizer", "state") and place[2] in range(len(parameters)):
                 parameter = parameters[place[2]]
-                about = self._stored.state_dict_metadata[name]
-                if isinstance(parameter, DTensor) and getattr(about, "size", None) == parameter.shape:
-                    shards[name] = torch.empty_like(parameter, dtype=about.properties.dtype)
+                description = self._stored.state_dict_metadata[name]
+                if isinstance(parameter, DTensor) and getattr(description, "size", None) == parameter.shape:
+                    shards[name] = torch.empty_like(parameter, dtype=description.properties.dtype)
         loaded = self._part(["optimizer", "scheduler"], shards)
         trainer.optimizer.load_state_dict(loaded["optimizer"])
         trainer.lr_scheduler.load_state_dict(loaded["scheduler"])
@@ -252,11 +258,11 @@ class StoredCheckpoint:
         unfrozen = unfrozen_parameters(model, model.state_dict(keep_vars=True))
         loaded = self._part(["model", "adapters", "unfrozen"], take_apart({"unfrozen": unfrozen})[2])
         for name, file in {first: loaded["model"], **loaded["adapters"]}.items():
-            unused = load_adapter_state(model, name, file)
-            if unused:
+            unexpected_keys = load_adapter_state(model, name, file)
+            if unexpected_keys:
                 raise UsageError(
                     what=f"The adapter of {self.label} has tensors that the model lacks, such as "
-                    f"{unused[0]}. Give the model the peft configuration of the saved run."
+                    f"{unexpected_keys[0]}. Give the model the peft configuration of the saved run."
                 )
 
     def _mismatch(self, faults: list[str]) -> TensorMismatchError:
@@ -286,14 +292,14 @@ def _shapes(nested: Mapping[str, Any]) -> dict[str, Any]:
 
 def _refuse_other_shards(optimizer_state: Mapping[str, Any], parameters: list[Any]) -> None:
     """Refuse state that a load could not give back to its rank: only the parameter tells the sharding."""
-    for at, parameter in enumerate(parameters):
+    for index, parameter in enumerate(parameters):
         if not isinstance(parameter, DTensor):
             continue
-        for key, one in optimizer_state["state"].get(at, {}).items():
-            if not isinstance(one, torch.Tensor) or not one.dim():
+        for key, state_entry in optimizer_state["state"].get(index, {}).items():
+            if not isinstance(state_entry, torch.Tensor) or not state_entry.dim():
                 continue
-            is_alike = isinstance(one, DTensor) and one.shape == parameter.shape
-            if not is_alike or type(local_tensor(one)) is not torch.Tensor:
+            is_sharded_alike = isinstance(state_entry, DTensor) and state_entry.shape == parameter.shape
+            if not is_sharded_alike or type(local_tensor(state_entry)) is not torch.Tensor:
                 raise UnsupportedTrainerError(
                     what=f"its optimizer's {key} is quantized, or is not sharded like its parameter",
                     fix="with FSDP2, use an optimizer such as adamw_torch.",
@@ -302,10 +308,10 @@ def _refuse_other_shards(optimizer_state: Mapping[str, Any], parameters: list[An
 
 def _devices(args: Any) -> list[torch.device]:
     if args.n_gpu > 1:  # DataParallel
-        return [torch.device(args.device.type, at) for at in range(args.n_gpu)]
+        return [torch.device(args.device.type, index) for index in range(args.n_gpu)]
     return [] if args.device.type == "cpu" else [args.device]
 
 
 def _random_state(args: Any) -> tuple[Any, ...]:
-    devices = [torch.get_device_module(one).get_rng_state(one) for one in _devices(args)]
+    devices = [torch.get_device_module(device).get_rng_state(device) for device in _devices(args)]
     return random.getstate(), np.random.get_state(), torch.get_rng_state(), args.device.type, devices

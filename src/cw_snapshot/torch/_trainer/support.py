@@ -61,10 +61,10 @@ def refuse_unsupported(trainer: Any, *, defer: bool) -> None:
             what=f"transformers {transformers.__version__} has no Trainer._maybe_log_save_evaluate",
             fix="install an older transformers.",
         )
-    what = _other_parallelism(trainer)
-    if what:
+    parallelism = _other_parallelism(trainer)
+    if parallelism:
         raise UnsupportedTrainerError(
-            what=f"it uses {what}", fix="use one device, DDP, or the Trainer's FSDP2."
+            what=f"it uses {parallelism}", fix="use one device, DDP, or the Trainer's FSDP2."
         )
     _refuse_uploads(trainer)
     args = trainer.args
