@@ -11,8 +11,6 @@ from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Future
 from copy import copy
-from functools import reduce
-from operator import getitem
 from typing import Any
 
 import torch
@@ -31,10 +29,12 @@ Place = tuple[Any, ...]
 def take_apart(
     nested: Mapping[str, Any], reserved: Collection[str] = ()
 ) -> tuple[Any, dict[str, Place], dict[str, Any]]:
-    """Return a copy that has None for each tensor, and the tensors' places and the tensors by name.
+    """Separate a nested state from its tensors. Return its outline, the tensors' places, and the tensors.
 
-    Store the copy and the places as one tuple, since DCP drops empty dicts and makes all keys text. A
-    tensor's name is its keys, joined by dots. No tensor gets a name in `reserved`.
+    The outline is a copy that has None for each tensor. The other two are by name. A tensor's name is its
+    keys, joined by dots. No tensor gets a name in `reserved`.
+
+    Store the outline and the places as one tuple, since DCP drops empty dicts and makes all keys text.
     """
     places: dict[str, Place] = {}
     tensors: dict[str, Any] = {}
@@ -55,7 +55,7 @@ def take_apart(
             for key, child in value.items():
                 fields[key] = outline(child, (*place, key))
             return fields
-        encode_value(name, value)  # here a refusal can name the key
+        encode_value(name, value)  # only as a check: here a refusal can still name the key
         return value
 
     return outline(nested, ()), places, tensors
@@ -63,8 +63,11 @@ def take_apart(
 
 def put_together(outline: Any, places: Mapping[str, Place], tensors: Mapping[str, Any]) -> Any:
     """Undo `take_apart`. This fills `outline` in place and returns it."""
-    for name, (*way, last) in places.items():
-        reduce(getitem, way, outline)[last] = tensors[name]
+    for name, (*parent_keys, last_key) in places.items():
+        container = outline
+        for key in parent_keys:
+            container = container[key]
+        container[last_key] = tensors[name]
     return outline
 
 
@@ -73,7 +76,7 @@ def start_save(
 ) -> Future[Any]:
     """Copy the state, and save it in the background with the other ranks of `group`, or alone for None.
 
-    This is what `dcp.async_save` does. That refuses a default group with only NCCL, even with `no_dist`.
+    `dcp.async_save` does the same, but refuses a default group with only NCCL, even with `no_dist`.
     """
     staged = writer._stage(state, alone=group is None)
     if late:
@@ -117,7 +120,7 @@ def load_flat(
 
 def pointer_start(schema: str) -> bytes:
     """Return the bytes with which each pointer file of this schema begins."""
-    return json.dumps({"schema": schema})[:-1].encode()
+    return json.dumps({"schema": schema}).removesuffix("}").encode()
 
 
 def encode_pointer(schema: str, ref: SnapshotRef) -> bytes:

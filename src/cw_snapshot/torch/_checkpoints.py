@@ -2,6 +2,9 @@
 
 Each rank stores its pieces as one manifest, and DCP's `finish` creates the commit. DCP's metadata is not
 stored, since it is a pickle: the Reader makes it from the manifests.
+
+A *turn* is the right to make this process's one save at a time (`_turns.py`). An *item* is DCP's `WriteItem`
+or `ReadItem`: one shard or one other value.
 """
 
 from __future__ import annotations
@@ -110,10 +113,12 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
         self._keep_last = keep_last
         self._defer = defer
         self._next = SaveInProgress()
+        """Collects what is known of a save before DCP begins it. `storage_meta` moves that to `_current`."""
         self._current = SaveInProgress()
         self._rank = 0
         self._staged = threading.local()
-        """`turns` has those of this thread's saves that DCP is yet to start. A signal handler adds one."""
+        """Its `turns` are those of this thread's staged saves that DCP is yet to start. There are several if
+        a signal handler saves during a save."""
         saves()  # from now on, optimizers are noted at their steps
 
     def wait(self) -> None:
@@ -168,11 +173,12 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
     def storage_meta(self) -> None:
         """Begin a save: this is DCP's first call in each, and comes before its collectives."""
         save = background_save() if self._next.turn is None else None
-        if save and save.in_own_pool:  # with a stager of the caller's
+        if save and save.in_own_pool:  # the caller gave DCP a stager of its own, so `stage` has not run
             self._follow(save, saves().turns.take())
         current = self._current
         current.take_over(self._next)
         current.written = False
+        # A background save has its turn already. `dcp.save` takes one here.
         with nullcontext(current.turn) if current.turn else saves().turns.take() as turn:
             # The signal may have reached other ranks after their call, so that they save in the other order.
             if turn.interrupts and current.identity is None:
@@ -211,12 +217,13 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
             stored = self._series.write(
                 self._rank, _in_host_memory(tensors, saves().staging_for(held_turn)), metadata
             )
-        # With the result and not with the plan, which a planner may replace with one that it has cached.
+        # The part travels with the result, because a planner may replace the plan with a cached one.
         part = _RankPart(identity, stored, subclasses)
         return _completed([WriteResult(dcp_metadata.MetadataIndex(""), stored.stored_bytes, part)])
 
     def finish(self, metadata: Any, results: list[list[Any]]) -> None:
         parts: list[_RankPart] = [result.storage_data for (result,) in results]
+        # The lowest rank for each identity. Ranks that make the same save have the same identity.
         first_ranks = {part.identity: part.stored.rank for part in reversed(parts)}
         if len(first_ranks) > 1:
             evidence = sorted(f"rank {rank}: {identity}" for identity, rank in first_ranks.items())
@@ -351,6 +358,7 @@ class Reader(StorageReader):  # type: ignore[misc]
         commit = self._series.find(which)
         with self._series.reading(commit):
             entry = self._series.open(commit)
+
         descriptions = {}
         paths = {}
         objects = {}
@@ -365,6 +373,7 @@ class Reader(StorageReader):  # type: ignore[misc]
                 objects.update(fields.mapping("objects"))
                 paths.update({name: _path(path) for name, path in fields.mapping("paths").items()})
         descriptions.update({name: dcp_metadata.BytesStorageMetadata() for name in objects})
+
         self._which = which
         self._entry = entry
         self._objects = objects
@@ -425,11 +434,14 @@ class _Target(NamedTuple):
 
 
 class _Objects(NamedTuple):
-    """How a load gets what DCP takes for objects. Tensor subclasses are among those."""
+    """The plan for loading the entries that DCP treats as objects, which include tensor subclasses."""
 
     pickles: list[tuple[Any, io.BytesIO]]
+    """Plain values, each with its read item."""
     inner: list[_Target]
+    """The inner tensors of subclasses that the state has already. They are filled in place."""
     to_rebuild: list[tuple[Any, _subclasses.StoredSubclass, dict[str, Piece]]]
+    """The subclasses for which the state has no tensor: read item, description and inner tensors."""
 
 
 def _plan_objects(items: Iterable[Any], stored: Mapping[str, Any], entry: Entry, planner: Any) -> _Objects:
@@ -477,7 +489,8 @@ def _read_subclass(
             name: tensor_of(arrays[piece], dtype_named(piece.dtype), piece.shape)
             for name, piece in pieces.items()
         }
-        torch.save(_subclasses.rebuild(description, inner), file := io.BytesIO())
+        file = io.BytesIO()
+        torch.save(_subclasses.rebuild(description, inner), file)
     file.seek(0)
     return file
 
@@ -501,11 +514,12 @@ def _read_tensors(entry: Entry, targets: Iterable[_Target], planner: Any) -> Non
             collection.clear()
 
     for piece, resolve, item in targets:
-        if piece in arrays or (buffered_bytes and buffered_bytes + piece.nbytes > LOAD_BUFFER):
+        is_batch_full = buffered_bytes > 0 and buffered_bytes + piece.nbytes > LOAD_BUFFER
+        if piece in arrays or is_batch_full:  # a batch has only one array for each piece
             read_batch()
             buffered_bytes = 0
         target = resolve().detach()
-        # Of tied tensors only one: two threads must not decompress into the same memory.
+        # Only one of several tied tensors is read in place: two threads must not decompress into one memory.
         in_place = _has_layout(target, piece) and target.untyped_storage().data_ptr() not in storages
         if in_place:
             storages.add(target.untyped_storage().data_ptr())
@@ -517,6 +531,7 @@ def _read_tensors(entry: Entry, targets: Iterable[_Target], planner: Any) -> Non
 
 
 def _has_layout(target: torch.Tensor, piece: Piece) -> bool:
+    """Return whether the piece's stored bytes can be read straight into the target's memory."""
     is_plain = type(target) is torch.Tensor and not (target.is_conj() or target.is_neg())
     matches_piece = (dtype_name(target.dtype), tuple(target.shape)) == (piece.dtype, piece.sizes)
     return bool(is_plain and matches_piece and target.is_cpu and target.is_contiguous())

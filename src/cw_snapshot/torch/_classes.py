@@ -3,6 +3,8 @@
 Whoever can write to a repository chooses these names. So a class is taken only from a module that is imported
 already, and a value is built without the class's own code. A value that could not be built in this way is
 refused when it is saved.
+
+Each `*_parts` function returns what a checkpoint stores of a value, and `build_*` is its reverse.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ _PLAIN_HASHERS = (object, int, float, str, bytes, tuple, enum.Enum)
 
 
 class UnstorableError(ValueError):
-    """Says what has no encoding. The caller knows the key."""
+    """Describes a value that can't be stored. The caller adds the value's key in the state."""
 
 
 def class_name(kind: type) -> str:
@@ -74,9 +76,10 @@ def enum_parts(member: Any) -> list[Any]:
 def build_enum(parts: list[Any]) -> Any:
     module, qualname, name, value = parts
     kind = _class_with_tag(module, qualname, "enum")
+    is_combination = name is None and type(value) is int
     if type(name) is str:
         member = getattr_static(kind, "_member_map_").get(name)
-    elif name is None and type(value) is int and _is_flag_enum(kind):
+    elif is_combination and _is_flag_enum(kind):
         member = _combination(kind, value)
     else:
         raise _class_error(module, qualname, "that class is no enum of flags here")
@@ -124,6 +127,7 @@ def build_dataclass(parts: list[Any]) -> Any:
 
 
 def _look_up(module: str, qualname: str) -> type | None:
+    """Return the class of this name from an imported module, or None."""
     scope: Any = sys.modules.get(module)
     for name in qualname.split("."):
         # `getattr` would make a lazy module, such as transformers, import the name.
@@ -135,6 +139,7 @@ def _look_up(module: str, qualname: str) -> type | None:
 
 
 def _address(kind: type) -> list[str]:
+    """Return the module and the name by which a load finds the class. Refuse a class that it can't build."""
     if _look_up(kind.__module__, kind.__qualname__) is not kind:
         raise UnstorableError(f"a {class_name(kind)}, whose class a load could not find under that name")
     obstacle = _needs_own_code(kind)
@@ -162,10 +167,13 @@ def _needs_own_code(kind: type) -> str:
     if isabstract(kind):
         return "is abstract"
     # A base class in C, such as dict, holds state that is in no field.
-    if any(type(vars(base).get("__new__")) is type(object.__new__) for base in kind.__mro__[:-1]):
+    builtin_function = type(object.__new__)
+    bases = kind.__mro__[:-1]  # without `object`
+    if any(type(vars(base).get("__new__")) is builtin_function for base in bases):
         return "extends a built-in type"
     for name in _field_names(kind):
         attribute_type = type(getattr_static(kind, name, None))
+        # A member descriptor is a plain slot, which runs no code of the class.
         if attribute_type is not MemberDescriptorType and hasattr(attribute_type, "__set__"):
             return f"sets the field {name} through a descriptor"
     return ""
@@ -174,12 +182,11 @@ def _needs_own_code(kind: type) -> str:
 def _refuse_extra_attributes(value: Any, fields: Iterable[str]) -> None:
     """Refuse attributes that are no fields. `__post_init__` may have set them, which a load skips."""
     kind = type(value)
-    slots = (
-        name
-        for base in kind.__mro__
-        for name, attribute in vars(base).items()
-        if type(attribute) is MemberDescriptorType and hasattr(value, name)
-    )
+    slots = []
+    for base in kind.__mro__:
+        for name, attribute in vars(base).items():
+            if type(attribute) is MemberDescriptorType and hasattr(value, name):
+                slots.append(name)
     extra_attributes = sorted({*getattr(value, "__dict__", ()), *slots} - {*fields})
     if extra_attributes:
         raise UnstorableError(
@@ -214,18 +221,22 @@ def _combination(kind: Any, value: int) -> Any:
 
 
 def _is_same(current: Any, stored: Any) -> bool:
+    """Return whether an enum's member has the stored value, as far as built-in comparisons tell."""
     if type(current) is not type(stored):
         return False
     if type(current) in (tuple, list):
         return len(current) == len(stored) and all(map(_is_same, current, stored))
     if type(current) in (bool, int, str, bytes):
         return bool(current == stored)
+    if type(current) is float:
+        return repr(current) == repr(stored)  # so that NaN equals NaN
     # Comparing other values could call their code. The member's name decides for those.
-    return type(current) is not float or repr(current) == repr(stored)
+    return True
 
 
 def _has_builtin_method(kind: type, method: str) -> bool:
-    return next(base for base in kind.__mro__ if method in vars(base)) in _PLAIN_HASHERS
+    defining_class = next(base for base in kind.__mro__ if method in vars(base))
+    return defining_class in _PLAIN_HASHERS
 
 
 def _class_error(module: str, qualname: str, what: str) -> StoredClassError:

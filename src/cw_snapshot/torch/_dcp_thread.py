@@ -1,4 +1,4 @@
-"""The thread in which DCP runs a background save.
+"""Finding the future of a background save from within the thread in which DCP runs that save.
 
 DCP tells a writer neither that a save has ended nor that it has failed in a planner, in a collective or on
 another rank. Only the save's future does, and the thread pool's frame is the one place that has it.
@@ -29,7 +29,8 @@ class BackgroundSave:
     run: Callable[[], Any]
     """Runs the whole save, with DCP's collectives."""
     in_own_pool: bool
-    """Whether the pool is certainly DCP's. Before torch 2.9 it looks like a user's that runs `dcp.save`."""
+    """Whether the pool is certainly DCP's. Before torch 2.9, DCP's can't be told from a user's pool that runs
+    `dcp.save`."""
 
     def follow(self, before_repeat: Callable[[], None], on_failure: Callable[[BaseException], None]) -> None:
         """Repeat the save if a prune has taken its data, and report a failure before the future has it.
@@ -56,8 +57,10 @@ class BackgroundSave:
             on_failure(error)
             fail(error)
 
+        # The pool calls `set_exception` when the save fails. An attribute of the instance intercepts that
+        # call.
         future.set_exception = repeat_or_fail  # type: ignore[method-assign, assignment]
-        # The function holds the state's copy, which must go with the save and not with its future.
+        # The interceptor refers to the state's copy. Drop it when the save ends: the future may live on.
         future.add_done_callback(lambda done: vars(done).pop("set_exception", None))
 
 
@@ -78,6 +81,7 @@ def background_save() -> BackgroundSave | None:
 
 
 def _save_of(work_item: Any) -> BackgroundSave | None:
+    """Return the save that a thread pool's private `_WorkItem` runs, or None if it runs something else."""
     try:
         # Python 3.14 keeps the call in a tuple.
         function, arguments, keywords = (

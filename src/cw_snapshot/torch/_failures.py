@@ -22,7 +22,7 @@ from cw_snapshot.errors import CwError, ExitCode
 
 _log = logging.getLogger("cw_snapshot")
 _unraised: set[PendingFailures] = set()
-"""Holds each while it has a failure, also if its Publisher is gone."""
+"""Keeps each `PendingFailures` alive while it has a failure, even if its Publisher is gone."""
 _before_exit: list[Callable[[], None]] = []
 
 
@@ -32,7 +32,7 @@ class PendingFailures:
     def __init__(self) -> None:
         self._errors: list[CwError] = []
         self.added = 0
-        """How many there have been in all."""
+        """The number of failures so far, including those that were raised."""
 
     def add(self, error: CwError) -> None:
         """Keep an error. Its `__cause__` is what the work's future raises."""
@@ -66,7 +66,7 @@ def _raised_by_future(error: BaseException | None) -> bool:
         if frame.f_code is Future.result.__code__:
             return True
         if frame.f_globals.get("__name__", "").startswith(("concurrent.futures.thread", "cw_snapshot.")):
-            break
+            break  # the frames of the background work, or of our own call, begin here
     return False
 
 
@@ -93,6 +93,7 @@ def _set_exit_status(status: int) -> None:
                 stream.flush()
         os._exit(status)
     # C's handlers run after Python has run its own and closed its files, the last one registered first.
+    # So `fflush(NULL)` runs first, and then `_exit(status)`.
     register = LIBC["__cxa_atexit"]
     register(LIBC["_exit"], ctypes.c_void_p(status), None)
     register(LIBC["fflush"], None, None)

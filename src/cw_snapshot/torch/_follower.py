@@ -23,7 +23,7 @@ _FilePath = str | os.PathLike[str]
 
 
 class Follower:
-    """Fetches the versions published under `name` while the model serves. Only `Update.apply` changes that.
+    """Fetches the versions published under `name` while a model serves. `Update.apply` changes the model.
 
     :param folder: keep the weights there, as `cw-snapshot weights follow` does, and not in this process's
         memory. The processes of a host can share one, and it outlasts them.
@@ -45,6 +45,7 @@ class Follower:
         self._replica = Replica(series, None if folder is None else FolderCopy(folder, name, readers))
         self._lock = threading.Lock()
         self._staged: str | None = None
+        """The id of the version that was staged last."""
         self.version: int | None = None
         """The version last applied. None before the first, and after an `apply` that failed halfway."""
         self.id: str | None = None
@@ -102,11 +103,13 @@ class Update:
         """
         follower = self._follower
         with follower._lock:
-            # FSDP2 can't make its state_dict in inference mode; a model made in it changes only there.
+            # FSDP2 can't make its state_dict in inference mode. But a model that was built in inference mode
+            # can be changed only in that mode.
             with torch.inference_mode(False):
                 targets = unwrapped(model.state_dict() if isinstance(model, torch.nn.Module) else model)
             with torch.inference_mode():
                 pairs = _pairs(targets, self)
+                # If a copy fails, the model is a mixture of two versions.
                 follower.version = follower.id = None
                 for target, source in pairs:
                     target.copy_(source)
@@ -130,15 +133,18 @@ def _pairs(targets: Mapping[str, torch.Tensor], update: Update) -> list[tuple[to
             faults.append(f"{name} is in the model, but not in the published weights")
         elif target.is_meta:
             faults.append(f"{name} is on the meta device")
-        elif (source := sources[name]).shape != target.shape:
-            faults.append(f"{name} is {list(source.shape)} in the version, {list(target.shape)} in the model")
+        elif sources[name].shape != target.shape:
+            published_shape = list(sources[name].shape)
+            faults.append(f"{name} is {published_shape} in the version, {list(target.shape)} in the model")
         else:
+            source = sources[name]
             piece = piece_of(name, target, target.dtype)
             shard = local_tensor(target)
             box = tuple(
                 slice(offset, offset + size) for offset, size in zip(piece.offsets, piece.sizes, strict=True)
             )
             if shard.numel():
+                # Tied tensors have the same source and the same memory, and so the same key.
                 pairs[id(source), shard.data_ptr() or id(shard)] = copyable(shard, source[box])
     if faults:
         fix = "apply the update to a model of the published architecture, with no tensors on the meta device."

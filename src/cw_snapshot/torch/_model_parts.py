@@ -3,6 +3,14 @@
 peft's file is made for inference: it has a prompt encoder's output instead of its weights, and no statistics
 of a BatchNorm. So a checkpoint has that file's tensors for exports, and all that a training changes by the
 names of the model's state_dict. A tensor that is in both is copied once.
+
+The parts of a peft model's state:
+
+    model     the tensors of peft's file for the first adapter
+    adapters  the same for each further adapter
+    unfrozen  the trained parameters that belong to no adapter
+    named     all that the training changes, by the names of the state_dict
+    frozen    the digests of the other tensors, which are not stored
 """
 
 from __future__ import annotations
@@ -39,10 +47,13 @@ class AdapterCapture:
 
     def __init__(self) -> None:
         self._with_embeddings: dict[str, bool] = {}
-        """By adapter. peft may ask the model hub to decide that, so it is asked once."""
+        """By adapter, whether its file has the embeddings. Kept, since peft may ask the model hub."""
 
     def of(self, model: Any, state: Mapping[str, Any] | None = None) -> dict[str, Any]:
-        """:param state: the model's `state_dict(keep_vars=True)`, if the caller has it."""
+        """Return the parts `model`, `adapters` and `unfrozen`.
+
+        :param state: the model's `state_dict(keep_vars=True)`, if the caller has it.
+        """
         state = state or model.state_dict(keep_vars=True)
         names = adapter_names(model)
         files = {}
@@ -50,11 +61,13 @@ class AdapterCapture:
             files[name] = adapter_state(model, state, name, self._with_embeddings.get(name, "auto"))
             if name in self._with_embeddings:
                 continue
+            # Find out what peft has decided for "auto".
             if model.peft_config[name].is_prompt_learning:
-                # peft runs the prompt encoder at each call, and its dropout draws random numbers.
+                # Don't call peft again: it runs the prompt encoder, whose dropout draws random numbers.
                 self._with_embeddings[name] = any(key in state for key in files[name])
             else:
-                self._with_embeddings[name] = len(files[name]) > len(adapter_state(model, state, name, False))
+                without_embeddings = adapter_state(model, state, name, embeddings=False)
+                self._with_embeddings[name] = len(files[name]) > len(without_embeddings)
         unfrozen = unfrozen_parameters(model, state)
         return {"model": files.pop(names[0]), "adapters": files, "unfrozen": unfrozen}
 
@@ -73,9 +86,9 @@ class PeftStateCapture:
         self._restored: set[str] = set()
         self._buffers: set[str] = set()
         self._digests: dict[str, str] = {}
-        """Of the tensors that are left out."""
+        """The digests of the frozen tensors, which a checkpoint leaves out."""
         self._fingerprints: dict[str, list[Any]] = {}
-        """Of those among them that are watched for changes."""
+        """The fingerprints of the frozen tensors that are still watched for changes."""
 
     def begin(self, model: Any) -> None:
         """Hash the frozen weights. That reads them all, so it belongs before the training."""
@@ -85,10 +98,11 @@ class PeftStateCapture:
         small_buffers = {name for name in self._buffers if state[name].numel() <= _SMALL_BUFFER}
         trained = {name for name, value in state.items() if getattr(value, "requires_grad", False)}
         stored_names = self._restored | small_buffers | trained | adapter_tensor_names(model, state)
+        stored_names |= {name for name in state if name.endswith("_extra_state")}
         frozen = {
             name: value
             for name, value in state.items()
-            if isinstance(value, torch.Tensor) and not (name in stored_names or name.endswith("_extra_state"))
+            if isinstance(value, torch.Tensor) and name not in stored_names
         }
         self._digests = {name: _digest(tensor) for name, tensor in frozen.items()}
         self._fingerprints = _fingerprints(frozen)
@@ -99,7 +113,8 @@ class PeftStateCapture:
         if not self._has_begun:
             self.begin(model)
         state = model.state_dict(keep_vars=True)
-        for name in [name for name in self._digests if name not in state or state[name].requires_grad]:
+        no_longer_frozen = [name for name in self._digests if name not in state or state[name].requires_grad]
+        for name in no_longer_frozen:
             self._store_from_now(name)
         self._note_changes(state)
         named = {name: _detached(value) for name, value in state.items() if name not in self._digests}
@@ -108,10 +123,10 @@ class PeftStateCapture:
     def targets(self, model: Any, saved_names: Collection[str]) -> dict[str, Any]:
         """Return the part `named` as a checkpoint must have it, with tensors that a load may fill.
 
-        A load through peft overwrites the model's own tensors, so these are others.
+        The tensors are new ones, because the load through peft overwrites the model's own.
         """
         state = model.state_dict(keep_vars=True)
-        # A parameter that is unfrozen only now has its first value still.
+        # A parameter that only this run unfreezes is not required: it still has its initial value.
         required_names = {*saved_names} | adapter_tensor_names(model, state)
         return {
             "named": {name: _empty_like(value) for name, value in state.items() if name in required_names}
@@ -130,18 +145,24 @@ class PeftStateCapture:
         self._has_begun = False
 
     def other_frozen(self, model: Any, saved: str) -> list[str]:
-        """Begin after a restore, and return the names of the weights that the saved run had otherwise."""
+        """Call `begin` after a restore, and return the frozen weights that differ from the saved digests."""
         self.begin(model)
         state = model.state_dict(keep_vars=True)
-        return [
-            name
-            for name, digest in json.loads(saved).items()
+        differing_names = []
+        for name, saved_digest in json.loads(saved).items():
             # A trained copy replaces such a module. It is often a new head, with random weights.
-            if ".original_module." not in name
-            and (name not in state or (self._digests.get(name) or _digest(state[name])) != digest)
-        ]
+            if ".original_module." in name:
+                continue
+            if name not in state:
+                differing_names.append(name)
+                continue
+            digest = self._digests.get(name) or _digest(state[name])
+            if digest != saved_digest:
+                differing_names.append(name)
+        return differing_names
 
     def _note_changes(self, state: Mapping[str, Any]) -> None:
+        """Store or warn of frozen tensors that have changed. Only those with a new fingerprint are hashed."""
         watched = {name: state[name] for name in self._fingerprints}
         fingerprints = _fingerprints(watched)
         are_touched = _on_any_shard(
@@ -149,7 +170,7 @@ class PeftStateCapture:
         )
         self._fingerprints = fingerprints
         for name in itertools.compress(watched, are_touched):
-            if name not in self._fingerprints:
+            if name not in self._fingerprints:  # no longer watched, since the warning below
                 continue
             has_changed = _digest(state[name]) != self._digests[name]
             if not _on_any_shard([has_changed], watched.values())[0]:
@@ -162,6 +183,7 @@ class PeftStateCapture:
                 "the repository lack them. If a resume needs the change, save it in a callback.",
                 name,
             )
+            # One warning is enough. From now on, watch only the buffers.
             self._fingerprints = {
                 name: fingerprint for name, fingerprint in self._fingerprints.items() if name in self._buffers
             }
@@ -255,7 +277,8 @@ def _plain_parts(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
     """Yield the dense tensors that hold this rank's values. A weight that is offloaded to disk has none."""
     tensor = local_tensor(tensor)
     if hasattr(tensor, "__tensor_flatten__"):
-        for name in tensor.__tensor_flatten__()[0]:
+        inner_names, _context = tensor.__tensor_flatten__()
+        for name in inner_names:
             yield from _plain_parts(getattr(tensor, name))
     elif tensor.is_quantized:
         yield tensor.int_repr()
@@ -266,20 +289,22 @@ def _plain_parts(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
 def _digest(tensor: torch.Tensor) -> str:
     """Hash the whole tensor, so that the number of ranks does not matter."""
     hasher = xxhash.xxh3_64()
-    for part in _plain_parts(tensor.detach().full_tensor() if isinstance(tensor, DTensor) else tensor):
+    whole = tensor.detach().full_tensor() if isinstance(tensor, DTensor) else tensor
+    for part in _plain_parts(whole):
         hasher.update(bytes_of(part.cpu()).data)
     return hasher.hexdigest()
 
 
 def _fingerprints(tensors: Mapping[str, torch.Tensor]) -> dict[str, list[Any]]:
-    """Return a cheap sign of each tensor's changes: torch's count of them, and some elements.
+    """Return a cheap fingerprint of each tensor: torch's count of its changes in place, and some elements.
 
     torch does not count a change through `.data`, which is how peft merges an adapter.
     """
     fingerprints: dict[str, list[Any]] = {}
     groups: dict[Any, list[tuple[str, torch.Tensor]]] = {}
     for name, tensor in tensors.items():
-        # Quantized weights may be buffers, which DDP overwrites in each step. Each save would hash them.
+        # Quantized weights may be buffers, which DDP overwrites in each step. If their count were used, each
+        # save would hash them.
         is_packed = tensor.dim() > 1 and not tensor.is_floating_point()
         fingerprints[name] = [0 if is_packed or tensor.is_inference() else tensor._version]
         for part in _plain_parts(tensor):
@@ -296,13 +321,18 @@ def _fingerprints(tensors: Mapping[str, torch.Tensor]) -> dict[str, list[Any]]:
 def _sample(tensor: torch.Tensor) -> torch.Tensor:
     """Return a view of `_SAMPLES` elements that are spread over the tensor's memory."""
     if tensor.is_contiguous():
-        return tensor.as_strided((_SAMPLES,), ((tensor.numel() - 1) // (_SAMPLES - 1),))
-    steps = [(size - 1) // (_SAMPLES - 1) for size in tensor.shape]
-    return tensor.as_strided((_SAMPLES,), (sum(map(operator.mul, steps, tensor.stride())),))
+        stride = (tensor.numel() - 1) // (_SAMPLES - 1)
+    else:  # along the diagonal
+        steps = [(size - 1) // (_SAMPLES - 1) for size in tensor.shape]
+        stride = sum(map(operator.mul, steps, tensor.stride()))
+    return tensor.as_strided((_SAMPLES,), (stride,))
 
 
 def _on_any_shard(flags: list[bool], tensors: Iterable[torch.Tensor]) -> list[bool]:
-    """Make the ranks of a sharded model agree: all must hash and store the same tensors."""
+    """Return for each flag whether any rank has set it, if the model is sharded.
+
+    All ranks of such a model must hash and store the same tensors.
+    """
     sharded = next((tensor for tensor in tensors if isinstance(tensor, DTensor)), None)
     if sharded is None:
         return flags

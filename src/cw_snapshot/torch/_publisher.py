@@ -40,7 +40,9 @@ MAX_FILES_SIZE = 128 << 20
 _FilePath = str | os.PathLike[str]
 
 _ROUTER_BIASES = ("*e_score_correction_bias", "*expert_bias")
-"""As transformers, and as Megatron and torchtitan, call them. Rounded, they send tokens to other experts."""
+"""The biases of expert routers, as transformers and as Megatron and torchtitan name them. They are never
+cast: rounded, they would send tokens to other experts."""
+_VERSION_LIMIT = 1 << 53
 _PATIENCE_SECONDS = 10
 _log = logging.getLogger("cw_snapshot")
 _publishers: weakref.WeakSet[Publisher] = weakref.WeakSet()
@@ -57,7 +59,8 @@ def piece_of(name: str, tensor: torch.Tensor, dtype: torch.dtype) -> Piece:
 def version_number(version: Any) -> int:
     """Return an integer of Python, numpy or torch as an int."""
     with suppress(TypeError):
-        if 0 <= (number := operator.index(version)) < 1 << 53:
+        number = operator.index(version)
+        if 0 <= number < _VERSION_LIMIT:
             return number
     raise UsageError(what=f"version is {version!r}: give an integer from 0 on, such as the step")
 
@@ -105,10 +108,12 @@ class Publisher:
         passphrase: str | None = None,
     ) -> None:
         check_keep_last(keep_last)
-        if dtype is not None and not (isinstance(dtype, torch.dtype) and dtype.is_floating_point):
+        is_float_type = isinstance(dtype, torch.dtype) and dtype.is_floating_point
+        if dtype is not None and not is_float_type:
             raise UsageError(what=f"dtype is {dtype!r}: give a floating-point type, such as torch.bfloat16")
         if group is not None and "gloo" not in dist.get_backend(group):
             raise UsageError(what='a Publisher needs a group of its own: dist.new_group(backend="gloo")')
+
         self._series = Series(repository, name, EntryKind.WEIGHTS, key_file=key_file, passphrase=passphrase)
         self._series.previous()  # refuses a name that holds something else
         self._dtype = dtype
@@ -118,18 +123,17 @@ class Publisher:
         if facts.names != engine_names.EngineNames():
             self._files[engine_names.FILE] = facts.names.encode()
         self._in_float32 = facts.in_float32
-        self._keep_patterns = (
-            *_ROUTER_BIASES,
-            *([keep_dtype] if isinstance(keep_dtype, str) else keep_dtype),
-        )
+        user_patterns = [keep_dtype] if isinstance(keep_dtype, str) else keep_dtype
+        self._keep_patterns = (*_ROUTER_BIASES, *user_patterns)
         self._keeps_dtype: dict[str, bool] = {}
-        """By name, so that the patterns are matched once."""
+        """By a tensor's name, whether it is exempt from the cast. Kept so that patterns are matched once."""
         self._group = group
         self._staging = Staging(defer)
         self._in_call = threading.Lock()
         self._writer: VersionWriter | None = None
         self._thread = ThreadPoolExecutor(1, "cw-snapshot publish")
         self._visible: Future[str] | None = None
+        """The future of the last `publish`."""
         _publishers.add(self)
 
     def publish(self, state_dict: Mapping[str, torch.Tensor], *, version: int) -> Future[str]:
@@ -166,7 +170,7 @@ class Publisher:
     def _publish(self, state: Mapping[str, torch.Tensor], version: int) -> Future[str]:
         pieces, dtypes = self._describe(state)
         if self._visible:
-            self._visible.exception()  # it reads the same host memory
+            self._visible.exception()  # wait for the last version, which reads the same host memory
         self._staging.raise_before_next_copy(alone=self._group is None)
         self._writer = self._writer or self._make_writer(state)
         try:
@@ -174,14 +178,16 @@ class Publisher:
         except Exception as error:
             if self._group is None:
                 raise
+            # The other ranks will wait for this one, so fail in the background, where they learn of it.
             copied = Future()
-            copied.set_exception(error)  # the other ranks wait for this one
+            copied.set_exception(error)
         self._visible = Future()
         self._visible.set_running_or_notify_cancel()
         self._thread.submit(self._store, self._writer, pieces, copied, version, self._visible)
         return self._visible
 
     def _describe(self, state: Mapping[str, torch.Tensor]) -> tuple[list[Piece], dict[str, torch.dtype]]:
+        """Check the tensors, and return this rank's pieces and the dtypes in which they are published."""
         for name, tensor in state.items():
             checked_local_tensor(name, tensor)
         # Without a config the folder is not meant for an engine, and `apply` takes any names.
@@ -223,7 +229,8 @@ class Publisher:
                 warning.cancel()
         group = self._group
         if group is None:
-            if dist.is_available() and dist.is_initialized() and dist.get_rank() != 0:
+            is_distributed = dist.is_available() and dist.is_initialized()
+            if is_distributed and dist.get_rank() != 0:
                 raise UsageError(
                     what="The state has no DTensors, so each rank would publish a model of its own. Publish "
                     'on rank 0 alone, or give every Publisher group=dist.new_group(backend="gloo").'

@@ -1,6 +1,7 @@
 """Tells a resumed run from another run that was given the same name in the repository.
 
-A framework keeps runs apart by their folders. A sweep changes that folder, and easily forgets our name.
+A framework keeps runs apart by their output folders. A hyperparameter sweep changes that folder for each run,
+and its author easily forgets to change the name in the repository too.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ def optimizer_arguments(optimizers: Iterable[Any]) -> dict[str, object]:
         defaults = getattr(optimizer, "defaults", {})
         for name in ("lr", "weight_decay", "betas", "eps", "momentum"):
             arguments[f"optimizers.{number}.{name}"] = defaults.get(name)
-        # A group may have a rate of its own, which a scheduler notes before it changes that.
+        # A group may have its own learning rate. A scheduler saves it as `initial_lr` before changing it.
         for group_number, group in enumerate(optimizer.param_groups):
             if "initial_lr" in group:
                 arguments[f"optimizers.{number}.groups.{group_number}.initial_lr"] = group["initial_lr"]
@@ -87,9 +88,11 @@ def check_resume(
 def _text(value: object) -> str:
     if isinstance(value, Enum):
         return _text(value.value)
-    if value is None or isinstance(value, str | Real):
-        # A parser gives 3.0 where a script has 3.
-        return repr(value) if isinstance(value, str) else str(value).removesuffix(".0")
+    if isinstance(value, str):
+        return repr(value)
+    if value is None or isinstance(value, Real):
+        # An argument parser gives 3.0 where a script has 3.
+        return str(value).removesuffix(".0")
     if isinstance(value, Mapping):
         return "{" + ", ".join(sorted(f"{key}: {_text(member)}" for key, member in value.items())) + "}"
     if isinstance(value, list | tuple):

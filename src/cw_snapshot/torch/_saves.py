@@ -1,8 +1,12 @@
 """The saves of this process: one at a time, each of a copy of its state, and none that fails unnoticed.
 
-DCP pairs the ranks' calls by their order alone. So each rank sends the name, the label and, unless the label
-is new, the number of its calls that have raised. Rank 0 commits only if all agree. Before a save's future
-gets `pruned-meanwhile`, all ranks run the save again from their copies.
+DCP (`torch.distributed.checkpoint`) pairs the ranks' calls by their order alone. If a call raises on one rank
+only, that rank's next save would be paired with the others' last. So each rank sends a `SaveIdentity`, and
+rank 0 commits only if all agree.
+
+If a prune deletes a save's data before the commit, all ranks run the save again from their copies.
+
+A *turn* is the right to make the process's one save at a time (`_turns.py`).
 """
 
 from __future__ import annotations
@@ -74,6 +78,7 @@ class Saves:
         self.staging.failures.raise_once()
 
     def staging_for(self, turn: Turn) -> Staging:
+        """Return the memory for a save's copy. A signal handler's save gets memory of its own."""
         return Staging() if turn.interrupts else self.staging
 
     def identity(self, name: str, label: str | None) -> SaveIdentity:
@@ -100,7 +105,7 @@ def saves() -> Saves:
 
 
 def _wait_for_last_save() -> None:
-    if saves.cache_info().currsize:
+    if saves.cache_info().currsize:  # only if this process has called `saves()`
         saves().turns.take().end()
 
 
@@ -109,13 +114,15 @@ os.register_at_fork(after_in_child=saves.cache_clear)
 
 
 def _causes(error: BaseException) -> list[str]:
+    """Return a few distinct causes of a failed save, each with the lowest rank that had it."""
     failures = error.failures if isinstance(error, CheckpointException) else {}
     first_rank_by_cause: dict[str, int] = {}
     for rank, (cause, _) in sorted(failures.items()):
-        first_rank_by_cause.setdefault(" ".join(f"{type(cause).__name__}: {cause}".split()), rank)
-    return [f"rank {rank}: {text}" for text, rank in first_rank_by_cause.items()][:5] or [
-        f"{type(error).__name__}: {error}"
-    ]
+        text = " ".join(f"{type(cause).__name__}: {cause}".split())
+        first_rank_by_cause.setdefault(text, rank)
+    if not first_rank_by_cause:
+        return [f"{type(error).__name__}: {error}"]
+    return [f"rank {rank}: {text}" for text, rank in first_rank_by_cause.items()][:5]
 
 
 def refuse_process_mode() -> NoReturn:
@@ -131,14 +138,14 @@ class SaveInProgress(threading.local):
 
     label: str | None = None
     turn: Turn | None = None
-    """Of a background save, which keeps it until its end."""
+    """The turn of a background save, which holds it until the save ends."""
     error: Exception | None = None
     """Why its state could not be copied."""
     identity: SaveIdentity | None = None
     written: bool = False
 
     def take_over(self, other: SaveInProgress) -> None:
-        """Move the fields here, so that the next save of this thread begins without them."""
+        """Move the fields of `other` here, and reset `other` for this thread's next save."""
         vars(self).update(vars(other))
         vars(other).update(vars(SaveInProgress()))
 
@@ -154,11 +161,14 @@ class LateEntrySource(Protocol):
 
 
 class StagedState(Mapping[str, Any]):
-    """A state as it was when this was made. The thread that reads it first waits for the copy, and saves it.
+    """A copy of a state, for DCP to save. The first thread that reads this mapping waits for the copy, and
+    counts as the save's thread.
 
-    Making it waits for the save before. With `alone` it raises that one's failure, and its own. Otherwise it
-    raises only what all ranks raise: a rank that leaves out a save would pair its next with the others' last.
+    The constructor waits for the previous save, and begins the copy.
 
+    :param alone: no other rank takes part. The constructor then raises the previous save's failure, and its
+        own. Otherwise it raises only what all ranks raise, because a rank that leaves out a save would pair
+        its next save with the others' last.
     :param claim: called in DCP's thread with the turn and the save, which the Writer then follows.
     """
 
@@ -182,7 +192,7 @@ class StagedState(Mapping[str, Any]):
         self._error: Exception | None = None
         self._late: LateEntrySource | None = None
         self.turn = saves().turns.take()
-        # DCP may fail before it reads this.
+        # DCP may fail before it reads this mapping. The turn then ends when the mapping is collected.
         self._release = weakref.finalize(self, self.turn.end)
         try:
             saves().staging.raise_before_next_copy(alone=alone)
@@ -236,6 +246,7 @@ class StagedState(Mapping[str, Any]):
         return self._state
 
     def _begin_save(self) -> None:
+        """Pass the turn on to the background save that this thread runs, or else end the turn."""
         self._save.label = self._save.label or self._label
         background = background_save()
         if background and self._release.detach():
@@ -249,7 +260,10 @@ class StagedState(Mapping[str, Any]):
 
 
 def _capture(key: str, value: Any, tensors: dict[str, torch.Tensor]) -> _Build:
-    """Note a value as it is now, and add its tensors to `tensors`. This descends as DCP's planner does."""
+    """Add a value's tensors to `tensors`, and return a function that rebuilds the value from their copies.
+
+    This descends into containers as DCP's planner does.
+    """
     if isinstance(value, ShardedTensor):
         shards = {
             tuple(shard.metadata.shard_offsets): _capture_tensor(key, shard.tensor, tensors)
@@ -267,21 +281,27 @@ def _capture(key: str, value: Any, tensors: dict[str, torch.Tensor]) -> _Build:
             spec = value._spec
             return lambda copies: DTensor(build_local(copies), spec, requires_grad=False)
         return build_local
-    prefix = key and f"{key}."
+
+    prefix = f"{key}." if key else ""
     if isinstance(value, Mapping):
         fields = {name: _capture(f"{prefix}{name}", child, tensors) for name, child in value.items()}
         return lambda copies: {name: build(copies) for name, build in fields.items()}
     if isinstance(value, list) and any(issubclass(kind, _CONTAINERS) for kind in set(map(type, value))):
         member_builders = [_capture(f"{prefix}{index}", child, tensors) for index, child in enumerate(value)]
         return lambda copies: [build(copies) for build in member_builders]
-    return partial(lambda encoded, _: decode_value(encoded), encode_value(key, value))
+
+    # Any other value is copied by encoding it now, and decoding it later.
+    encoded = encode_value(key, value)
+    return lambda _copies: decode_value(encoded)
 
 
 def _capture_tensor(key: str, tensor: torch.Tensor, tensors: dict[str, torch.Tensor]) -> _Build:
     local = checked_local_tensor(key, tensor)
     # The shards of a ShardedTensor have one key.
     name = f"{key} ({len(tensors)})" if key in tensors else key
-    tensors[name], dtype, shape = tensor, local.dtype, local.shape
+    tensors[name] = tensor
+    dtype = local.dtype
+    shape = local.shape
     return lambda copies: tensor_of(copies[name], dtype, shape)
 
 

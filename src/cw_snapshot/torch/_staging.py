@@ -45,26 +45,35 @@ _between_steps: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def local_tensor(tensor: torch.Tensor) -> torch.Tensor:
-    """Return this rank's shard of a DTensor, or the tensor itself, without a wrapper that only marks it."""
+    """Return this rank's shard of a DTensor, or else the tensor itself.
+
+    A subclass that only marks an inner tensor, and adds nothing to its values, is unwrapped too.
+    """
     if isinstance(tensor, DTensor):
         tensor = tensor._local_tensor
-    # The result of a collective is not there yet.
+    # A wrapper with `trigger_wait` is the pending result of a collective. Its inner tensor is not ready.
     if not hasattr(tensor, "__tensor_flatten__") or hasattr(tensor, "trigger_wait"):
         return tensor
     names, context = tensor.__tensor_flatten__()
     parts = [getattr(tensor, name) for name in names]
     same_form = [part for part in parts if (part.shape, part.dtype) == (tensor.shape, tensor.dtype)]
-    # What else a wrapper holds may be a scale. torchao's for float8 training holds only caches and options.
+
+    # A wrapper's other parts or its context may hold a scale, which must not get lost. But torchao's wrappers
+    # for float8 training hold only caches and options.
     module = type(tensor).__module__
     is_quantized = module.startswith(("torchao.optim.", "torchao.quantization."))
-    is_marker = (len(parts) == 1 and not context) or (module.startswith("torchao.") and not is_quantized)
+    holds_nothing_else = len(parts) == 1 and not context
+    is_training_wrapper = module.startswith("torchao.") and not is_quantized
+    is_marker = holds_nothing_else or is_training_wrapper
     return same_form[0] if len(same_form) == 1 and is_marker else tensor
 
 
 def bytes_of(tensor: torch.Tensor) -> ByteArray:
     """Return the bytes of a tensor in host memory; its own memory if it is contiguous."""
     dense = tensor.detach().resolve_conj().resolve_neg()
-    dense = (dense.view(torch.uint8) if dense.itemsize == 1 else dense).contiguous()
+    if dense.itemsize == 1:  # torch can't copy some of its smallest types
+        dense = dense.view(torch.uint8)
+    dense = dense.contiguous()
     # A contiguous tensor may have any stride where a dimension has one element or none.
     array: ByteArray = dense.as_strided((dense.numel(),), (1,)).view(torch.uint8).numpy()
     return array
@@ -78,6 +87,8 @@ def tensor_of(data: ByteArray, dtype: torch.dtype, shape: Iterable[int]) -> torc
 
 
 class _Copy(NamedTuple):
+    """One tensor to copy: `source`, this rank's shard, goes into `buffer` in host memory."""
+
     key: Any
     given: torch.Tensor
     """The caller's tensor. A change of a DTensor raises its version, but not that of its shard."""
@@ -120,19 +131,21 @@ class Staging:
         :raises HostMemoryError: there is no room for the copy.
         """
         self._wait()
+
+        # Give each distinct tensor a buffer. Tied tensors have the same identity, and share one.
         buffer_indexes: dict[Key, int] = {}
         index_by_identity: dict[Hashable, int] = {}
         sources: list[tuple[Key, torch.Tensor, torch.Tensor]] = []
         layout = []
         for key, tensor in tensors.items():
             source = local_tensor(tensor)
-            form = dtypes.get(key, source.dtype) if dtypes else source.dtype, source.shape
-            view = source.dtype, source.stride(), source.is_conj(), source.is_neg()
-            # A subclass may have no address.
-            buffer_indexes[key] = index_by_identity.setdefault(
-                (source.data_ptr() or id(source), form, view), len(sources)
-            )
-            if buffer_indexes[key] == len(sources):
+            dtype = dtypes.get(key, source.dtype) if dtypes else source.dtype
+            form = (dtype, source.shape)
+            view = (source.dtype, source.stride(), source.is_conj(), source.is_neg())
+            address = source.data_ptr() or id(source)  # a subclass may have no address
+            next_index = len(sources)
+            buffer_indexes[key] = index_by_identity.setdefault((address, form, view), next_index)
+            if buffer_indexes[key] == next_index:
                 sources.append((key, tensor, source))
                 layout.append(form)
         self._allocate(layout, pinned=any(source.is_cuda for _, _, source in sources))
@@ -141,12 +154,16 @@ class Staging:
         immediate_copies: list[_Copy] = []
         deferred_copies: list[_Copy] = []
         for (key, tensor, source), (_, buffer) in zip(sources, self._buffers, strict=True):
-            deferred = (
-                0 < source.numel() <= optimizer_sizes.get(source.data_ptr(), 0) and not tensor.is_inference()
-            )
-            (deferred_copies if deferred else immediate_copies).append(_Copy(key, tensor, source, buffer))
+            is_of_optimizer = 0 < source.numel() <= optimizer_sizes.get(source.data_ptr(), 0)
+            # An inference tensor has no version counter, by which a change during the copy would show.
+            if is_of_optimizer and not tensor.is_inference():
+                deferred_copies.append(_Copy(key, tensor, source, buffer))
+            else:
+                immediate_copies.append(_Copy(key, tensor, source, buffer))
         # On a GPU these are only queued, but before whatever the caller queues next.
         _copy_all(immediate_copies)
+
+        # Each GPU's side stream begins after all that the training has queued so far.
         streams = {}
         for device in {source.device for _, _, source in sources if source.is_cuda}:
             if device not in self._streams:
@@ -182,7 +199,7 @@ class Staging:
 
     def _wait(self) -> None:
         if self._copying:
-            self._copying.done.exception()
+            self._copying.done.exception()  # waits without raising
             self._copying = None
 
     def _release(self) -> None:
@@ -192,13 +209,17 @@ class Staging:
         self._buffers = []
 
     def _allocate(self, layout: list[tuple[torch.dtype, torch.Size]], pinned: bool) -> None:
-        if layout == self._layout and pinned <= self._pinned:
+        """Make a buffer for each dtype and shape. The memory is reused if it is large enough."""
+        lacks_pinning = pinned and not self._pinned
+        if layout == self._layout and not lacks_pinning:
             return
         sizes = [shape.numel() * dtype.itemsize for dtype, shape in layout]
-        starts = np.cumsum([0, *(size + -size % _ALIGNMENT for size in sizes)]).tolist()
-        if starts[-1] > self._memory.size or pinned > self._pinned:
+        aligned_sizes = [size + -size % _ALIGNMENT for size in sizes]
+        starts = np.cumsum([0, *aligned_sizes]).tolist()
+        total_bytes = starts[-1]
+        if total_bytes > self._memory.size or lacks_pinning:
             self._release()
-            self._memory = _host_memory(starts[-1], pinned)
+            self._memory = _host_memory(total_bytes, pinned)
             self._pinned = pinned
         arrays = [self._memory[start : start + size] for start, size in zip(starts, sizes, strict=False)]
         with torch.inference_mode(False):
@@ -222,7 +243,7 @@ class _BackgroundCopy:
         threading.Thread(target=self._run, args=(copies, streams, arrays), name="cw-snapshot staging").start()
 
     def allow_changes(self) -> None:
-        """Return when the caller may change the tensors. For a GPU's, its stream waits and not the caller."""
+        """Return when the caller may change the tensors. On a GPU, only the caller's stream waits."""
         if self.done.done():
             return
         self._queued.wait()
@@ -267,9 +288,10 @@ def _copy_all(copies: list[_Copy]) -> None:
     for cuda in (True, False):
         pairs = [copyable(copy.buffer, copy.source) for copy in copies if copy.source.is_cuda == cuda]
         if pairs:
-            # A copy that does not block casts on the GPU.
+            buffers, sources = zip(*pairs, strict=True)
+            # With `non_blocking`, torch does a cast on the GPU.
             with torch.no_grad():
-                torch._foreach_copy_(*zip(*pairs, strict=True), non_blocking=cuda)
+                torch._foreach_copy_(buffers, sources, non_blocking=cuda)
 
 
 def copyable(buffer: torch.Tensor, source: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
@@ -280,37 +302,43 @@ def copyable(buffer: torch.Tensor, source: torch.Tensor) -> tuple[torch.Tensor, 
 
 
 def _host_memory(nbytes: int, pinned: bool) -> ByteArray:
-    """Allocate, checking all along: the other ranks of the node are doing the same."""
+    """Allocate in steps, and check the free memory before each: the node's other ranks are allocating too."""
     purpose = "a copy of the tensors"
     require_memory(nbytes + min(nbytes, _ROOM_TO_STORE), purpose)
-    # torch's allocator would round pinned memory up to a power of two, and never free it. Shared, as CUDA's
-    # own is, since a fork copies private pinned pages at once.
+    # torch's allocator would round pinned memory up to a power of two, and never free it. The mapping is
+    # shared, as CUDA's own are, since a fork copies private pinned pages at once.
     memory = np.frombuffer(mmap.mmap(-1, nbytes or 1), np.uint8) if pinned else np.empty(nbytes, np.uint8)
     for start in range(0, nbytes, _GROWTH):
         if start:
             require_memory(nbytes - start + _ROOM_TO_STORE, purpose)
+        # Touch each page, so that it counts as used in the next check.
         memory[start : start + _GROWTH : mmap.PAGESIZE] = 0
     if pinned:
         runtime = torch.cuda.cudart()
         address = memory.ctypes.data
-        portable = 1
+        portable = 1  # cudaHostRegisterPortable: pinned for all CUDA contexts
         torch.cuda.check_error(runtime.cudaHostRegister(address, memory.size, portable))
         weakref.finalize(memory, runtime.cudaHostUnregister, address).atexit = False
     return memory
 
 
 def _owned_by_optimizers() -> dict[int, int]:
-    """Return the number of elements, by address, of what only a step that runs our hook will change."""
+    """Return the tensors that only a step with our hook will change: their numbers of elements by address."""
     tensors: list[Any] = []
     for optimizer in list(_between_steps):
         # A CUDA graph repeats a step without its hooks.
-        if not any(group.get("capturable") for group in optimizer.param_groups):
-            for parameter in (one for group in optimizer.param_groups for one in group["params"]):
+        if any(group.get("capturable") for group in optimizer.param_groups):
+            continue
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
                 # A step leaves a frozen parameter alone, and merging an adapter changes it.
                 if isinstance(parameter, torch.nn.Parameter) and not parameter.requires_grad:
                     continue
                 state = optimizer.state.get(parameter)
-                tensors += [parameter, *(state.values() if isinstance(state, dict) else ())]
+                tensors.append(parameter)
+                if isinstance(state, dict):
+                    tensors += state.values()
+
     local_tensors = (local_tensor(tensor) for tensor in tensors if isinstance(tensor, torch.Tensor))
     return {
         tensor.data_ptr(): tensor.numel()
@@ -324,7 +352,7 @@ def _register_hooks() -> None:
     def before_step(optimizer: Any, *_: object) -> None:
         # A save from within a step's closure would not be waited for.
         _between_steps.discard(optimizer)
-        references = _stagings.copy()  # a collection may remove one
+        references = _stagings.copy()  # garbage collection may remove one meanwhile
         stagings = list(filter(None, (reference() for reference in references)))
         # All must see the step before one raises. Another rank may not know of that failure yet, and the
         # ranks would then disagree on whether their next save or version is left out.

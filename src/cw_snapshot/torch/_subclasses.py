@@ -47,7 +47,7 @@ class StoredSubclass(NamedTuple):
     dtype: str
     shape: list[int]
     context: Any
-    """Encoded."""
+    """The context of `__tensor_flatten__`, as `encode_value` returns it."""
     inner: list[list[str]]
     """Pairs of an attribute and the name of its stored tensor."""
 
@@ -67,7 +67,7 @@ class FlattenedSubclass:
     dtype: str
     sizes: Shape
     context: Any
-    """Encoded."""
+    """The context of `__tensor_flatten__`, as `encode_value` returns it."""
     inner: Mapping[str, torch.Tensor]
 
     def describe(self, name: str, shape: Shape) -> StoredSubclass:
@@ -95,7 +95,8 @@ class FlattenedSubclass:
             piece = Piece.of_whole(f"{name}.{attribute}", dtype_name(tensor.dtype), tensor.shape)
             if self.sizes != shape:
                 self._require_rows(shape)
-                piece = piece if attribute == _TABLE else self._locate_in_whole(piece, shape[0], offsets[0])
+                if attribute != _TABLE:  # every shard has the whole table
+                    piece = self._locate_in_whole(piece, shape[0], offsets[0])
             pieces[piece] = tensor
         return pieces
 
@@ -108,6 +109,10 @@ class FlattenedSubclass:
             )
 
     def _locate_in_whole(self, piece: Piece, rows: int, first_row: int) -> Piece:
+        """Return where a shard's inner tensor lies in the inner tensor of the whole, which has `rows` rows.
+
+        An inner tensor's length is proportional to the number of rows that it stands for.
+        """
         length, uneven_end = divmod(piece.sizes[0] * rows, self.sizes[0])
         start, uneven_start = divmod(piece.sizes[0] * first_row, self.sizes[0])
         if uneven_start or uneven_end:
@@ -122,12 +127,20 @@ def flatten(key: str, value: Any) -> FlattenedSubclass | None:
     """
     if isinstance(value, FlattenedSubclass):
         return value
-    local = local_tensor(value) if isinstance(value, torch.Tensor) else None
-    if local is None or not hasattr(local, "__tensor_unflatten__") or hasattr(local, "trigger_wait"):
+    if not isinstance(value, torch.Tensor):
+        return None
+    local = local_tensor(value)
+    if not hasattr(local, "__tensor_unflatten__"):
+        return None
+    # The pending result of a collective and a nested DTensor can be flattened too, but aren't stored so.
+    if hasattr(local, "trigger_wait") or isinstance(local, DTensor):
         return None
     # A subclass with an address has elements of its own, which its inner tensors don't show.
-    if isinstance(local, DTensor) or local.data_ptr() or unsupported_sharding(value):
+    if local.data_ptr():
         return None
+    if unsupported_sharding(value):
+        return None
+
     attributes, context = local.__tensor_flatten__()
     inner = {}
     for attribute in attributes:
@@ -164,10 +177,13 @@ def description_in(encoded: Any) -> StoredSubclass | None:
     if type(encoded[_TAG]) is not list or len(encoded[_TAG]) != len(StoredSubclass._fields):
         raise ValueError("a tensor subclass is not described by six parts")
     description = StoredSubclass(*encoded[_TAG])
-    pairs = _is_list_of(list, description.inner) and all(
-        _is_list_of(str, one) and len(one) == 2 for one in description.inner
+    has_right_types = (
+        _is_list_of(list, description.inner)
+        and all(_is_list_of(str, pair) and len(pair) == 2 for pair in description.inner)
+        and _is_list_of(str, [description.module, description.qualname, description.dtype])
+        and _is_list_of(int, description.shape)
     )
-    if not (pairs and _is_list_of(str, list(description[:3])) and _is_list_of(int, description.shape)):
+    if not has_right_types:
         raise ValueError("a part of a tensor subclass's description has the wrong type")
     return description
 
@@ -181,10 +197,12 @@ def pieces_to_fill(
     """
     shape = tuple(target.shape)
     flat = flatten(name, target)
-    here = flat.describe(name, shape) if flat else None
-    if flat is None or here is None or _comparable(here) != _comparable(stored):
-        found = here or f"a {type(local_tensor(target)).__name__} of the shape {list(shape)}"
-        raise _mismatch(name, stored, found)
+    if flat is None:
+        raise _mismatch(name, stored, f"a {type(local_tensor(target)).__name__} of the shape {list(shape)}")
+    description = flat.describe(name, shape)
+    if _comparable(description) != _comparable(stored):
+        raise _mismatch(name, stored, description)
+
     offsets = (0,) * len(shape)
     if isinstance(target, DTensor):
         offsets = tuple(target.__create_chunk_list__()[0].offsets)
@@ -203,7 +221,7 @@ def pieces_to_rebuild(name: str, stored: StoredSubclass, tensors: Mapping[str, P
     # `__tensor_unflatten__` is the class's own code, so the checkpoint must not choose any class it likes.
     if stored.kind not in _BLOCKWISE or names_a_class(stored.context):
         raise _mismatch(name, stored, "no tensor")
-    imported_class(stored.module, stored.qualname)
+    imported_class(stored.module, stored.qualname)  # refuses a missing class before the state is changed
     if not all(tensor_name in tensors for _, tensor_name in stored.inner):
         raise ValueError(f"an inner tensor of {name[:200]!r} is missing")
     return {attribute: tensors[tensor_name] for attribute, tensor_name in stored.inner}
@@ -224,7 +242,9 @@ def _is_list_of(kind: type, value: Any) -> bool:
 
 
 def _comparable(description: StoredSubclass) -> StoredSubclass:
-    """Leave out the dtype that blockwise state only appears to have, which torchao's views change."""
+    """Return a description for comparing. Blockwise state loses its nominal dtype, which torchao's views
+    change.
+    """
     if description.kind not in _BLOCKWISE or type(description.context) is not list:
         return description
     context = [part for part in description.context if not (type(part) is dict and "torch.dtype" in part)]

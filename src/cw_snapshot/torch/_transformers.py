@@ -22,11 +22,11 @@ _log = logging.getLogger("cw_snapshot")
 
 @dataclass(frozen=True)
 class ModelFacts:
-    """Empty for a model that is not transformers'."""
+    """How to name and cast a model's tensors. Empty for a model that is not from transformers."""
 
     names: EngineNames = field(default_factory=EngineNames)
     in_float32: Sequence[str] = ()
-    """Regular expressions, of which a part of a tensor's name matches one."""
+    """Regular expressions. A tensor stays in float32 if one of them matches a part of its name."""
 
 
 def model_facts(files: Mapping[str, bytes], dtype: torch.dtype | None) -> ModelFacts:
@@ -54,11 +54,14 @@ def model_facts(files: Mapping[str, bytes], dtype: torch.dtype | None) -> ModelF
 
 
 def _model_on_meta(transformers: Any, config: Mapping[str, Any]) -> Any:
-    """Return None for a model whose code is not in transformers. Such code saves the names that it has."""
+    """Build the model on the meta device. Return None if its code is not in transformers: such a model saves
+    its tensors under the names that they have in memory.
+    """
     if config.get("model_type") not in transformers.CONFIG_MAPPING:
         return None
     model_config = transformers.CONFIG_MAPPING[config["model_type"]].from_dict(dict(config))
     model_classes = (getattr(transformers, name, None) for name in config.get("architectures") or ())
     build = next(filter(None, model_classes), transformers.AutoModelForCausalLM.from_config)
+    # Building the model must not move the training's random generator.
     with torch.device("meta"), torch.random.fork_rng(devices=()):
         return build(model_config)

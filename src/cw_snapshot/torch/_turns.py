@@ -52,18 +52,23 @@ class TurnQueue:
 
     def __init__(self) -> None:
         self._holder: dict[None, Turn] = {}
-        """Has the running turn. `setdefault` takes it in one step, which no signal handler can divide."""
+        """The running turn, under the key None. `setdefault` tests and takes it in one step, which no signal
+        handler can interrupt."""
 
     def take(self) -> Turn:
-        """Wait until the running save has ended."""
+        """Wait until the running save has ended, and return the next turn."""
         _refuse_within_lock()
         turn = Turn(self)
-        while (holder := self._holder.setdefault(None, turn)) is not turn:
+        while True:
+            holder = self._holder.setdefault(None, turn)
+            if holder is turn:
+                return turn
             holder.hurry()
-            if not holder.ended.wait(_INTERRUPTED_SECONDS) and holder.caller == turn.caller:
+            has_ended = holder.ended.wait(_INTERRUPTED_SECONDS)
+            # If this very thread still holds the turn, we are in a signal handler, and would wait for ever.
+            if not has_ended and holder.caller == turn.caller:
                 turn.interrupts = True
-                break
-        return turn
+                return turn
 
     def _end(self, turn: Turn) -> None:
         if self._holder.get(None) is turn:
@@ -72,6 +77,7 @@ class TurnQueue:
 
 
 def _refuse_within_lock() -> None:
+    """Refuse a save that would deadlock, because this thread's stack has a holder of a lock that it needs."""
     frame = inspect.currentframe()
     while frame:
         if (frame.f_globals.get("__name__"), frame.f_code.co_name) in _HOLDERS_OF_LOCKS:

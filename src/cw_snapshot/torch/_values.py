@@ -94,7 +94,9 @@ def pickled(encoded: Any) -> io.BytesIO:
     """Return the value as DCP's planners take it: a pickle, made here of the types that can be decoded."""
     value = decode_value(encoded)
     # An ordinary pickle of such a value would call its class's `__new__` or `__setstate__`.
-    torch.save(_Decoded(encoded) if names_a_class(encoded) else value, file := io.BytesIO())
+    picklable = _Decoded(encoded) if names_a_class(encoded) else value
+    file = io.BytesIO()
+    torch.save(picklable, file)
     file.seek(0)
     return file
 
@@ -121,6 +123,7 @@ def unsupported_sharding(tensor: torch.Tensor) -> str:
 
 
 def _unsupported(tensor: torch.Tensor) -> str:
+    """Return a description of a tensor that can't be stored, or "" for one that can."""
     if type(tensor) not in (torch.Tensor, torch.nn.Parameter):
         return f"a tensor of the class {type(tensor).__name__}"
     if tensor.layout is not torch.strided or tensor.is_nested:
@@ -134,9 +137,12 @@ def _unsupported(tensor: torch.Tensor) -> str:
 
 def _encode(value: Any) -> Any:
     kind = type(value)
-    if value is None or kind is str or kind is bool:
+    is_json_scalar = value is None or kind is str or kind is bool
+    if is_json_scalar:
         return value
-    if (kind is int and abs(value) < _EXACT_INTEGERS) or (kind is float and math.isfinite(value)):
+    if kind is int and abs(value) < _EXACT_INTEGERS:
+        return value
+    if kind is float and math.isfinite(value):
         return value
     if kind is list:
         return [_encode(member) for member in value]
@@ -159,6 +165,8 @@ def _decode(encoded: Any) -> Any:
         ((tag, parts),) = encoded.items()
         value_type = _TYPES[tag]
         decoded = _decode(parts)
+        # An object of a class that the checkpoint has chosen must not stand where its methods would be
+        # called.
         if names_a_class(parts):
             _check_depth(parts, value_type.depth)
             _classes.check_keys(value_type.keys(decoded))
@@ -168,9 +176,11 @@ def _decode(encoded: Any) -> Any:
 
 def _check_depth(parts: Any, depth: int | None) -> None:
     """Refuse an object where `build` expects a list or a number. `build` would call the object's methods."""
-    if depth is None or (depth and type(parts) is dict):
+    if depth == 0:  # the container's members, which may be any values
+        return
+    if depth is None or type(parts) is dict:
         raise ValueError("a value stands where its container's structure belongs")
-    if depth and type(parts) is list:
+    if type(parts) is list:
         for part in parts:
             _check_depth(part, depth - 1)
 
@@ -233,13 +243,16 @@ def _tensor(parts: list[Any]) -> torch.Tensor:
 
 
 class _ValueType(NamedTuple):
+    """How the values of one type are encoded and decoded."""
+
     kind: type | None
     """None if the parts name the class."""
     parts: Callable[[Any], Any]
     """Takes a value apart into simpler ones."""
     build: Callable[[Any], Any]
+    """Makes the value from its decoded parts."""
     depth: int | None = None
-    """How many lists of the parts enclose the values that a container holds. None for other types."""
+    """How deep in the parts' lists a container's members lie, such as 2 for pairs. None for other types."""
     keys: Callable[[Any], Iterable[Any]] = lambda _: ()
     """Gives those of the parts that `build` hashes."""
 
@@ -253,28 +266,28 @@ _TYPES = {
     "BytesIO": _ValueType(
         io.BytesIO, lambda file: _text(file.getvalue()), lambda text: io.BytesIO(_data(text))
     ),
-    "tuple": _ValueType(tuple, list, tuple, 1),
-    "set": _ValueType(set, list, set, 1, iter),
-    "frozenset": _ValueType(frozenset, list, frozenset, 1, iter),
+    "tuple": _ValueType(tuple, list, tuple, depth=1),
+    "set": _ValueType(set, list, set, depth=1, keys=iter),
+    "frozenset": _ValueType(frozenset, list, frozenset, depth=1, keys=iter),
     "range": _ValueType(
         range, lambda value: [value.start, value.stop, value.step], lambda parts: range(*parts)
     ),
     "deque": _ValueType(
-        deque, lambda value: [list(value), value.maxlen], lambda parts: deque([*parts[0]], parts[1]), 2
+        deque, lambda value: [list(value), value.maxlen], lambda parts: deque([*parts[0]], parts[1]), depth=2
     ),
-    "dict": _ValueType(dict, _pairs, dict, 2, _keys_of),
-    "OrderedDict": _ValueType(OrderedDict, _pairs, OrderedDict, 2, _keys_of),
-    "Counter": _ValueType(Counter, _pairs, lambda pairs: Counter(dict(pairs)), 2, _keys_of),
+    "dict": _ValueType(dict, _pairs, dict, depth=2, keys=_keys_of),
+    "OrderedDict": _ValueType(OrderedDict, _pairs, OrderedDict, depth=2, keys=_keys_of),
+    "Counter": _ValueType(Counter, _pairs, lambda pairs: Counter(dict(pairs)), depth=2, keys=_keys_of),
     "defaultdict": _ValueType(
         defaultdict,
         _defaultdict_parts,
         lambda parts: defaultdict(_FACTORIES[parts[0]], parts[1]),
-        3,
-        lambda parts: _keys_of(parts[1]),
+        depth=3,
+        keys=lambda parts: _keys_of(parts[1]),
     ),
-    "Namespace": _ValueType(Namespace, vars, lambda fields: Namespace(**_attributes(fields)), 0),
+    "Namespace": _ValueType(Namespace, vars, lambda fields: Namespace(**_attributes(fields)), depth=0),
     "SimpleNamespace": _ValueType(
-        SimpleNamespace, vars, lambda fields: SimpleNamespace(**_attributes(fields)), 0
+        SimpleNamespace, vars, lambda fields: SimpleNamespace(**_attributes(fields)), depth=0
     ),
     "Path": _ValueType(PosixPath, str, PosixPath),
     "datetime": _ValueType(datetime, datetime.isoformat, datetime.fromisoformat),
@@ -290,9 +303,9 @@ _TYPES = {
     "torch.dtype": _ValueType(torch.dtype, dtype_name, dtype_named),
     "torch.device": _ValueType(torch.device, str, torch.device),
     "TorchVersion": _ValueType(TorchVersion, str, TorchVersion),
-    "enum": _ValueType(None, _classes.enum_parts, _classes.build_enum, 1),
-    "namedtuple": _ValueType(None, _classes.namedtuple_parts, _classes.build_namedtuple, 2),
-    "dataclass": _ValueType(None, _classes.dataclass_parts, _classes.build_dataclass, 3),
+    "enum": _ValueType(None, _classes.enum_parts, _classes.build_enum, depth=1),
+    "namedtuple": _ValueType(None, _classes.namedtuple_parts, _classes.build_namedtuple, depth=2),
+    "dataclass": _ValueType(None, _classes.dataclass_parts, _classes.build_dataclass, depth=3),
 }
 _TAGS = {value_type.kind: tag for tag, value_type in _TYPES.items() if value_type.kind}
 _NAMING_TAGS = {tag for tag, value_type in _TYPES.items() if not value_type.kind}

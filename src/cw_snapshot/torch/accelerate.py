@@ -88,7 +88,8 @@ class RepositoryCheckpointer:
     @property
     def step(self) -> int:
         """The optimizer steps in `epochs`, with those before a resume. Read it after `optimizer.step()`."""
-        return self._steps + int(self._in_batch and self._accelerator.sync_gradients)
+        is_ending_step = self._in_batch and self._accelerator.sync_gradients
+        return self._steps + 1 if is_ending_step else self._steps
 
     def epochs(
         self, loader: Any, count: int, *, save_every: int | None = None, replay: bool = False
@@ -135,6 +136,7 @@ class RepositoryCheckpointer:
                 what="A checkpoint would lack the gradients that are being accumulated. Call save_state only "
                 "if accelerator.sync_gradients is true."
             )
+
         prepared = self._prepared()
         self._arguments = self._arguments or arguments_of(accelerator, prepared)
         hook_files = state_hooks.run_save_hooks(accelerator)
@@ -208,11 +210,14 @@ class RepositoryCheckpointer:
                 self._end_batch()
                 cursor.begin_epoch(epoch + 1)
         except GeneratorExit:
-            # `end_training` may destroy the group next. An error that is raised here would be ignored.
+            # The script has left its loop, and `end_training` may destroy the group next. So wait for the
+            # save, but don't raise: Python would ignore an error here.
             if self._saving:
                 self._saving.exception()
             raise
-        if save_every and self._steps != self._saved_steps and self._accelerator.sync_gradients:
+        has_unsaved_steps = self._steps != self._saved_steps
+        is_due = save_every and has_unsaved_steps
+        if is_due and self._accelerator.sync_gradients:
             self.save_state()
         self.wait()
 
@@ -227,7 +232,7 @@ class RepositoryCheckpointer:
         cursor.begin_epoch(cursor.position.epoch + 1)
 
     def _check_first_save(self, prepared: PreparedObjects) -> None:
-        """Refuse now what a restart would refuse, when hours of training depend on it."""
+        """Refuse at the first save what a restart would refuse, before hours of training depend on it."""
         at_load = self._layout_at_load
         if at_load is None:
             return
@@ -265,18 +270,22 @@ class RepositoryCheckpointer:
         return message[0]
 
     def _rank_values(self, prepared: PreparedObjects) -> dict[str, Any]:
+        """Return what each rank stores for itself: its random generators and its position in the data."""
         accelerator = self._accelerator
         device = self._accelerator.device
-        where = self._loaded_position
+        epochs_number, position = self._loaded_position or (None, LoaderPosition())
         if self._cursor:
-            where = self._number_of(self._cursor.loader), self._cursor.position_to_save()
+            epochs_number = self._number_of(self._cursor.loader)
+            position = self._cursor.position_to_save()
         for number, loader in enumerate(prepared.loaders):
-            is_in_epochs = where is not None and where[0] == number
-            if loaders.has_begun_early(loader) and not (loader.iteration or is_in_epochs):
+            if number == epochs_number:
+                continue
+            if loaders.has_begun_early(loader) and not loader.iteration:
                 raise UsageError(
                     what="A shuffled stateful data loader with workers can't repeat the order of its first "
                     "epoch. Iterate over the loader with RepositoryCheckpointer.epochs."
                 )
+
         values: dict[str, Any] = {
             "accumulated": accelerator.step,
             "random": loaders.host_random_state(),
@@ -293,9 +302,9 @@ class RepositoryCheckpointer:
         }
         if device.type != "cpu":
             values["devices"] = {device.type: torch.get_device_module(device).get_rng_state(device)}
-        if where:
-            sharding = BatchSharding.of(prepared.loaders[where[0]], accelerator.num_processes)
-            values["position"] = (where[0], tuple(where[1]), tuple(sharding))
+        if epochs_number is not None:
+            sharding = BatchSharding.of(prepared.loaders[epochs_number], accelerator.num_processes)
+            values["position"] = (epochs_number, tuple(position), tuple(sharding))
         return values
 
     def _load(
@@ -309,6 +318,8 @@ class RepositoryCheckpointer:
                 what=f"{label} was not saved by a RepositoryCheckpointer. Give this run a name of its own in "
                 "the repository."
             )
+
+        # Read and check the small values first. A rank that the saved run did not have takes rank 0's.
         is_new_rank = f"{_OUTLINE}.{accelerator.process_index}" not in entries
         rank_key = f"{_OUTLINE}.{0 if is_new_rank else accelerator.process_index}"
         values = load_flat(self._reader, stored, {}, self._group, lambda name: name in (_OUTLINE, rank_key))
@@ -330,20 +341,25 @@ class RepositoryCheckpointer:
         random_state = loaders.host_random_state() if is_new_rank else rank_values["random"]
         self._run_load_hooks(stored, label, has_files=progress.get("has_run_hooks", False))
         targets = self._states.targets(prepared, outline, places, entries, label)
-        tensors = load_flat(self._reader, stored, targets, self._group, places.__contains__)
+        tensors = load_flat(self._reader, stored, targets, self._group, lambda name: name in places)
         nested = put_together(outline, places, tensors)
         self._states.restore(prepared, nested, versions)
         other_frozen = self._rank0_value(self._states.other_frozen(prepared, nested))
         if other_frozen and not accept_other_base:
             raise OtherBaseModelError(label=label, names=", ".join(other_frozen[:5]))
-        for number, (loader, (epoch, generators, state)) in enumerate(
+
+        epochs_number, _ = position or (None, None)
+        for number, (loader, saved_loader) in enumerate(
             zip(prepared.loaders, rank_values["loaders"], strict=True)
         ):
+            epoch, generators, state = saved_loader
             loader.set_epoch(epoch)
             loaders.set_own_generator_states(loader, generators)
-            is_in_epochs = position is not None and position[0] == number
-            if state is not None and not (is_in_epochs or restart_epoch):
+            if number == epochs_number:  # `epochs` moves this loader to its position
+                continue
+            if state is not None and not restart_epoch:
                 loader.load_state_dict(state)
+
         accelerator.step = rank_values["accumulated"]
         self._steps = progress["steps"]
         self._saved_steps = self._steps
@@ -366,14 +382,18 @@ class RepositoryCheckpointer:
             return
         keys = state_hooks.file_keys(stored.state_dict_metadata, accelerator.process_index)
         # Alone, since a script may register its hooks on some ranks only.
-        state_hooks.run_load_hooks(accelerator, load_flat(self._reader, stored, {}, None, keys.__contains__))
+        files = load_flat(self._reader, stored, {}, None, lambda name: name in keys)
+        state_hooks.run_load_hooks(accelerator, files)
 
     def _position_in(
         self, prepared: PreparedObjects, rank_values: dict[str, Any], *, same_ranks: bool, restart_epoch: bool
     ) -> tuple[int, LoaderPosition] | None:
         """Return the saved position for this run's loader. Refuse before anything is loaded."""
         for loader, (_, _, state) in zip(prepared.loaders, rank_values["loaders"], strict=True):
-            fits = (state is not None) == loaders.is_stateful(loader) and (same_ranks or state is None)
+            if state is None:
+                fits = not loaders.is_stateful(loader)
+            else:
+                fits = loaders.is_stateful(loader) and same_ranks
             if not (fits or restart_epoch):
                 raise UsageError(
                     what="The state of a stateful data loader fits only a stateful loader on the saved "

@@ -121,7 +121,7 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
         self._pending = []
         self._saving = None
         file_thread = self.__dict__.pop("_files", None)
-        if file_thread:  # a fork would not have its thread
+        if file_thread:  # not kept, because a forked child would have the pool without its thread
             file_thread.shutdown()
         for future in pending:
             future.result()
@@ -153,10 +153,11 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
                 state[_ARGUMENTS] = (_arguments_of(trainer),)  # in a tuple, which DCP takes for one value
         defer = self._defer and not _averages_weights(checkpoint)
         writer = Writer(self._series.repository, self._name, defer=defer)
-        self._saving = saving = start_save(writer, state, PurePath(path).name, group)
+        saving = start_save(writer, state, PurePath(path).name, group)
+        self._saving = saving
         if is_rank0:
             self._pending.append(self._files.submit(self._write_pointer, os.fspath(path), saving))
-        # Others go on to load the checkpoint, to copy it, or to have Slurm requeue the job.
+        # Any other caller may go on to load the checkpoint, to copy it, or to have Slurm requeue the job.
         if not _is_periodic_save():
             self.teardown()
 
@@ -241,7 +242,8 @@ class RepositoryModelParallelStrategy(ModelParallelStrategy):  # type: ignore[mi
             "state_dict": self.lightning_module_state_dict(),
             "optimizer_states": [self.optimizer_state(optimizer) for optimizer in optimizers],
         }
-        shards = {name: one for name, one in take_apart(current_state)[2].items() if isinstance(one, DTensor)}
+        _, _, tensors = take_apart(current_state)
+        shards = {name: tensor for name, tensor in tensors.items() if isinstance(tensor, DTensor)}
         checkpoint = self.checkpoint_io._load(path, shards, self._saves_group)
         if checkpoint is None:
             return super().load_checkpoint(path, **_load_options(weights_only))
@@ -265,8 +267,10 @@ def _is_periodic_save() -> bool:
     frame = inspect.currentframe()
     while frame and frame.f_code is not Trainer.save_checkpoint.__code__:
         frame = frame.f_back
-    frame = frame and frame.f_back
-    # Through frames of ModelCheckpoint alone: a subclass may use the file afterwards.
+    if frame is None:
+        return False
+    frame = frame.f_back
+    # Only ModelCheckpoint's own frames may lead to the hook: a subclass may use the file afterwards.
     while frame and frame.f_globals.get("__name__") == ModelCheckpoint.__module__:
         if frame.f_code.co_name in _PERIODIC_HOOKS:
             caller = frame.f_back
@@ -276,7 +280,10 @@ def _is_periodic_save() -> bool:
 
 
 def _calling_trainer(method: str) -> Any:
-    """Return the Trainer whose method, or whose connector's, is on the stack. A plugin is given none."""
+    """Return the Trainer that is running this method, itself or through one of its connectors, or None.
+
+    Lightning does not tell a plugin its Trainer, so it is taken from the stack.
+    """
     frame = inspect.currentframe()
     while frame:
         module = frame.f_globals.get("__name__", "")
@@ -310,6 +317,7 @@ def _check_resumed_fit(
     if trainer is None or trainer.state.fn != "fit":
         return
     step = checkpoint.get("global_step", 0)
+    # To Lightning, None and -1 mean no limit.
     limits = ((step, trainer.max_steps), (_trained_epochs(checkpoint), trainer.max_epochs))
     check_resume(
         name,

@@ -131,6 +131,7 @@ class RepositoryCheckpointManager(CheckpointManager):  # type: ignore[misc]
             except dcp.CheckpointException as error:
                 if not was_pruned(error):
                     raise
+                # A prune deleted the data before the commit, so store it again.
                 dcp.save(state_dict, storage_writer=writer, checkpoint_id=label)
             return None
         return dcp.async_save(state_dict, storage_writer=writer, checkpoint_id=label, process_group=self.pg)
@@ -163,6 +164,7 @@ class RepositoryCheckpointManager(CheckpointManager):  # type: ignore[misc]
         )
 
     def _writer(self, exempt: bool) -> Writer:
+        """Return a new Writer. With `exempt`, it pins what it saves against retention."""
         writer_class = _PinningWriter if exempt else Writer
         return writer_class(
             self._series.repository, self._series.name, keep_last=self._keep_last, defer=self._defer

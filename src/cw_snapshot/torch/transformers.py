@@ -1,6 +1,9 @@
 """Checkpoints of the Hugging Face Trainer and of TRL's trainers in a repository (docs/guides/trainers.md).
 
 Rank 0 decides which checkpoint a path means, and tells the other ranks: they may see another output_dir.
+
+The tensors go to the repository. Each `checkpoint-N` folder has the small files and a *pointer* to its entry.
+A *stock* folder is one that the Trainer has saved by itself (`_trainer/folders.py`).
 """
 
 from __future__ import annotations
@@ -74,14 +77,14 @@ class TrainerCheckpoints:
         self._data = LastBatchCheck()
         self._tokenizer: dict[str, Any] = {}
         self._callback_files: CallbackFiles | None = None
-        """Of the save whose callbacks are running."""
+        """The files of the save whose callbacks are running."""
         self._will_run_callbacks = False
         self._earlier_files: dict[Path, dict[str, folders.FileStamp]] = {}
         """What the checkpoints' folders had when the training began."""
         self._finishing: Future[None] | None = None
         self._folder_being_saved: Path | None = None
         self._resumed: dict[str, StoredCheckpoint] = {}
-        """By the temporary folder that the Trainer was given."""
+        """The resumed checkpoint, by the temporary folder that the Trainer was given for it."""
         self._group = None
         if trainer.args.world_size > 1:
             # The saves' collectives run beside the training's, so they need a group of their own.
@@ -96,11 +99,11 @@ class TrainerCheckpoints:
         """
 
         def find() -> str | None:
-            found = self._reader(self._series.name).find()
-            if found:
-                return found
-            stock = folders.newest_stock(self._output_dir)
-            return str(stock) if stock else None
+            latest_id = self._reader(self._series.name).find()
+            if latest_id:
+                return latest_id
+            stock_folder = folders.newest_stock(self._output_dir)
+            return str(stock_folder) if stock_folder else None
 
         return self._from_rank_0(find)
 
@@ -120,11 +123,14 @@ class TrainerCheckpoints:
     def _training(self, resume: _FilePath | bool | None) -> Iterator[str | None]:
         """Yield the folder from which the Trainer is to resume, and wait for the last save afterwards."""
         refuse_unsupported(self._trainer, defer=self._defer)  # a callback may have been added
-        if resume is True and (resume := self.latest()) is None:
-            raise NoTrainerCheckpointError(which=f"the latest checkpoint of {self._series.name}")
+        if resume is True:
+            resume = self.latest()
+            if resume is None:
+                raise NoTrainerCheckpointError(which=f"the latest checkpoint of {self._series.name}")
         path = os.fspath(resume) if resume else None
         ref = self._from_rank_0(partial(self._resolve, path)) if path else None
         stored = self._stored(ref) if ref else None
+
         self._capture.before_training(self._trainer)
         callback = TrainingBegins(partial(self._begin, ref, stored))
         with tempfile.TemporaryDirectory(prefix="cw-snapshot-") as temporary:
@@ -135,12 +141,13 @@ class TrainerCheckpoints:
                 elif path:
                     _log.info("Resuming %s, which the Trainer has saved by itself.", path)
                 self._from_rank_0(lambda: self._refuse_later_stock(path))
-                earlier = self._output_dir.glob("checkpoint-*") if self._is_first_of_node else ()
-                self._earlier_files = {folder: folders.stamps(folder, but={}) for folder in earlier}
+                earlier_folders = self._output_dir.glob("checkpoint-*") if self._is_first_of_node else ()
+                self._earlier_files = {folder: folders.stamps(folder, but={}) for folder in earlier_folders}
                 yield path
             finally:
                 self._trainer.pop_callback(callback)
                 self._resumed.clear()
+
         self.wait()
         best = self._best_label()
         # At its end, the Trainer gives up the newest checkpoint if the limit leaves room only for the best.
@@ -149,7 +156,7 @@ class TrainerCheckpoints:
 
     @contextmanager
     def _running_callbacks(self) -> Iterator[None]:
-        """Make a save that begins in here wait for the files that are written until the end."""
+        """Make a save that begins within this block wait for the files that are written until its end."""
         self._will_run_callbacks = True
         try:
             yield
@@ -166,12 +173,14 @@ class TrainerCheckpoints:
         folder = self._output_dir / f"checkpoint-{self._trainer.state.global_step}"
         is_first_of_node = self._is_first_of_node
         self.wait()
-        early = {}
+
+        early_callback_files = {}
         if is_first_of_node:
-            # A callback may have written its files already, in `on_step_end` or `on_evaluate`.
-            earlier = self._earlier_files.pop(folder, {})
-            early = folders.stamps(folder, but=earlier)
-            folders.clear(folder, earlier.keys() - early.keys())
+            # Remove an earlier run's files, but keep those that a callback of this run has already written,
+            # in `on_step_end` or `on_evaluate`.
+            earlier_run_files = self._earlier_files.pop(folder, {})
+            early_callback_files = folders.stamps(folder, but=earlier_run_files)
+            folders.clear(folder, earlier_run_files.keys() - early_callback_files.keys())
         self._barrier()
         folders.create(folder)
         self._folder_being_saved = folder
@@ -179,22 +188,24 @@ class TrainerCheckpoints:
             yield
         finally:
             self._folder_being_saved = None
+
         self._barrier()
         state = self._capture.of(self._trainer)
         rank = args.process_index
         state[f"batch.{rank}"] = self._data.digest_at(self._trainer.state.global_step)
-        small = None
+        small_files = None
         if is_first_of_node:
-            small = folders.stamps(folder, but=early)
-            state[f"files.{rank}"] = folders.read_files(folder, small, with_state=rank == 0)
+            small_files = folders.stamps(folder, but=early_callback_files)
+            state[f"files.{rank}"] = folders.read_files(folder, small_files, with_state=rank == 0)
         # No rank may add a file in `on_save` while another reads the folder.
         self._barrier()
-        late = CallbackFiles(folder, small, rank, self._group, self._tokenizer)
+
+        callback_files = CallbackFiles(folder, small_files, rank, self._group, self._tokenizer)
         if self._will_run_callbacks:
-            self._callback_files = late
+            self._callback_files = callback_files
         else:
-            late.end()
-        saving = start_save(self._writer, state, folder.name, self._group, late)
+            callback_files.end()
+        saving = start_save(self._writer, state, folder.name, self._group, callback_files)
         if is_first_of_node:
             pool = ThreadPoolExecutor(1, "cw-snapshot transformers")
             self._finishing = pool.submit(self._finish, saving, folder, self._best_label())
@@ -238,9 +249,9 @@ class TrainerCheckpoints:
                 is_finished=trainer.state.global_step >= trainer.state.max_steps,
                 is_main=args.process_index == 0,
             )
-            division = (args.world_size, args.gradient_accumulation_steps)
+            batch_split = (args.world_size, args.gradient_accumulation_steps)
             masks_at_random = getattr(trainer.data_collator, "mlm", False)
-            is_comparable = division == (resumed.ranks, resumed.accumulation) and not masks_at_random
+            is_comparable = batch_split == (resumed.ranks, resumed.accumulation) and not masks_at_random
             if resumed.last_batch and is_comparable:
                 self._data.expect(resumed.last_batch, resumed.label)
         self._capture.begin(trainer, arguments, resumed)
@@ -267,7 +278,7 @@ class TrainerCheckpoints:
         self.wait()
         if self._group is None:
             return decide()
-        message: list[Any] = [None, None]
+        message: list[Any] = [None, None]  # the answer, and the text of an error
         try:
             if self._trainer.args.process_index == 0:
                 message[0] = decide()
@@ -276,8 +287,9 @@ class TrainerCheckpoints:
             raise
         finally:
             dist.broadcast_object_list(message, 0, self._group)
-        if message[1]:
-            raise UsageError(what=f"Rank 0 has stopped with {message[1]}")
+        _, error_text = message
+        if error_text:
+            raise UsageError(what=f"Rank 0 has stopped with {error_text}")
         answer: _Answer = message[0]
         return answer
 
@@ -288,17 +300,21 @@ class TrainerCheckpoints:
         folder = Path(path)
         if folders.is_stock(folder):
             return None
-        is_own = folder.name == path or folder.absolute().parent.resolve() == self._output_dir.resolve()
+        is_label_or_id = folder.name == path
+        is_of_this_run = is_label_or_id or folder.absolute().parent.resolve() == self._output_dir.resolve()
         ref = folders.read_pointer(folder)
-        # Our own pointer may be missing or old, if the job has run on other nodes meanwhile.
-        if ref is None or (is_own and ref.job == name):
-            found = self._reader(name).find(folder.name) if is_own else None
-        else:
+        points_elsewhere = ref is not None and ref.job != name
+        if is_of_this_run and not points_elsewhere:
+            # Go by the label. Our pointer may be missing or old, if the job has run on other nodes meanwhile.
+            entry_id = self._reader(name).find(folder.name)
+        elif ref is not None:
             name = ref.job
-            found = self._reader(name).find(ref.snapshot)
-        if found is None:
+            entry_id = self._reader(name).find(ref.snapshot)
+        else:
+            entry_id = None
+        if entry_id is None:
             raise NoTrainerCheckpointError(which=path)
-        return SnapshotRef(name, found)
+        return SnapshotRef(name, entry_id)
 
     def _unpack(self, ref: SnapshotRef, stored: StoredCheckpoint, temporary: Path) -> str:
         """Write a checkpoint's small files, which the Trainer reads by itself, and return their folder."""
@@ -308,16 +324,17 @@ class TrainerCheckpoints:
         state = json.loads(stored.files[folders.STATE_FILE])
         best = state["best_model_checkpoint"]
         if best:
-            state["best_model_checkpoint"] = self._bring_back(best, ref.job)
+            state["best_model_checkpoint"] = self._restore_best_folder(best, ref.job)
         folder = temporary / f"checkpoint-{int(state['global_step'])}"
         folders.write_files(folder, {**stored.files, folders.STATE_FILE: json.dumps(state).encode()})
+
         # Callbacks are not told the resumed folder, and look where they have written.
-        home = self._output_dir / folder.name
-        self._restore_callback_files(ref, stored, home)
+        output_folder = self._output_dir / folder.name
+        self._restore_callback_files(ref, stored, output_folder)
         for name in stored.callback_files:
             link = folders.place_for(folder, name)
             link.unlink(missing_ok=True)
-            link.symlink_to(home / name)
+            link.symlink_to(output_folder / name)
         if self._is_first_of_node:
             folders.remove_interrupted(self._output_dir, state["global_step"])
         self._barrier()
@@ -345,16 +362,16 @@ class TrainerCheckpoints:
                 restore()
             self._barrier()
 
-    def _bring_back(self, best: str, name: str) -> str:
+    def _restore_best_folder(self, best: str, name: str) -> str:
         """Give the best checkpoint a folder on each node, or the Trainer would forget it. Return the path."""
         folder = Path(self._trainer.args.output_dir, Path(best).name)
 
         def find() -> SnapshotRef | None:
             if folders.is_stock(folder):
                 return None
-            found = self._reader(name).find(folder.name)
-            if found:
-                return SnapshotRef(name, found)
+            entry_id = self._reader(name).find(folder.name)
+            if entry_id:
+                return SnapshotRef(name, entry_id)
             # The resumed run may itself have begun with a checkpoint of another name.
             ref = folders.read_pointer(Path(best))
             return ref if ref and self._reader(ref.job).find(ref.snapshot) else None
@@ -368,7 +385,10 @@ class TrainerCheckpoints:
         return str(folder)
 
     def _refuse_other_step_size(self, stored: StoredCheckpoint) -> None:
-        """The Trainer computes its position in the data from the step's number and today's batch size."""
+        """Refuse a resume on another number of ranks that changes the samples of a step.
+
+        The Trainer computes its position in the data from the step's number and the current batch size.
+        """
         args = self._trainer.args
         samples = self._trainer.get_total_train_batch_size(args)
         is_resized = stored.ranks != args.world_size and stored.samples_per_step != samples
@@ -381,12 +401,12 @@ class TrainerCheckpoints:
             )
 
     def _refuse_later_stock(self, resumed: str | None) -> None:
-        stock = folders.newest_stock(self._output_dir)
+        stock_folder = folders.newest_stock(self._output_dir)
         step = json.loads(Path(resumed, folders.STATE_FILE).read_bytes())["global_step"] if resumed else 0
-        if stock and (folders.step_of(stock.name) or 0) > step:
+        if stock_folder and (folders.step_of(stock_folder.name) or 0) > step:
             raise UnsupportedTrainerError(
-                what=f"it starts at step {step}, and would overwrite a part of {stock}, which was saved "
-                "without a repository",
+                what=f"it starts at step {step}, and would overwrite a part of {stock_folder}, "
+                "which was saved without a repository",
                 fix="resume from that folder, move it away, or use another output_dir.",
             )
 
@@ -400,13 +420,15 @@ class TrainerCheckpoints:
         if args.process_index != 0 and not is_limited:
             return
         entries = self._rotation.entries()
-        kept = folders.kept(entries, args.save_total_limit, best)
+        kept_ids = folders.kept(entries, args.save_total_limit, best)
         if is_limited:
-            folders.remove_all_but(folder.parent, [*kept, best])
+            folders.remove_all_but(folder.parent, [*kept_ids, best])
         if args.process_index == 0:
-            self._series.retention.delete([one for one, label in entries.items() if kept.get(label) != one])
+            self._series.retention.delete(
+                [id_ for id_, label in entries.items() if kept_ids.get(label) != id_]
+            )
 
     def _keep_only(self, best: str) -> None:
         entries = self._rotation.entries()
         if best in entries.values():
-            self._series.retention.delete([one for one, label in entries.items() if label != best])
+            self._series.retention.delete([id_ for id_, label in entries.items() if label != best])

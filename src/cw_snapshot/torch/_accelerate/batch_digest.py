@@ -13,7 +13,7 @@ from cw_snapshot.torch._staging import bytes_of
 
 _MAX_FIELDS = 64
 _MAX_ELEMENTS = 1 << 16
-"""Of a larger tensor, so many elements are read, evenly spread. A save stalls the training for that."""
+"""Of a larger tensor, about this many elements are read, evenly spread. The training waits for that."""
 
 BatchDigest = dict[str, int]
 """A checksum for each field, by a name such as `batch['labels']`."""
@@ -50,8 +50,9 @@ class BatchFields:
 
 def _leaves(name: str, value: Any) -> Iterator[tuple[str, Any]]:
     if isinstance(value, Mapping | list | tuple):
-        for key, item in value.items() if isinstance(value, Mapping) else enumerate(value):
-            yield from _leaves(f"{name}[{key!r}]", item)
+        children = value.items() if isinstance(value, Mapping) else enumerate(value)
+        for key, child in children:
+            yield from _leaves(f"{name}[{key!r}]", child)
     else:
         yield name, value
 

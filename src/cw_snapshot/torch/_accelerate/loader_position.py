@@ -27,6 +27,7 @@ from cw_snapshot.torch._accelerate.batch_digest import BatchDigest, BatchFields
 
 _log = logging.getLogger("cw_snapshot")
 _FETCHED_AGAIN = 3
+_EXHAUSTED = object()
 _RESTART = "Pass restart_epoch=True to load_state, which begins the saved epoch again from its first batch."
 
 
@@ -45,16 +46,17 @@ class LoaderPosition(NamedTuple):
     before_previous_fetch: Any = None
     """`before_fetch` of the batch before, which is when the last batch was fetched."""
     digest: BatchDigest | None = None
-    """Of the last batch. None if a resume has nothing to compare."""
+    """The digest of the last batch. None if a resume has nothing to compare."""
 
     def skippable_batches(self) -> int:
         """Return how many batches a resume need not fetch again. `loader_state` is the state behind them."""
         # Release a357bd17 stored no `before_previous_fetch`, and fetched one batch less.
-        fetched_again = _FETCHED_AGAIN - (self.before_previous_fetch is None)
+        fetched_again = _FETCHED_AGAIN - 1 if self.before_previous_fetch is None else _FETCHED_AGAIN
         return max(self.batches - fetched_again, 0)
 
 
 def host_random_state() -> tuple[Any, ...]:
+    """Return the states of the global generators of Python, numpy and torch."""
     version, words, gaussian = random.getstate()
     # A save encodes several of these states while the training waits, and bytes take it far less time.
     packed = struct.pack(f"<{len(words)}I", *words)
@@ -62,12 +64,13 @@ def host_random_state() -> tuple[Any, ...]:
 
 
 def set_host_random_state(state: tuple[Any, ...]) -> None:
-    version, words, gaussian = state[0]
+    python_state, numpy_state, torch_state = state
+    version, words, gaussian = python_state
     if isinstance(words, bytes):  # release a357bd17 stored a tuple
         words = struct.unpack(f"<{len(words) // 4}I", words)
     random.setstate((version, words, gaussian))
-    np.random.set_state(state[1])
-    torch.set_rng_state(state[2])
+    np.random.set_state(numpy_state)
+    torch.set_rng_state(torch_state)
 
 
 def is_stateful(loader: Any) -> bool:
@@ -93,7 +96,9 @@ def total_batch_size(loader: Any) -> int | None:
 def refuse_unknown_order(loader: Any) -> None:
     """Refuse a loader whose saved state would continue in another order."""
     sampler = _sampler_of(loader)
-    if is_stateful(loader) and isinstance(sampler, RandomSampler) and not _is_seedable(loader):
+    if not is_stateful(loader):
+        return
+    if isinstance(sampler, RandomSampler) and not _is_seedable(loader):
         raise UsageError(
             what="The state of a stateful data loader lacks the order of a shuffled epoch. Pass "
             "use_seedable_sampler=True to accelerate's DataLoaderConfiguration."
@@ -123,13 +128,14 @@ def set_own_generator_states(loader: Any, states: tuple[Any, ...]) -> None:
 
 
 def generator_states(loader: Any) -> tuple[Any, ...]:
-    """Return all from which the loader may draw random numbers in this process."""
+    """Return the states of all generators from which the loader may draw in this process."""
     return host_random_state(), own_generator_states(loader)
 
 
 def set_generator_states(loader: Any, states: tuple[Any, ...]) -> None:
-    set_host_random_state(states[0])
-    set_own_generator_states(loader, states[1])
+    host_state, loader_states = states
+    set_host_random_state(host_state)
+    set_own_generator_states(loader, loader_states)
 
 
 class BatchSharding(NamedTuple):
@@ -141,11 +147,13 @@ class BatchSharding(NamedTuple):
     samples_per_batch: int | None
     """Of all ranks together."""
     shuffler: str
+    """Describes the sampler that orders the data."""
 
     @classmethod
     def of(cls, loader: Any, ranks: int) -> BatchSharding:
         shuffler = type(_sampler_of(loader)).__name__
-        if _generators_of(loader)[1] is not None:
+        _, sampler_generator, _ = _generators_of(loader)
+        if sampler_generator is not None:
             shuffler += " with a generator"
         if not _can_skip(loader):
             return cls(ranks, None, loader.batch_size, shuffler)
@@ -164,12 +172,17 @@ def moved(
             f"{current.shuffler}. {_RESTART} With use_seedable_sampler=True in accelerate's "
             "DataLoaderConfiguration, one process and several processes have the same order."
         )
+
+    # The position is converted by counting samples. A stateful loader's own state can't be converted.
     same_data = saved.samples is not None and saved.samples == current.samples
-    if is_stateful(loader) or not (same_data and saved.samples_per_batch and current.samples_per_batch):
+    saved_batch_size = saved.samples_per_batch or 0
+    current_batch_size = current.samples_per_batch or 0
+    can_count_samples = same_data and saved_batch_size != 0 and current_batch_size != 0
+    if is_stateful(loader) or not can_count_samples:
         raise UsageError(
             what=f"The position in the epoch was saved for {saved}, and does not fit {current}. {_RESTART}"
         )
-    batches, repeated_samples = divmod(position.batches * saved.samples_per_batch, current.samples_per_batch)
+    batches, repeated_samples = divmod(position.batches * saved_batch_size, current_batch_size)
     if repeated_samples:
         _log.warning(
             "The batches have another size than at the save, so %d samples are repeated.", repeated_samples
@@ -191,6 +204,7 @@ class ResumableLoader:
         self._replay = replay
         self._last_batch: BatchFields | None = None
         self._recent_states: deque[Any] = deque(maxlen=_FETCHED_AGAIN + 1)
+        """A stateful loader's last states. The oldest is the one from which a resume begins."""
         if position.epoch or has_begun_early(loader):
             self._as_after_an_epoch()
 
@@ -240,14 +254,17 @@ class ResumableLoader:
         return self.position.batches == length
 
     def _resumed(self) -> Iterator[Any]:
+        """Begin the saved epoch again, and return its iterator once that is at the saved position."""
         loader = self.loader
         position = self.position
         states_at_save = generator_states(loader)
+
+        # Skip the early batches without loading them, if the loader allows that.
         skipped = position.skippable_batches()
         source = loader
         if skipped and position.loader_state is not None:
             loader.load_state_dict(position.loader_state)
-        elif skipped and _can_skip(loader) and not (self._replay or is_stateful(loader)):
+        elif skipped and self._may_skip_batches():
             source = skip_first_batches(loader, skipped)
             # Before accelerate 1.15 the new loader is in epoch 0, and would set the sampler back to that.
             source.set_epoch(position.epoch)
@@ -258,6 +275,8 @@ class ResumableLoader:
                 loader.set_epoch(position.epoch)
         else:
             skipped = 0
+
+        # Fetch the others again, the last ones with the saved run's random numbers.
         self._recent_states.append(position.loader_state)
         set_generator_states(loader, position.at_start)
         batches: Iterator[Any] = iter(source)
@@ -268,16 +287,21 @@ class ResumableLoader:
         for batch_number in range(skipped + 1, position.batches + 1):
             # The first fetch draws the epoch's order, from the generators of the epoch's start.
             if states_before_batch.get(batch_number) and batch_number > skipped + 1:
-                set_host_random_state(states_before_batch[batch_number][0])
-            batch = next(batches, self)
-            if batch is self:
+                host_state, _ = states_before_batch[batch_number]
+                set_host_random_state(host_state)
+            batch = next(batches, _EXHAUSTED)
+            if batch is _EXHAUSTED:
                 raise UsageError(
                     what=f"The loader ends before batch {position.batches}, the saved position. {_RESTART}"
                 )
             self._note_state()
+
         set_generator_states(loader, states_at_save)
         self._check_last_batch(batch, has_skipped=skipped > 0)
         return batches
+
+    def _may_skip_batches(self) -> bool:
+        return _can_skip(self.loader) and not self._replay and not is_stateful(self.loader)
 
     def _check_last_batch(self, batch: Any, *, has_skipped: bool) -> None:
         """Warn if the batch is not the one that the saved run had last.
@@ -309,7 +333,9 @@ class ResumableLoader:
         loader = self.loader
         position = self.position
         states = generator_states(loader)
-        if position.epoch and position.loader_state is not None and not position.skippable_batches():
+        has_state_of_later_epoch = position.epoch > 0 and position.loader_state is not None
+        # If there are batches to skip, `_resumed` loads that state instead.
+        if has_state_of_later_epoch and not position.skippable_batches():
             loader.load_state_dict(position.loader_state)
         if loader.persistent_workers or is_stateful(loader):
             _start_workers(loader)
@@ -337,9 +363,11 @@ def _can_skip(loader: Any) -> bool:
 def _sampler_of(loader: Any) -> Any:
     """Return the sampler of single indexes, below those that make and divide batches."""
     sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
-    while (inner := getattr(sampler, "batch_sampler", getattr(sampler, "sampler", None))) is not None:
+    while True:
+        inner = getattr(sampler, "batch_sampler", getattr(sampler, "sampler", None))
+        if inner is None:
+            return sampler
         sampler = inner
-    return sampler
 
 
 def _is_seedable(loader: Any) -> bool:
@@ -347,6 +375,7 @@ def _is_seedable(loader: Any) -> bool:
 
 
 def _generators_of(loader: Any) -> list[torch.Generator | None]:
+    """Return the generators of the loader, of its sampler and of accelerate, with None for a missing one."""
     # A seedable sampler seeds its generator anew in each epoch.
     sampler_generator = None if _is_seedable(loader) else getattr(_sampler_of(loader), "generator", None)
     candidates = loader.generator, sampler_generator, getattr(loader, "synchronized_generator", None)

@@ -26,20 +26,21 @@ def arguments_of(accelerator: Any, prepared: PreparedObjects) -> dict[str, str]:
 
 
 class PreparedLayout(NamedTuple):
-    """What a load demands to be as in the checkpoint."""
+    """The facts about the prepared objects that must be the same at a load as at the save."""
 
     counts: dict[str, int]
+    """The number of objects of each kind."""
     shapes: dict[str, str]
-    """Of the models' tensors."""
+    """The shapes of the models' tensors, as text."""
 
     @classmethod
     def of(cls, prepared: PreparedObjects) -> PreparedLayout:
-        shapes = {
-            f"models.{number}.{name}": "lazy" if torch.nn.parameter.is_lazy(value) else str(list(value.shape))
-            for number, model in enumerate(prepared.models)
-            for name, value in model.state_dict().items()
-            if isinstance(value, torch.Tensor)
-        }
+        shapes = {}
+        for number, model in enumerate(prepared.models):
+            for name, entry in model.state_dict().items():
+                if isinstance(entry, torch.Tensor):
+                    is_lazy = torch.nn.parameter.is_lazy(entry)
+                    shapes[f"models.{number}.{name}"] = "lazy" if is_lazy else str(list(entry.shape))
         return cls(prepared.counts(), shapes)
 
     def differences(self, saved: PreparedLayout, *, has_load_hooks: bool) -> list[str]:

@@ -39,12 +39,9 @@ class PreparedObjects(NamedTuple):
 
     @classmethod
     def of(cls, accelerator: Any) -> PreparedObjects:
-        if any(
-            isinstance(one, FullyShardedDataParallel)
-            for model in accelerator._models
-            for one in model.modules()
-        ):
-            raise unsupported("FSDP1")
+        for model in accelerator._models:
+            if any(isinstance(module, FullyShardedDataParallel) for module in model.modules()):
+                raise unsupported("FSDP1")
         return cls(
             [accelerator.unwrap_model(model, keep_torch_compile=False) for model in accelerator._models],
             accelerator._optimizers,
@@ -108,27 +105,38 @@ class PreparedStateAccess:
             self._required_parts(index, model, _parts_of(outline, index))
             for index, model in enumerate(prepared.models)
         ]
-        targets = take_apart(_nest(required_parts))[2]
-        roots = {
-            ("models", index, part) if index else (part,)
-            for index, parts in enumerate(required_parts)
-            for part in parts
-        }
-        saved = {name for name, place in places.items() if place[:1] in roots or place[:3] in roots}
-        faults = [f"the model lacks {name}" for name in sorted(saved - {*targets})]
+        _, _, targets = take_apart(_nest(required_parts))
+        # The place of a model's tensor begins with (part,) for the first model, else ("models", index, part).
+        roots: set[Place] = set()
+        for index, parts in enumerate(required_parts):
+            model_place = ("models", index) if index else ()
+            roots.update((*model_place, part) for part in parts)
+        saved_names = {name for name, place in places.items() if place[:1] in roots or place[:3] in roots}
+
+        faults = [f"the model lacks {name}" for name in sorted(saved_names - set(targets))]
         for name, tensor in targets.items():
-            if name not in saved:
+            if name not in saved_names:
                 faults.append(f"the checkpoint lacks {name}")
-            elif (size := getattr(stored[name], "size", tensor.shape)) != tensor.shape:
+                continue
+            size = getattr(stored[name], "size", tensor.shape)  # a stored tensor subclass has no size
+            if size != tensor.shape:
                 faults.append(f"{name} is {list(tensor.shape)} in the model, and was saved as {list(size)}")
         if faults:
             raise mismatch(label, faults)
-        registered = take_apart({"objects": [one.state_dict() for one in prepared.objects]})[2]
-        targets.update({name: one for name, one in registered.items() if isinstance(one, DTensor)})
+
+        _, _, object_tensors = take_apart(
+            {"objects": [stateful.state_dict() for stateful in prepared.objects]}
+        )
+        targets.update(
+            {name: tensor for name, tensor in object_tensors.items() if isinstance(tensor, DTensor)}
+        )
         return targets | _optimizer_shards(prepared, places, stored)
 
     def restore(self, prepared: PreparedObjects, nested: Mapping[str, Any], versions: list[Any]) -> None:
-        """:param versions: for each model, what `module_versions` gave at the save."""
+        """Load the nested state into the prepared objects.
+
+        :param versions: for each model, what `module_versions` gave at the save.
+        """
         for index, model in enumerate(prepared.models):
             parts = _parts_of(nested, index)
             if "named" in parts:
@@ -140,7 +148,7 @@ class PreparedStateAccess:
                 stateful.load_state_dict(state)
 
     def other_frozen(self, prepared: PreparedObjects, nested: Mapping[str, Any]) -> list[str]:
-        """After `restore`, return the names of the frozen weights that the saved run had otherwise."""
+        """After `restore`, return the names of the frozen weights that differ from the saved run's."""
         names = []
         for index, model in enumerate(prepared.models):
             parts = _parts_of(nested, index)
@@ -149,7 +157,7 @@ class PreparedStateAccess:
         return names
 
     def _capture_of(self, index: int) -> Any:
-        # accelerate's own save has the frozen weights, and so has their changes.
+        # accelerate's own save includes the frozen weights, so a change to them must not get lost here.
         return self._captures.setdefault(index, _hugging_face().PeftStateCapture(store_changed=True))
 
     def _required_parts(self, index: int, model: Any, saved: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -165,6 +173,7 @@ class PreparedStateAccess:
 
 
 def _nest(models: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
+    """Put the first model's parts at the top of a state, and those of the others under `models`, by index."""
     parts = dict(enumerate(models))
     return {**parts.pop(0, {}), "models": parts}
 
@@ -205,7 +214,9 @@ def _adapter_names(model: Any) -> list[str]:
 
 
 def _load_model(model: Any, parts: Mapping[str, Any], versions: Any) -> None:
-    """Most tensors are filled already. A module's state_dict may give copies or extra state, though."""
+    """Finish loading a model. Most tensors were filled in place, but a state_dict may have copies or extra
+    state.
+    """
     names = _adapter_names(model)
     if not names:
         if versions is not None:
@@ -222,8 +233,11 @@ def _refuse_other_shards(key: str, optimizer: Any, state: Mapping[str, Any]) -> 
     for index, parameter in enumerate(parameters_of(optimizer)):
         if not isinstance(parameter, DTensor):
             continue
-        for name, one in take_apart(state["state"].get(index, {}))[2].items():
-            if one.dim() and not (isinstance(one, DTensor) and one.shape == parameter.shape):
+        _, _, tensors = take_apart(state["state"].get(index, {}))
+        for name, tensor in tensors.items():
+            if not tensor.dim():  # a scalar, such as the step count
+                continue
+            if not isinstance(tensor, DTensor) or tensor.shape != parameter.shape:
                 raise UnsupportedValueError(
                     key=f"{key}.state.{index}.{name}", what="a tensor that is not sharded like its parameter"
                 )
@@ -236,14 +250,18 @@ def _optimizer_shards(
     parameters = [dict(enumerate(parameters_of(optimizer))) for optimizer in prepared.optimizers]
     shards = {}
     for name, place in places.items():
+        # Such a tensor's place is ("optimizers", the optimizer's index, "state", the parameter's index, key).
         if place[0] != "optimizers" or place[2] != "state":
             continue
-        parameter = parameters[place[1]].get(place[3])
+        _, optimizer_index, _, parameter_index, *keys = place
+        parameter = parameters[optimizer_index].get(parameter_index)
         description = stored[name]
         if not isinstance(parameter, DTensor):
             continue
         if not isinstance(description, TensorStorageMetadata):
-            shards[name] = _quantized_state(prepared.optimizers[place[1]].optimizer, parameter)[place[4]]
+            # DCP's metadata shows a tensor subclass as an object.
+            optimizer = prepared.optimizers[optimizer_index].optimizer
+            shards[name] = _quantized_state(optimizer, parameter)[keys[0]]
         elif description.size == parameter.shape:
             shards[name] = torch.empty_like(parameter, dtype=description.properties.dtype)
         elif description.size:

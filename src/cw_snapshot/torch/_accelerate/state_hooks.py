@@ -48,6 +48,7 @@ def file_keys(stored: Iterable[str], rank: int) -> set[str]:
     """
     keys = sorted(key for key in stored if key.startswith(_PREFIX))
     own_keys = [key for key in keys if key.startswith(f"{_PREFIX}{rank}.")]
+    # For each path, the key that comes last wins.
     by_path = {_path_of(key): key for key in (*reversed(keys), *own_keys)}
     return set(by_path.values())
 
@@ -80,12 +81,13 @@ def _unsharded_models(accelerator: Any) -> list[Any]:
 
 
 def _contents(path: Path) -> torch.Tensor:
-    """Map the file, since the save makes a copy of its own."""
+    """Return the file as a tensor of bytes. It is only mapped, since the save makes a copy of its own."""
     return torch.from_file(str(path), shared=False, size=path.stat().st_size, dtype=torch.uint8, device="cpu")
 
 
 def _path_of(key: str) -> Path:
-    path = Path(key.removeprefix(_PREFIX).partition(".")[2])
+    _rank, _, relative_path = key.removeprefix(_PREFIX).partition(".")
+    path = Path(relative_path)
     # Whoever can write to the repository chooses the key.
     with parsing(key):
         if path.is_absolute() or ".." in path.parts:

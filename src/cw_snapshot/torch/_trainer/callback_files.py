@@ -28,12 +28,12 @@ _ROUND_SECONDS = 1.0
 _PATIENCE_SECONDS = 600.0
 """How long a save waits for callbacks. One of them may be waiting for the checkpoint to appear."""
 _HURRIED_SECONDS = 10.0
-"""How long it waits for other ranks once a callback waits for the save. They may wait for that callback."""
+"""How long a save still waits once a callback waits for it. Other ranks may be waiting for that callback."""
 _log = logging.getLogger("cw_snapshot")
 
 
 class CallbackFiles:
-    """One save's `LateEntrySource`, on each rank.
+    """Adds the callbacks' files to one save. It is that save's `LateEntrySource`, on each rank.
 
     :param stored: the files that the save has already. None on a rank that reads no folder.
     :param unchanging: more entries, which need no copy and so add nothing to the stall.
@@ -58,7 +58,8 @@ class CallbackFiles:
         self._listed: dict[str, folders.FileStamp] | None = None
 
     def hurry(self) -> None:
-        # A thread that a callback has started can wait until all callbacks have run.
+        """Stop waiting for this rank's callbacks, because one of them waits for the save."""
+        # Only the training's thread would deadlock. Another thread can wait until all callbacks have run.
         if threading.get_ident() == self._caller and not self._ready.is_set():
             self._deadline = time.monotonic() + _HURRIED_SECONDS
             self._ready.set()
@@ -84,10 +85,13 @@ class CallbackFiles:
             self._listed = {**self._stored, **new_files}
             names = list(new_files)
         if self._group is not None:
-            # On a shared file system, every node sees the files of all.
-            of_rank_0 = [names]
-            dist.broadcast_object_list(of_rank_0, 0, self._group)
-            names = sorted({*names} - {*of_rank_0[0]}) if self._rank else names
+            # On a shared file system every node sees all files, so leave out those that rank 0 stores.
+            message = [names]
+            dist.broadcast_object_list(message, 0, self._group)
+            (rank0_names,) = message
+            if self._rank != 0:
+                names = sorted(set(names) - set(rank0_names))
+
         entries = dict(self._unchanging)
         for name in names:
             path = self._folder / name
@@ -100,6 +104,7 @@ class CallbackFiles:
         return entries
 
     def _wait_for_callbacks(self) -> None:
+        """Return on all ranks together, once all callbacks have run or any rank's deadline has passed."""
         while True:
             is_ready = self._ready.wait(_ROUND_SECONDS)
             counts = torch.tensor([int(not is_ready), int(time.monotonic() > self._deadline)], device="cpu")

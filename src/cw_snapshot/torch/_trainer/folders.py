@@ -1,8 +1,10 @@
 """The Hugging Face Trainer's `checkpoint-N` folders, and which entries they stand for.
 
 The repository alone says which checkpoints exist: a node may have lost its output_dir, or have an old one.
-A folder has a note from its first moment, the files of the Trainer, its subclasses and callbacks, and a
-pointer once the entry is durable. One without the note is the Trainer's own checkpoint, and is never changed.
+
+A folder of ours gets a *note* (cw-snapshot.txt) as soon as it is made. Then the Trainer, its subclasses and
+callbacks add their files. It gets a *pointer* (cw-snapshot.json) to its entry once that entry is durable.
+A folder without the note is a *stock* checkpoint, which the Trainer has saved by itself. It is never changed.
 """
 
 from __future__ import annotations
@@ -90,7 +92,9 @@ def clear(folder: Path, names: Collection[str]) -> None:
 
 def remove_all_but(output_dir: Path, labels: Collection[str | None]) -> None:
     for folder in output_dir.glob("checkpoint-*"):
-        if step_of(folder.name) is not None and folder.name not in labels and is_ours(folder):
+        if step_of(folder.name) is None or folder.name in labels:
+            continue
+        if is_ours(folder):
             remove(folder)
 
 
@@ -98,7 +102,9 @@ def remove_interrupted(output_dir: Path, step: int) -> None:
     """Remove what saves after `step` have left. A callback may take the last folder for the resumed one."""
     for folder in output_dir.glob("checkpoint-*"):
         is_later = (step_of(folder.name) or 0) > step
-        if is_later and is_ours(folder) and not (folder / _POINTER).exists():
+        if not is_later or not is_ours(folder):
+            continue
+        if not (folder / _POINTER).exists():  # the save was not seen to become durable
             remove(folder)
 
 
@@ -121,7 +127,10 @@ def read_pointer(folder: Path) -> SnapshotRef | None:
 
 
 def stamps(folder: Path, but: Mapping[str, FileStamp]) -> dict[str, FileStamp]:
-    """Return the files of subclasses and callbacks by their paths in the folder, unless `but` has them so."""
+    """Return the stamps of the files of subclasses and callbacks, by their paths in the folder.
+
+    :param but: earlier stamps. Files that have not changed since are left out.
+    """
     files = {}
     for path in sorted(Path(parent, name) for parent, _, names in os.walk(folder) for name in names):
         name = path.relative_to(folder).as_posix()
@@ -195,4 +204,5 @@ def kept(entries: Mapping[str, str], limit: int | None, best: str | None) -> dic
         return newest_first
     protected = [label for index, label in enumerate(newest_first) if index == 0 or label == best]
     others = [label for label in newest_first if label not in protected]
-    return {label: newest_first[label] for label in protected + others[: max(limit - len(protected), 0)]}
+    room = max(limit - len(protected), 0)
+    return {label: newest_first[label] for label in protected + others[:room]}

@@ -3,6 +3,10 @@
 The Trainer has no public way to replace its storage: a callback can only ask for a save, or hear of one. So
 the methods that write and read tensors are replaced, and the Trainer's own code still decides all else. The
 replacements come after any subclass, whose methods therefore still run, and reach them through `super()`.
+
+The method resolution order is: `_BeforeSubclasses`, the user's classes, `_AfterSubclasses`, `Trainer`.
+`_AfterSubclasses` has the replacements, and records in `_cw_*` attributes that they were reached.
+`_BeforeSubclasses` checks those attributes, and so notices a subclass that does not call `super()`.
 """
 
 from __future__ import annotations
@@ -31,11 +35,8 @@ def adapt(trainer: Any, checkpoints: Any) -> None:
             what="it has a TrainerCheckpoints already", fix="make only one for each Trainer."
         )
     user_class = type(trainer)
-    bases: tuple[type, ...] = (
-        _BeforeSubclasses,
-        *([] if user_class is Trainer else [user_class]),
-        _AfterSubclasses,
-    )
+    user_bases = [] if user_class is Trainer else [user_class]
+    bases: tuple[type, ...] = (_BeforeSubclasses, *user_bases, _AfterSubclasses)
     trainer._cw_checkpoints = checkpoints
     # The name stays, since model cards and telemetry show it.
     trainer.__class__ = type(user_class.__name__, bases, {"__module__": user_class.__module__})
@@ -53,7 +54,8 @@ class TrainingBegins(TrainerCallback):  # type: ignore[misc]
 
 class _BeforeSubclasses(Trainer):  # type: ignore[misc]
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
-        if (args[0] if args else kwargs.get("trial")) is not None:
+        trial = args[0] if args else kwargs.get("trial")
+        if trial is not None:
             raise UnsupportedTrainerError(
                 what="the trials of a hyperparameter search would replace each other's checkpoints",
                 fix="search with a Trainer that has no TrainerCheckpoints.",
@@ -133,10 +135,12 @@ class _AfterSubclasses(Trainer):  # type: ignore[misc]
 
 def _fetches_as_usual(trainer: Any) -> bool:
     """Return whether our `get_batch_samples` is sure to get the resumed loader's first batch."""
-    return all(
-        getattr(getattr(trainer, name, None), "__func__", None) is getattr(_AfterSubclasses, name, None)
-        for name in ("_run_epoch", "get_resumed_dataloader", "get_batch_samples")
-    )
+    for name in ("_run_epoch", "get_resumed_dataloader", "get_batch_samples"):
+        method = getattr(trainer, name, None)
+        is_overridden = getattr(method, "__func__", None) is not getattr(_AfterSubclasses, name, None)
+        if is_overridden:
+            return False
+    return True
 
 
 def _parameter_versions(model: Any) -> list[tuple[int, int]]:
@@ -150,6 +154,8 @@ def _bypassed(method: str) -> UnsupportedTrainerError:
 
 
 def _skipped_in_checkpoints(name: str) -> Callable[..., None]:
+    """Return a replacement for a save method, which writes nothing into the checkpoint being saved."""
+
     def save(self: Any, output_dir: str | None = None, *args: Any, **kwargs: Any) -> None:
         if not self._cw_checkpoints._is_being_saved(output_dir):
             getattr(super(_AfterSubclasses, self), name)(output_dir, *args, **kwargs)
@@ -158,6 +164,8 @@ def _skipped_in_checkpoints(name: str) -> Callable[..., None]:
 
 
 def _from_repository(name: str) -> Callable[..., None]:
+    """Return a replacement for a load method, which loads a resumed checkpoint from the repository."""
+
     def load(self: Any, *args: Any, **kwargs: Any) -> None:
         self._cw_loaded = name
         folder = args[0] if args else kwargs.get("checkpoint", kwargs.get("resume_from_checkpoint"))
@@ -171,7 +179,10 @@ def _from_repository(name: str) -> Callable[..., None]:
 
 
 def _checked(name: str) -> Callable[..., None]:
-    """Refuse a subclass that loads by itself: it would find no file, and may go on without a word."""
+    """Return a wrapper for a load method, which refuses a subclass that does not call the Trainer's.
+
+    Such a subclass would find no file, and might go on without an error.
+    """
 
     def load(self: Any, folder: Any, *args: Any, **kwargs: Any) -> None:
         self._cw_loaded = None

@@ -17,17 +17,28 @@ from cw_snapshot.torch._runs import run_arguments
 from cw_snapshot.torch._staging import bytes_of
 
 _DEFINING_ARGUMENTS = (
-    *(
-        "num_train_epochs",
-        "max_steps",
-        "seed",
-        "data_seed",
-        "train_sampling_strategy",
-        "dataloader_drop_last",
-    ),
-    *("learning_rate", "lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps", "warmup_ratio"),
-    *("optim", "optim_args", "weight_decay", "adam_beta1", "adam_beta2", "adam_epsilon", "max_grad_norm"),
-    *("label_smoothing_factor", "neftune_noise_alpha", "bf16", "fp16"),
+    "num_train_epochs",
+    "max_steps",
+    "seed",
+    "data_seed",
+    "train_sampling_strategy",
+    "dataloader_drop_last",
+    "learning_rate",
+    "lr_scheduler_type",
+    "lr_scheduler_kwargs",
+    "warmup_steps",
+    "warmup_ratio",
+    "optim",
+    "optim_args",
+    "weight_decay",
+    "adam_beta1",
+    "adam_beta2",
+    "adam_epsilon",
+    "max_grad_norm",
+    "label_smoothing_factor",
+    "neftune_noise_alpha",
+    "bf16",
+    "fp16",
 )
 """The Trainer's arguments that decide what is learned. Those for logs, saves and the machine may change."""
 _OPERATIONAL_WORDS = {"vllm", "port", "proc", "workers", "timeout", "log", "print", "eval", "offloading"}
@@ -37,6 +48,7 @@ _log = logging.getLogger("cw_snapshot")
 
 
 def arguments_of(trainer: Any) -> dict[str, str]:
+    """Return the arguments that define the run, as a checkpoint stores them."""
     args = trainer.args
     # As it was given: the working directory may differ from one start to the next.
     arguments: dict[str, object] = {"output_dir": os.path.normpath(args.output_dir)}
@@ -44,6 +56,7 @@ def arguments_of(trainer: Any) -> dict[str, str]:
     arguments["the total batch size"] = trainer.get_total_train_batch_size(args)
     if has_length(trainer.train_dataset):
         arguments["the length of train_dataset"] = len(trainer.train_dataset)
+    # Add the fields that a subclass of TrainingArguments brings, as TRL's do.
     base_fields = {field.name for field in dataclasses.fields(TrainingArguments)}
     arguments |= {name: value for name, value in _settings(args).items() if name not in base_fields}
     for adapter, config in getattr(trainer.model, "peft_config", {}).items():
@@ -53,13 +66,13 @@ def arguments_of(trainer: Any) -> dict[str, str]:
 
 def _settings(config: Any) -> dict[str, object]:
     """Return numbers, switches and choices such as `loss_type`. Other text may be a path or a secret."""
-    values = {field.name: getattr(config, field.name, None) for field in dataclasses.fields(config)}
-    return {
-        name: value
-        for name, value in values.items()
-        if isinstance(value, int | float | None) or name.endswith("_type")
-        if _OPERATIONAL_WORDS.isdisjoint(name.split("_"))
-    }
+    settings: dict[str, object] = {}
+    for field in dataclasses.fields(config):
+        setting = getattr(config, field.name, None)
+        is_number_or_choice = isinstance(setting, int | float | None) or field.name.endswith("_type")
+        if is_number_or_choice and _OPERATIONAL_WORDS.isdisjoint(field.name.split("_")):
+            settings[field.name] = setting
+    return settings
 
 
 class LastBatchCheck:
@@ -82,7 +95,10 @@ class LastBatchCheck:
         self._sample = _sample_of(batch)
 
     def digest_at(self, step: int) -> str | None:
-        """Return None for a save in the middle of a step, or if the Trainer fetches in its own way."""
+        """Return the digest of this step's last batch.
+
+        None for a save in the middle of a step, or if the Trainer fetches its batches in its own way.
+        """
         return _digest(self._sample) if step == self._step else None
 
     def expect(self, digest: str, label: str) -> None:
@@ -90,9 +106,9 @@ class LastBatchCheck:
         self._label = label
 
     def batches_to_skip(self, trained: int) -> int:
-        """Return how many batches the loader is to skip. `compare` takes the other."""
+        """Return how many batches the loader is to skip: one fewer if `compare` will consume the last."""
         self._is_next = self._expected is not None and trained > 0
-        return trained - self._is_next
+        return trained - 1 if self._is_next else trained
 
     def compare(self, batches: Iterator[Any]) -> None:
         if not self._is_next:
@@ -121,16 +137,20 @@ def _leaves(value: Any) -> Iterator[Any]:
 
 
 def _sample_of(batch: Any) -> list[Any]:
-    """Prefer tokens, labels and text, since images and sound are usually augmented at random."""
+    """Return a small sample of a batch. Tokens, labels and text are preferred, since images and sound are
+    usually augmented at random.
+    """
     leaves = list(_leaves(batch))
     exact_leaves = [leaf for leaf in leaves if not (torch.is_tensor(leaf) and leaf.is_floating_point())]
-    # Copies, since a loss may mask its labels in place.
-    return [
-        leaf.detach().flatten()[:: leaf.numel() // _SAMPLED_ELEMENTS + 1].clone()
-        if torch.is_tensor(leaf)
-        else leaf
-        for leaf in exact_leaves or leaves
-    ]
+    sample = []
+    for leaf in exact_leaves or leaves:
+        if torch.is_tensor(leaf):
+            stride = leaf.numel() // _SAMPLED_ELEMENTS + 1
+            # A copy, since a loss may mask its labels in place.
+            sample.append(leaf.detach().flatten()[::stride].clone())
+        else:
+            sample.append(leaf)
+    return sample
 
 
 def _digest(sample: list[Any]) -> str:

@@ -59,16 +59,20 @@ class _LoadableShapes(NamedTuple):
 
     @classmethod
     def of(cls, model: Any, *, by_name: bool = True) -> _LoadableShapes:
-        """:param by_name: False for a checkpoint of a release that had no part `named`."""
+        """Return the shapes for a model as it is now.
+
+        :param by_name: False for a checkpoint of a release that had no part `named`.
+        """
         state = model.state_dict(keep_vars=True)
         names = adapter_names(model)
         if not names:
             return cls(_shapes({"model": state}), {}, "model")
+        # A prompt encoder's weights come from the part `named`, and not from peft's file.
         loaded_adapters = [
             name for name in names if not (by_name and model.peft_config[name].is_prompt_learning)
         ]
         # The checkpoint may also have the embeddings, which peft adds if they were resized.
-        files = {name: adapter_state(model, state, name, False) for name in loaded_adapters}
+        files = {name: adapter_state(model, state, name, embeddings=False) for name in loaded_adapters}
         parts = {"model": files.pop(names[0], {}), "adapters": files}
         if not by_name:
             return cls(_shapes({**parts, "unfrozen": unfrozen_parameters(model, state)}), {}, "unfrozen")
@@ -76,7 +80,10 @@ class _LoadableShapes(NamedTuple):
         return cls(_shapes(parts), _shapes({"named": state}), "named")
 
     def faults(self, saved: Mapping[str, Any]) -> list[str]:
-        """:param saved: the checkpoint's shapes. None for what is stored as several tensors."""
+        """Return the reasons why the model can't load a checkpoint.
+
+        :param saved: the checkpoint's shapes. None for what is stored as several tensors.
+        """
         model_shapes = self.required | self.optional
         faults = []
         for name, shape in saved.items():
@@ -135,6 +142,7 @@ class StateCapture:
             nested["scheduler"] = trainer.lr_scheduler.state_dict()
             nested["scaler"] = None if scaler is None else scaler.state_dict()
             _refuse_other_shards(nested["optimizer"], parameters_of(trainer.optimizer))
+
         outline, places, state = take_apart(nested)
         if args.process_index == 0:
             self._warn_unless_loadable(state)
@@ -147,7 +155,10 @@ class StateCapture:
         return state
 
     def _warn_unless_loadable(self, tensors: Mapping[str, Any]) -> None:
-        """The save goes on: it can be exported, and a script may rebuild the changed model for a resume."""
+        """Warn, once, if a restart could not load these tensors.
+
+        The save goes on: it can be exported, and a script may rebuild the changed model for a resume.
+        """
         if self._loadable is None:
             return
         faults = self._loadable.faults({name: tensor.shape for name, tensor in tensors.items()})
@@ -175,6 +186,7 @@ class StoredCheckpoint:
                 "state. Give this run a name of its own in the repository. To continue a checkpoint that the "
                 "Trainer saved by itself, don't import it: pass its folder as resume_from_checkpoint."
             )
+
         random_key = f"random.{rank}"
         batch_key = f"batch.{rank}"
         values = self._load(
@@ -183,14 +195,16 @@ class StoredCheckpoint:
         self.last_batch: str | None = values.pop(batch_key, None)
         self._outline, self._places, self._module_versions = values.pop(_OUTLINE)
         self._random = values.pop(random_key, None)
-        # Rank 0's come last, and replace those of other nodes.
+        # Only `files.RANK` is left. Rank 0's files come last, and replace those of other nodes.
         self.files = {name: data for key in sorted(values, reverse=True) for name, data in values[key]}
+
         self.ranks, self.samples_per_step = self._outline["step_size"]
         self.has_optimizer = "optimizer" in self._outline
         self.accumulation: int | None = self._outline.get("accumulation")
         self.arguments: dict[str, str] | None = self._outline.get("arguments")
         self.frozen: str | None = self._outline.get("frozen")
         keys = [key for key in self._stored.state_dict_metadata if key.startswith(f"{callback_files.KEY}.")]
+        # A key is `callback_files.RANK.PATH`.
         self.callback_files = {key.split(".", 2)[2]: key for key in sorted(keys, reverse=True)}
         """Each file's key, by its path in the folder."""
 
@@ -209,7 +223,7 @@ class StoredCheckpoint:
         if names:
             self._load_adapters(model, names)
             return
-        targets = take_apart({"model": model.state_dict()})[2]
+        _, _, targets = take_apart({"model": model.state_dict()})
         weights = self._part(["model"], targets)["model"]
         if self._module_versions is not None:
             weights._metadata = self._module_versions
@@ -220,6 +234,8 @@ class StoredCheckpoint:
         if not self.has_optimizer:
             return
         parameters = parameters_of(trainer.optimizer)
+        # A new optimizer has no state, so make an empty shard for each stored tensor of a sharded parameter.
+        # Such a tensor's place is ("optimizer", "state", the parameter's index, key).
         shards = {}
         for name, place in self._places.items():
             if place[:2] == ("optimizer", "state") and place[2] in range(len(parameters)):
@@ -236,7 +252,7 @@ class StoredCheckpoint:
             trainer.accelerator.scaler.load_state_dict(self._part(["scaler"], {})["scaler"])
 
     def load_random(self, trainer: Any) -> None:
-        """Leave the generators of a rank that the saved run did not have as they were seeded."""
+        """Restore this rank's random generators. A rank that the saved run did not have keeps its own."""
         if self._random is None:
             return
         python, numpy, cpu, device_type, devices = self._random
@@ -249,14 +265,17 @@ class StoredCheckpoint:
 
     def _load_adapters(self, model: Any, names: list[str]) -> None:
         first, *others = names
-        if list(self._outline.get("adapters", [None])) != others:
+        if "adapters" not in self._outline or list(self._outline["adapters"]) != others:
             raise self._mismatch([f"the model has the adapters {names}, and the checkpoint has others"])
         if "named" in self._outline:
-            targets = take_apart(self._named.targets(model, self._outline["named"]))[2]
+            _, _, targets = take_apart(self._named.targets(model, self._outline["named"]))
             self._named.restore(model, self._part(["model", "adapters", "named"], targets))
             return
+
+        # A checkpoint of a release that had no part `named`.
         unfrozen = unfrozen_parameters(model, model.state_dict(keep_vars=True))
-        loaded = self._part(["model", "adapters", "unfrozen"], take_apart({"unfrozen": unfrozen})[2])
+        _, _, targets = take_apart({"unfrozen": unfrozen})
+        loaded = self._part(["model", "adapters", "unfrozen"], targets)
         for name, file in {first: loaded["model"], **loaded["adapters"]}.items():
             unexpected_keys = load_adapter_state(model, name, file)
             if unexpected_keys:
@@ -273,9 +292,11 @@ class StoredCheckpoint:
         )
 
     def _part(self, keys: list[str], targets: Mapping[str, Any]) -> Any:
+        """Load these top-level keys of the nested state. The tensors in `targets` are filled in place."""
         places = {name: place for name, place in self._places.items() if place[0] in keys}
         outline = copy.deepcopy({key: self._outline[key] for key in keys})
-        return put_together(outline, places, self._load(targets, places.__contains__) if places else {})
+        tensors = self._load(targets, lambda name: name in places) if places else {}
+        return put_together(outline, places, tensors)
 
     def _load(self, targets: Mapping[str, Any], wanted: Callable[[str], bool]) -> dict[str, Any]:
         return load_flat(self._reader, self._stored, targets, None, wanted)
@@ -286,8 +307,9 @@ def _model_of(trainer: Any) -> Any:
 
 
 def _shapes(nested: Mapping[str, Any]) -> dict[str, Any]:
+    _, _, tensors = take_apart(nested)
     # `shape` would raise for a lazy module's parameter.
-    return {name: tensor.size() for name, tensor in take_apart(nested)[2].items()}
+    return {name: tensor.size() for name, tensor in tensors.items()}
 
 
 def _refuse_other_shards(optimizer_state: Mapping[str, Any], parameters: list[Any]) -> None:

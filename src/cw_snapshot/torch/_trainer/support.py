@@ -37,7 +37,7 @@ _UPLOADS = {
     "ClearMLCallback": ("CLEARML_LOG_MODEL", (*_TRUE, "")),
     "DVCLiveCallback": ("HF_DVCLIVE_LOG_MODEL", ("all",)),
 }
-"""The callbacks that upload each checkpoint's folder, with the variable and the values that make them."""
+"""The callbacks that can upload each checkpoint's folder, with the variable and values that turn it on."""
 
 
 def refuse_unsupported(trainer: Any, *, defer: bool) -> None:
@@ -55,12 +55,13 @@ def refuse_unsupported(trainer: Any, *, defer: bool) -> None:
             )
     if trainer.is_world_process_zero():
         warn_if_untested("transformers")
-    # It is wrapped whatever its parameters are. Without it, a save would not wait for the callbacks' files.
+    # This method is wrapped whatever its parameters are. Without it, a save would miss the callbacks' files.
     if getattr(Trainer, "_maybe_log_save_evaluate", None) is None:
         raise UnsupportedTrainerError(
             what=f"transformers {transformers.__version__} has no Trainer._maybe_log_save_evaluate",
             fix="install an older transformers.",
         )
+
     parallelism = _other_parallelism(trainer)
     if parallelism:
         raise UnsupportedTrainerError(
@@ -73,12 +74,16 @@ def refuse_unsupported(trainer: Any, *, defer: bool) -> None:
             what="with enable_jit_checkpoint, its ranks may save at different steps",
             fix="leave that option out, and lower save_steps.",
         )
-    # Such an optimizer has `train` and `eval`, which overwrite the parameters.
-    optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
-    if defer and ("schedule_free" in str(args.optim).lower() or hasattr(optimizer, "eval")):
+    if defer and _is_schedule_free(trainer):
         raise UnsupportedTrainerError(
             what="a schedule-free optimizer changes the parameters between steps", fix="leave out defer=True."
         )
+
+
+def _is_schedule_free(trainer: Any) -> bool:
+    """Return whether the optimizer has `train` and `eval`, which overwrite the parameters."""
+    optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
+    return "schedule_free" in str(trainer.args.optim).lower() or hasattr(optimizer, "eval")
 
 
 def _other_parallelism(trainer: Any) -> str | None:
