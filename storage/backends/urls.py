@@ -118,4 +118,6 @@ def open_backend(url: str | Path, *, create: bool = False, known_to_work: bool =
         return open_s3(text, known_to_work=known_to_work)
     if scheme[1].lower() in _EXTRAS:
         return _open_cloud(text, known_to_work)
-    raise UnsupportedUrlError(url=text.partition("?")[0], what=f"{scheme[1]}:// is not known")
+    # Keys may stand in the query, or before the host.
+    place = text[scheme.end() :].partition("?")[0].rpartition("@")[2]
+    raise UnsupportedUrlError(url=scheme[0] + place, what=f"{scheme[1]}:// is not known")

@@ -119,9 +119,10 @@ def test_addresses_that_are_not_supported(url: str, why: str) -> None:
     assert error.value.exit_code == ExitCode.USAGE
 
 
-def test_no_secret_of_an_address_is_repeated() -> None:
+@pytest.mark.parametrize("url", ["s3://bucket/x?secret=hunter2", "https://key:hunter2@store.invalid/x"])
+def test_no_secret_of_an_address_is_repeated(url: str) -> None:
     with pytest.raises(UnsupportedUrlError) as error:
-        open_backend("s3://bucket/x?secret=hunter2")
+        open_backend(url)
     assert "hunter2" not in str(error.value)
 
 
