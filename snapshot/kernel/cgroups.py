@@ -119,10 +119,10 @@ def node_cgroup_view() -> Iterator[list[Hierarchy]]:
     namespace.
     """
     mounted = _mounted()
-    with ExitStack() as visit:
+    with ExitStack() as stack:
         if any(".." in hierarchy.root.split("/") for hierarchy in mounted):
             with suppress(PermissionError, FileNotFoundError):
-                visit.enter_context(in_namespace("cgroup", procfs.PROC / "1/ns/cgroup"))
+                stack.enter_context(in_namespace("cgroup", procfs.PROC / "1/ns/cgroup"))
                 mounted = _mounted()
         yield mounted
 
@@ -135,10 +135,10 @@ def group_folders(controller: str, mounted: Iterable[Hierarchy], membership: str
     """
     paths: dict[str, str] = {}
     for line in membership.splitlines():
-        _, names, where = line.split(":", 2)
-        paths |= dict.fromkeys(names.split(","), where)
+        _, controllers, group_path = line.split(":", 2)
+        paths |= dict.fromkeys(controllers.split(","), group_path)
     # A controller bound to version 1 is absent from version 2.
-    ordered = sorted(mounted, key=lambda h: h.version)
+    ordered = sorted(mounted, key=lambda hierarchy: hierarchy.version)
     for hierarchy in ordered:
         path = paths.get(controller if hierarchy.version == 1 else "")
         if path is None or (hierarchy.version == 1 and controller not in hierarchy.controllers):
@@ -157,13 +157,13 @@ def folders(pids: Iterable[int], controller: str) -> list[Path]:
     """Return the folders of the cgroups that these processes are in for `controller`, and of all ancestors of
     those cgroups: each once, the innermost first. Processes that have exited are left out.
     """
-    found: set[Path] = set()
+    all_folders: set[Path] = set()
     with node_cgroup_view() as mounted:
         for pid in pids:
             with suppress(OSError):
                 membership = (procfs.PROC / str(pid) / "cgroup").read_text()
-                found.update(group_folders(controller, mounted, membership))
-    return sorted(found, key=lambda folder: -len(folder.parts))
+                all_folders.update(group_folders(controller, mounted, membership))
+    return sorted(all_folders, key=lambda folder: -len(folder.parts))
 
 
 def memory_group(folder: Path, *, kills_all: bool = False) -> MemoryGroup | None:
@@ -172,25 +172,25 @@ def memory_group(folder: Path, *, kills_all: bool = False) -> MemoryGroup | None
         if (folder / "memory.max").exists():
             limit = min(_number(folder / "memory.max"), _number(folder / "memory.high"))
             usage = _number(folder / "memory.current")
-            cache = ("inactive_file", "active_file")
+            cache_fields = ("inactive_file", "active_file")
             kills = _fields(folder / "memory.events").get("oom_kill", 0)
         else:
             limit, usage = (_number(folder / f"memory.{n}_in_bytes") for n in ("limit", "usage"))
-            cache = ("total_inactive_file", "total_active_file")
+            cache_fields = ("total_inactive_file", "total_active_file")
             kills = _fields(folder / "memory.oom_control").get("oom_kill", 0)
         stat = _fields(folder / "memory.stat")
     except OSError:
         return None
     if limit >= _UNLIMITED:
         return None
-    return MemoryGroup(str(folder), limit, usage, sum(stat.get(n, 0) for n in cache), kills, kills_all)
+    return MemoryGroup(str(folder), limit, usage, sum(stat.get(n, 0) for n in cache_fields), kills, kills_all)
 
 
 def memory_groups(places: Iterable[Path]) -> list[MemoryGroup]:
     """Read the memory limit and usage of each cgroup in these folders (given innermost first) that has a
     limit. The last item returned is for the whole machine.
     """
-    found = []
+    groups = []
     kills_all = False
     for folder in places:
         # The kernel kills the outermost group that asks for it, up to where memory ran out
@@ -199,8 +199,8 @@ def memory_groups(places: Iterable[Path]) -> list[MemoryGroup]:
             kills_all |= _number(folder / "memory.oom.group") == 1
         group = memory_group(folder, kills_all=kills_all)
         if group:
-            found.append(group)
-    return [*found, machine(kills_all=kills_all)]
+            groups.append(group)
+    return [*groups, machine(kills_all=kills_all)]
 
 
 def machine(*, kills_all: bool = False) -> MemoryGroup:
@@ -220,25 +220,27 @@ def swap_left(places: Iterable[Path]) -> int:
     """Return how many more bytes a process can swap out, given the folders of its cgroup and that cgroup's
     ancestors: the least that any of their swap limits, or the machine's free swap, allows.
     """
-    left = procfs.meminfo()["SwapFree"]
+    free_bytes = procfs.meminfo()["SwapFree"]
     for folder in places:
         with suppress(OSError):
-            left = min(left, _number(folder / "memory.swap.max") - _number(folder / "memory.swap.current"))
-    return max(0, left)
+            free_bytes = min(
+                free_bytes, _number(folder / "memory.swap.max") - _number(folder / "memory.swap.current")
+            )
+    return max(0, free_bytes)
 
 
 def cpu_quota(places: Iterable[Path]) -> float:
     """Return how many CPUs' worth of time a process may use, given the folders of its cgroup and that
     cgroup's ancestors; infinite if none has a quota.
     """
-    least = math.inf
+    lowest_quota = math.inf
     for folder in places:
         for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
             with suppress(OSError):
                 quota, period = " ".join((folder / name).read_text() for name in names).split()
                 if quota not in ("max", "-1"):
-                    least = min(least, int(quota) / int(period))
-    return least
+                    lowest_quota = min(lowest_quota, int(quota) / int(period))
+    return lowest_quota
 
 
 def pids_group(folder: Path) -> PidsGroup | None:
@@ -269,14 +271,14 @@ def leave_pids_groups(pids: Iterable[int]) -> None:
     leave the job's memory cgroup too, and a shadow must stay there to be killed first when the job's memory
     runs out.
     """
-    ours = folders([os.getpid()], "pids")
-    if not ours or not (ours[0] / "tasks").exists():  # a file of version 1
+    our_folders = folders([os.getpid()], "pids")
+    if not our_folders or not (our_folders[0] / "tasks").exists():  # a file of version 1
         return
-    if ours[0] in folders([os.getpid()], "memory"):
+    if our_folders[0] in folders([os.getpid()], "memory"):
         return
     for pid in pids:
         with suppress(OSError):  # read-only in a container: then they do count
-            (ours[0] / "cgroup.procs").write_text(str(pid))
+            (our_folders[0] / "cgroup.procs").write_text(str(pid))
 
 
 def join(member: int, pids: Iterable[int]) -> None:
@@ -285,9 +287,9 @@ def join(member: int, pids: Iterable[int]) -> None:
     :raises OSError: a cgroup is not visible to us or is read-only, or a process has exited.
     """
     with node_cgroup_view() as mounted:
-        wanted = _membership(member)
+        target_groups = _membership(member)
         for pid in pids:
-            for line in wanted - _membership(pid):
+            for line in target_groups - _membership(pid):
                 if not line.isprintable():  # users can name groups, and one line must not pass for two
                     raise OSError(errno.EINVAL, "its name has control characters", line)
                 places = group_folders(line.split(":")[1].split(",")[0], mounted, line)

@@ -35,8 +35,8 @@ class FrozenGroup:
 
 def frozen_groups(pids: Collection[int]) -> Iterator[FrozenGroup]:
     """Yield the cgroups that keep these processes frozen: their own, or ancestors of those."""
-    for controller, asked, switch, word in _SWITCHES:
+    for controller, request_file, thaw_file, thaw_text in _SWITCHES:
         for folder in cgroups.folders(pids, controller):
             with suppress(OSError):  # a root group has no such file
-                if (folder / asked).read_text().strip() == "1":
-                    yield FrozenGroup(folder, f"echo {word} > {shlex.quote(str(folder / switch))}")
+                if (folder / request_file).read_text().strip() == "1":
+                    yield FrozenGroup(folder, f"echo {thaw_text} > {shlex.quote(str(folder / thaw_file))}")

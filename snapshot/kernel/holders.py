@@ -33,9 +33,9 @@ def find(wanted: Callable[[str], bool]) -> Iterator[DescriptorHolder]:
     """
     for pid in (int(name) for name in os.listdir(procfs.PROC) if name.isdigit()):
         with suppress(procfs.ProcessGoneError, PermissionError):
-            for one in procfs.descriptors(pid):
-                if wanted(one.target):
-                    yield DescriptorHolder(pid, procfs.read_stat(pid).comm, one.fd, one.target)
+            for descriptor in procfs.descriptors(pid):
+                if wanted(descriptor.target):
+                    yield DescriptorHolder(pid, procfs.read_stat(pid).comm, descriptor.fd, descriptor.target)
 
 
 def of_file(path: str, file: os.stat_result) -> Iterator[DescriptorHolder]:
@@ -43,8 +43,8 @@ def of_file(path: str, file: os.stat_result) -> Iterator[DescriptorHolder]:
     are picked by the file's base name, since its folder's path differs in another mount namespace, and then
     confirmed by device and inode.
     """
-    end = path[path.rindex("/") :]
-    for holder in find(lambda target: target.endswith(end)):
+    suffix = path[path.rindex("/") :]
+    for holder in find(lambda target: target.endswith(suffix)):
         with suppress(OSError):
             if os.path.samestat(file, (procfs.PROC / f"{holder.pid}/fd/{holder.fd}").stat()):
                 yield holder

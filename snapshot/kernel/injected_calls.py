@@ -15,7 +15,7 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.architecture import call_number
 from cw_snapshot.snapshot.native import program
 
-_ARGUMENTS, _WORDS = 5, struct.Struct("=16Q")
+_ARGUMENT_COUNT, _WORDS = 5, struct.Struct("=16Q")
 """The format of a request to our program that injects system calls (native/criu_cow/tools/inject_calls.c):
 the number of a call's arguments, and the 128 bytes that its pointer argument points to.
 """
@@ -53,11 +53,11 @@ def run(calls: Sequence[InjectedCall], limit: timedelta) -> str:
     """
     if not calls:
         return ""
-    code = {tid: _code_address(tid) for tid in {call.tid for call in calls}}
+    code_addresses = {tid: _code_address(tid) for tid in {call.tid for call in calls}}
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             [program("cw-call"), str(procfs.namespace(calls[0].tid, "pid"))],
-            input="\n".join(_line(call, code[call.tid]) for call in calls),
+            input="\n".join(_request_line(call, code_addresses[call.tid]) for call in calls),
             stdout=subprocess.PIPE,
             text=True,
             errors="replace",
@@ -66,7 +66,7 @@ def run(calls: Sequence[InjectedCall], limit: timedelta) -> str:
         )
     except subprocess.SubprocessError as error:
         raise InjectedCallFailedError(why=str(error).rstrip(".")) from error
-    return done.stdout.partition("\n")[0]
+    return process.stdout.partition("\n")[0]
 
 
 def _code_address(tid: int) -> int:
@@ -78,9 +78,9 @@ def _code_address(tid: int) -> int:
         return next((int(r[0].split(b"-")[0], 16) for r in rows if r[1] == b"r-xp" and r[4] != b"0"), 0)
 
 
-def _line(call: InjectedCall, code: int) -> str:
+def _request_line(call: InjectedCall, code_address: int) -> str:
     ((pointer, data),) = ((at, one) for at, one in enumerate(call.arguments) if isinstance(one, bytes))
     numbers = [0 if isinstance(one, bytes) else one for one in call.arguments]
-    numbers += [0] * (_ARGUMENTS - len(numbers))
+    numbers += [0] * (_ARGUMENT_COUNT - len(numbers))
     words = _WORDS.unpack(data.ljust(_WORDS.size, b"\0"))
-    return " ".join(map(str, (call.tid, code, call_number(call.name), pointer, *numbers, *words)))
+    return " ".join(map(str, (call.tid, code_address, call_number(call.name), pointer, *numbers, *words)))

@@ -57,14 +57,14 @@ def parse_mounts(table: bytes) -> tuple[Mount, ...]:
 
     The text is split only at spaces and newlines, because paths may hold any other byte unescaped.
     """
-    found = []
+    mounts = []
     for line in filter(None, table.split(b"\n")):
         before, after = (half.split(b" ") for half in line.split(b" - ", 1))
         device = os.makedev(*map(int, before[2].split(b":")))
         source, point, kind = map(_text, (before[3], before[4], after[0]))
         flags, options = (tuple(map(_text, field.split(b","))) for field in (before[5], after[2]))
-        found.append(Mount(int(before[0]), device, source, point, flags, kind, options))
-    return tuple(found)
+        mounts.append(Mount(int(before[0]), device, source, point, flags, kind, options))
+    return tuple(mounts)
 
 
 def visible_to(pid: int) -> dict[str, Mount]:

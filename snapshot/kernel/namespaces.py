@@ -22,19 +22,19 @@ def in_namespace(kind: Literal["net", "ipc", "cgroup"], path: Path) -> Iterator[
 
     :raises OSError: it is gone, or we lack CAP_SYS_ADMIN.
     """
-    with path.open("rb") as theirs, Path("/proc/thread-self/ns", kind).open("rb") as ours:
-        if os.path.sameopenfile(theirs.fileno(), ours.fileno()):
+    with path.open("rb") as target, Path("/proc/thread-self/ns", kind).open("rb") as original:
+        if os.path.sameopenfile(target.fileno(), original.fileno()):
             yield
             return
         try:
-            _enter(kind, theirs)
+            _enter(kind, target)
             yield
         finally:
-            _enter(kind, ours)
+            _enter(kind, original)
 
 
-def _enter(kind: str, space: BinaryIO) -> None:
+def _enter(kind: str, namespace: BinaryIO) -> None:
     try:
-        setns(space.fileno(), _FLAGS[kind])
+        setns(namespace.fileno(), _FLAGS[kind])
     except OSError as error:
         raise OSError(error.errno, f"the {kind} namespace can't be entered") from None

@@ -72,9 +72,9 @@ def children_by_age(init: int) -> list[int]:
 
 def living(pids: list[int]) -> list[int]:
     """Return `pids` without shadows and processes that have exited."""
-    found = []
+    living_pids = []
     for pid in pids:
         with suppress(ProcessGoneError):
             if not procfs.has_ended(pid) and not looks_like_shadow(pid):
-                found.append(pid)
-    return found
+                living_pids.append(pid)
+    return living_pids

@@ -24,7 +24,7 @@ from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, ProcessGoneError
 
 _PAGEMAP_SCAN = 0xC0606610
 _ARG = struct.Struct("<12Q")
-_WALK_END_AT = 4
+_WALK_END_INDEX = 4
 _ENTRY = struct.Struct("<Q")
 
 _IS_FILE = 1 << 2
@@ -89,8 +89,8 @@ def _ioctl(
         )
     )
     count = fcntl.ioctl(fd, _PAGEMAP_SCAN, arg, True)
-    last = int(vector[count - 1, 1]) if count else 0
-    return count, max(_ARG.unpack(arg)[_WALK_END_AT], last)
+    last_range_end = int(vector[count - 1, 1]) if count else 0
+    return count, max(_ARG.unpack(arg)[_WALK_END_INDEX], last_range_end)
 
 
 def scan_is_switched_off() -> bool:
@@ -106,10 +106,10 @@ def supported_categories() -> int:
     vector = np.empty((1, 3), np.uint64)
     page = ctypes.create_string_buffer(2 * PAGE_SIZE)
     start = -(-ctypes.addressof(page) // PAGE_SIZE) * PAGE_SIZE
-    known = _IS_FILE | _IS_PRESENT | _IS_SWAPPED | _IS_PFNZERO
+    basic_categories = _IS_FILE | _IS_PRESENT | _IS_SWAPPED | _IS_PFNZERO
     fd = os.open("/proc/self/pagemap", os.O_RDONLY | os.O_CLOEXEC)
     try:
-        for categories in (known | _IS_GUARD, known):
+        for categories in (basic_categories | _IS_GUARD, basic_categories):
             try:
                 _ioctl(fd, start, start + PAGE_SIZE, vector, categories & _IS_GUARD | _IS_FILE, _IS_PRESENT)
                 return categories
@@ -158,13 +158,13 @@ def _merged(regions: npt.NDArray[np.uint64]) -> Runs:
 
 def join(runs: Iterable[tuple[int, int]]) -> Runs:
     """Merge adjacent (start, bytes) ranges; they must be ascending and disjoint."""
-    out: Runs = []
+    joined: Runs = []
     for start, size in runs:
-        if out and out[-1][0] + out[-1][1] == start:
-            out[-1] = out[-1][0], out[-1][1] + size
+        if joined and joined[-1][0] + joined[-1][1] == start:
+            joined[-1] = joined[-1][0], joined[-1][1] + size
         else:
-            out.append((start, size))
-    return out
+            joined.append((start, size))
+    return joined
 
 
 def runs_of(addresses: npt.NDArray[np.uint64]) -> Runs:
@@ -178,10 +178,10 @@ def addresses_of(runs: Runs) -> npt.NDArray[np.uint64]:
         return np.empty(0, np.uint64)
     starts, sizes = np.array(runs, np.uint64).T
     counts = (sizes // np.uint64(PAGE_SIZE)).astype(np.int64)
-    before = np.repeat(np.cumsum(counts) - counts, counts)
-    index = (np.arange(counts.sum()) - before).astype(np.uint64)
-    found: npt.NDArray[np.uint64] = np.repeat(starts, counts) + index * np.uint64(PAGE_SIZE)
-    return found
+    pages_before_run = np.repeat(np.cumsum(counts) - counts, counts)
+    index_in_run = (np.arange(counts.sum()) - pages_before_run).astype(np.uint64)
+    addresses: npt.NDArray[np.uint64] = np.repeat(starts, counts) + index_in_run * np.uint64(PAGE_SIZE)
+    return addresses
 
 
 class Pagemap:
@@ -242,22 +242,22 @@ class Pagemap:
         entries = np.empty(pages, np.uint64)
         if os.preadv(self._fd, [entries.view(np.uint8).data], start // PAGE_SIZE * 8) < 8 * pages:
             raise ProcessGoneError(pid=self._pid)
-        wanted = np.uint64(_PM_PRESENT | _PM_EXCLUSIVE)
-        own: npt.NDArray[np.bool_] = (entries & wanted) == wanted
-        return own
+        required_bits = np.uint64(_PM_PRESENT | _PM_EXCLUSIVE)
+        is_exclusive: npt.NDArray[np.bool_] = (entries & required_bits) == required_bits
+        return is_exclusive
 
     def frames(self, runs: Runs) -> npt.NDArray[np.uint64]:
         """Return the frame number of every page in `runs`; 0 for a page that has none, as in swap."""
-        found = np.empty(sum(size for _, size in runs) // PAGE_SIZE, np.uint64)
-        at = 0
+        entries = np.empty(sum(size for _, size in runs) // PAGE_SIZE, np.uint64)
+        pages_read = 0
         for start, size in runs:
             pages = size // PAGE_SIZE
-            into = found[at : at + pages].view(np.uint8).data
-            if os.preadv(self._fd, [into], start // PAGE_SIZE * 8) < len(into):
+            buffer = entries[pages_read : pages_read + pages].view(np.uint8).data
+            if os.preadv(self._fd, [buffer], start // PAGE_SIZE * 8) < len(buffer):
                 raise ProcessGoneError(pid=self._pid)
-            at += pages
-        present = (found & np.uint64(_PM_PRESENT)) != 0
-        frames: npt.NDArray[np.uint64] = np.where(present, found & np.uint64(_PM_FRAME), np.uint64(0))
+            pages_read += pages
+        present = (entries & np.uint64(_PM_PRESENT)) != 0
+        frames: npt.NDArray[np.uint64] = np.where(present, entries & np.uint64(_PM_FRAME), np.uint64(0))
         return frames
 
     def shared_frames(self, addresses: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
@@ -266,7 +266,7 @@ class Pagemap:
         one system call.
         """
         pages = addresses.view(np.int64) // PAGE_SIZE
-        found = np.empty(len(pages), np.uint64)
+        frames = np.empty(len(pages), np.uint64)
         gaps = np.flatnonzero(np.diff(pages) > _NEARBY_PAGES) + 1
         for begin, end in pairwise(sorted({*range(0, len(pages), _BATCH_PAGES), *gaps.tolist(), len(pages)})):
             first = int(pages[begin])
@@ -276,19 +276,19 @@ class Pagemap:
             if len(entries) > end - begin:
                 entries = entries[pages[begin:end] - first]
             shared = entries & np.uint64(_PM_PRESENT | _PM_EXCLUSIVE) == np.uint64(_PM_PRESENT)
-            found[begin:end] = (entries & np.uint64(_PM_FRAME)) * shared
-        return found
+            frames[begin:end] = (entries & np.uint64(_PM_FRAME)) * shared
+        return frames
 
     def sampled_frames(self, start: int, end: int, step: int) -> list[int]:
         """Return the frame numbers of the present private pages whose page number is a multiple of `step`."""
-        found = []
+        frames = []
         for begin, size in self.private_pages(start, end):
             first = -(begin // PAGE_SIZE // -step) * step
             for page in range(first, (begin + size) // PAGE_SIZE, step):
                 (entry,) = _ENTRY.unpack(os.pread(self._fd, 8, page * 8) or bytes(8))
                 if entry & _PM_PRESENT and entry & _PM_FRAME:
-                    found.append(entry & _PM_FRAME)
-        return found
+                    frames.append(entry & _PM_FRAME)
+        return frames
 
     def _scan(self, start: int, end: int, excluded: int, wanted: int) -> Runs:
         runs: Runs = []
@@ -306,11 +306,11 @@ class Pagemap:
         runs: Runs = []
         while start < end:
             pages = min((end - start) // PAGE_SIZE, _FALLBACK_PAGES)
-            data = os.pread(self._fd, pages * 8, start // PAGE_SIZE * 8)
-            if len(data) < pages * 8:
+            raw_entries = os.pread(self._fd, pages * 8, start // PAGE_SIZE * 8)
+            if len(raw_entries) < pages * 8:
                 raise ProcessGoneError(pid=self._pid)
-            found = np.flatnonzero(wanted(np.frombuffer(data, np.uint64)))
-            runs += runs_of(start + found.astype(np.uint64) * np.uint64(PAGE_SIZE))
+            page_indices = np.flatnonzero(wanted(np.frombuffer(raw_entries, np.uint64)))
+            runs += runs_of(start + page_indices.astype(np.uint64) * np.uint64(PAGE_SIZE))
             start += pages * PAGE_SIZE
         return join(runs)
 
@@ -321,8 +321,8 @@ def _is_private(entries: Entries) -> npt.NDArray[np.bool_]:
     """
     present = entries & np.uint64(_PM_PRESENT) != 0
     swapped = entries & np.uint64(_PM_SWAPPED) != 0
-    others = entries & np.uint64(_PM_FILE | _PM_GUARD) != 0
+    file_or_guard = entries & np.uint64(_PM_FILE | _PM_GUARD) != 0
     zero = np.uint64(_zero_frame())
     untouched = present & (zero != 0) & (entries & np.uint64(_PM_FRAME) == zero)
-    private: npt.NDArray[np.bool_] = (present | swapped) & ~others & ~untouched
+    private: npt.NDArray[np.bool_] = (present | swapped) & ~file_or_guard & ~untouched
     return private

@@ -32,16 +32,18 @@ class ProcessInfo:
         """The names of everything that the process has open or mapped, as /proc shows them: paths, and texts
         such as `socket:[1]`.
         """
-        return [d.target for d in self.descriptors] + [m.name for m in self.mappings]
+        return [descriptor.target for descriptor in self.descriptors] + [
+            mapping.name for mapping in self.mappings
+        ]
 
 
 def gather(tree: Tree) -> list[ProcessInfo]:
     """Read the information on every living process of a tree. One that exits meanwhile is left out."""
-    facts = []
+    processes = []
     our_ipc = procfs.namespace(os.getpid(), "ipc")
     for member in tree.living:
         try:
-            facts.append(
+            processes.append(
                 ProcessInfo(
                     member,
                     procfs.read_stat(member.pid).comm,
@@ -53,4 +55,4 @@ def gather(tree: Tree) -> list[ProcessInfo]:
             )
         except (ProcessGoneError, PermissionError):
             continue
-    return facts
+    return processes

@@ -124,7 +124,7 @@ def read_stat(pid: int) -> ProcessStat:
 
 def thread_ids(pid: int) -> list[int]:
     with _gone_as(pid):
-        return sorted(int(t) for t in os.listdir(PROC / str(pid) / "task"))
+        return sorted(int(tid) for tid in os.listdir(PROC / str(pid) / "task"))
 
 
 def _read(path: str) -> bytes:
@@ -174,11 +174,11 @@ def has_ended(pid: int) -> bool:
 
 def children(pid: int) -> list[int]:
     """Return the children of all threads of a process, zombies included."""
-    found: list[int] = []
+    child_pids: list[int] = []
     for tid in thread_ids(pid):
         with suppress(FileNotFoundError, ProcessLookupError):  # it may exit meanwhile
-            found += map(int, _read(f"/proc/{pid}/task/{tid}/children").split())
-    return sorted(found)
+            child_pids += map(int, _read(f"/proc/{pid}/task/{tid}/children").split())
+    return sorted(child_pids)
 
 
 def ancestors(pid: int) -> Iterator[int]:
@@ -221,7 +221,7 @@ def _parse_mapping(line: str) -> Mapping | None:
 def mappings(pid: int) -> list[Mapping]:
     with _gone_as(pid):
         text = os.fsdecode((PROC / str(pid) / "maps").read_bytes())
-    return [m for m in map(_parse_mapping, text.split("\n")) if m]
+    return [mapping for mapping in map(_parse_mapping, text.split("\n")) if mapping]
 
 
 def vm_flags(pid: int) -> dict[tuple[int, int], str]:
@@ -233,13 +233,13 @@ def vm_flags(pid: int) -> dict[tuple[int, int], str]:
     with _gone_as(pid):
         text = (PROC / str(pid) / "smaps").read_text(errors="replace")
     flags: dict[tuple[int, int], str] = {}
-    current: tuple[int, int] | None = None
+    address_range: tuple[int, int] | None = None
     for line in text.splitlines():
         if line.startswith("VmFlags:"):
-            if current:
-                flags[current] = line.partition(":")[2].strip()
+            if address_range:
+                flags[address_range] = line.partition(":")[2].strip()
         elif line[0] in "0123456789abcdef" and (mapping := _parse_mapping(line)):
-            current = mapping.start, mapping.end
+            address_range = mapping.start, mapping.end
     return flags
 
 
@@ -257,26 +257,26 @@ def anonymous_huge_bytes(pid: int) -> int:
     return _rolled_up(pid, "AnonHugePages")
 
 
-def _rolled_up(pid: int, fields: str) -> int:
+def _rolled_up(pid: int, prefix: str) -> int:
     """Return the sum of the fields of smaps_rollup whose names have this prefix, in bytes."""
     try:
         text = (PROC / str(pid) / "smaps_rollup").read_text()
     except (FileNotFoundError, ProcessLookupError):
         return 0
-    lines = (line.split() for line in text.splitlines() if line.startswith(fields))
+    lines = (line.split() for line in text.splitlines() if line.startswith(prefix))
     return sum(int(words[1]) * 1024 for words in lines)
 
 
 def descriptors(pid: int) -> list[OpenDescriptor]:
     with _gone_as(pid):
-        numbers = sorted(int(n) for n in os.listdir(PROC / str(pid) / "fd"))
-    found = []
+        numbers = sorted(int(name) for name in os.listdir(PROC / str(pid) / "fd"))
+    open_descriptors = []
     for fd in numbers:
         try:
-            found.append(OpenDescriptor(fd, os.readlink(f"/proc/{pid}/fd/{fd}")))
+            open_descriptors.append(OpenDescriptor(fd, os.readlink(f"/proc/{pid}/fd/{fd}")))
         except FileNotFoundError:
             continue  # closed while we looked
-    return found
+    return open_descriptors
 
 
 def fdinfo(pid: int, fd: int) -> str:
@@ -289,11 +289,11 @@ def fdinfo(pid: int, fd: int) -> str:
 
 def copy_descriptor(pid: int, fd: int) -> int:
     """Return a duplicate of a process's descriptor (pidfd_getfd(2)). Raises OSError if either is gone."""
-    process = os.pidfd_open(pid)
+    pidfd = os.pidfd_open(pid)
     try:
-        return pidfd_getfd(process, fd)
+        return pidfd_getfd(pidfd, fd)
     finally:
-        os.close(process)
+        os.close(pidfd)
 
 
 def mount_id(fd: int) -> int:
@@ -319,10 +319,10 @@ def mount_points(pid: int) -> dict[int, list[str]]:
     """
     with _gone_as(pid):
         mounts = parse_mounts(_read(f"/proc/{pid}/mountinfo"))
-    found: dict[int, list[str]] = {}
+    points_by_device: dict[int, list[str]] = {}
     for mount in mounts:
-        found.setdefault(mount.device, []).append(mount.point)
-    return found
+        points_by_device.setdefault(mount.device, []).append(mount.point)
+    return points_by_device
 
 
 def namespace(pid: int, kind: str) -> int:
@@ -352,12 +352,12 @@ def own_pid_namespace() -> int:
 
 def meminfo() -> dict[str, int]:
     """Return /proc/meminfo, with sizes in bytes."""
-    out = {}
+    fields = {}
     for line in (PROC / "meminfo").read_text().splitlines():
         key, _, value = line.partition(":")
         number, *unit = value.split()
-        out[key] = int(number) * (1024 if unit else 1)
-    return out
+        fields[key] = int(number) * (1024 if unit else 1)
+    return fields
 
 
 def pid_max() -> int:

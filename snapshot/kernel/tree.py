@@ -96,19 +96,19 @@ class Tree:
 
     @property
     def living(self) -> tuple[TreeProcess, ...]:
-        return tuple(m for m in self.members if not m.zombie)
+        return tuple(member for member in self.members if not member.zombie)
 
     @property
     def stopped_by_us(self) -> frozenset[int]:
         """The processes that we stopped, as opposed to those that were stopped already, by their pids in
         their own namespace.
         """
-        return frozenset(m.ns_pid for m in self.living if m.pid not in self.stopped_before)
+        return frozenset(member.ns_pid for member in self.living if member.pid not in self.stopped_before)
 
 
-def _member(pid: int, known: dict[int, int]) -> TreeProcess | None:
+def _member(pid: int, ns_pids: dict[int, int]) -> TreeProcess | None:
     try:
-        return TreeProcess(pid, known.get(pid) or procfs.ns_pid(pid), procfs.has_ended(pid))
+        return TreeProcess(pid, ns_pids.get(pid) or procfs.ns_pid(pid), procfs.has_ended(pid))
     except ProcessGoneError:
         return None
 
@@ -119,38 +119,38 @@ def find(root: int, known_orphans: Iterable[int] | None = None) -> Tree:
 
     :param known_orphans: the pids of the orphans, if the caller knows them; we then do not search for any.
     """
-    first = _member(root, {})
-    if first is None or first.zombie:
+    root_process = _member(root, {})
+    if root_process is None or root_process.zombie:
         raise TreeGoneError(pid=root)
     reaper = orphans.reaper_of(root) if known_orphans is None else 0
     if reaper:
         known_orphans = orphans.living([pid for pid in orphans.children_by_age(reaper) if pid != root])
-    adopted = [m for m in (_member(pid, {}) for pid in known_orphans or ()) if m]
-    members = [first, *adopted]
-    level = [first, *adopted]
+    adopted = [member for member in (_member(pid, {}) for pid in known_orphans or ()) if member]
+    members = [root_process, *adopted]
+    level = [root_process, *adopted]
     while level:
-        level = [m for parent in level for m in _children(parent, {}, {p.pid for p in members})]
+        level = [member for parent in level for member in _children(parent, {}, {p.pid for p in members})]
         members += level
-    return Tree(first, tuple(members), reaper=reaper, orphans=tuple(adopted))
+    return Tree(root_process, tuple(members), reaper=reaper, orphans=tuple(adopted))
 
 
-def _children(parent: TreeProcess, known: dict[int, int], seen: set[int]) -> list[TreeProcess]:
+def _children(parent: TreeProcess, ns_pids: dict[int, int], seen_pids: set[int]) -> list[TreeProcess]:
     if parent.zombie:
         return []
     try:
         pids = procfs.children(parent.pid)
     except ProcessGoneError:
         return []
-    found = (_member(pid, known) for pid in pids if pid not in seen)
-    return [m for m in found if m]
+    found = (_member(pid, ns_pids) for pid in pids if pid not in seen_pids)
+    return [member for member in found if member]
 
 
-def _all_stopped(pid: int, left: list[int]) -> bool:
-    """Return whether all threads in `left` have stopped. Removes the stopped ones from it."""
-    while left:
-        if procfs.thread_state(pid, left[-1]) not in "TtZX":
+def _all_stopped(pid: int, running_tids: list[int]) -> bool:
+    """Return whether all threads in `running_tids` have stopped. Removes the stopped ones from it."""
+    while running_tids:
+        if procfs.thread_state(pid, running_tids[-1]) not in "TtZX":
             return False
-        left.pop()
+        running_tids.pop()
     return True
 
 
@@ -174,8 +174,8 @@ class _StopAttempt:
         self._reaper = before.reaper
         self._orphans: set[int] = set()
         self._on_orphan = on_orphan
-        self._looks = 0
-        self._known = {m.pid: m.ns_pid for m in before.members}
+        self._orphan_scans = 0
+        self._known = {member.pid: member.ns_pid for member in before.members}
         self._root = before.root
         self._limit = limit
         self._on_stopped = on_stopped
@@ -186,41 +186,47 @@ class _StopAttempt:
         self.stopped_before: set[int] = set()
 
     def run(self) -> Tree:
-        level = [m for m in [_member(self._root.pid, self._known)] if m and not m.zombie]
+        level = [member for member in [_member(self._root.pid, self._known)] if member and not member.zombie]
         if not level:
             raise TreeGoneError(pid=self._root.pid)
         while level:
             self._stop_level(level)
             # A stopped process can't fork, but a subreaper may adopt the orphans of a child that exited just
             # before its turn. So every level rechecks all parents.
-            seen = {m.pid for m in self.members}
-            level = [m for parent in self.members for m in _children(parent, self._known, seen)]
-            level = level or self._new_orphans(seen)
+            seen_pids = {member.pid for member in self.members}
+            level = [
+                member for parent in self.members for member in _children(parent, self._known, seen_pids)
+            ]
+            level = level or self._new_orphans(seen_pids)
         # One that exited before its signal arrived is a zombie: its stopped parent can't reap it.
-        members = [m for m in (_member(m.pid, self._known) for m in self.members) if m]
-        members = [m for m in members if not (m.zombie and m.pid in self._orphans)]  # but init can
-        adopted = tuple(m for m in members if m.pid in self._orphans)
+        members = [
+            member for member in (_member(member.pid, self._known) for member in self.members) if member
+        ]
+        members = [
+            member for member in members if not (member.zombie and member.pid in self._orphans)
+        ]  # but init can
+        adopted = tuple(member for member in members if member.pid in self._orphans)
         return Tree(members[0], tuple(members), frozenset(self.stopped_before), self._reaper, adopted)
 
-    def _new_orphans(self, seen: set[int]) -> list[TreeProcess]:
-        """Return the job's orphans (processes whose parent has exited) whose pids are not in `seen`. An
+    def _new_orphans(self, seen_pids: set[int]) -> list[TreeProcess]:
+        """Return the job's orphans (processes whose parent has exited) whose pids are not in `seen_pids`. An
         orphan that exits during our scan may leave orphans of its own, so we report none only after two scans
         in a row list the same processes.
         """
         before = None
         while self._reaper and (now := orphans.children_by_age(self._reaper)) != before:
             before = now
-            pids = orphans.living([pid for pid in now if pid not in seen])
+            pids = orphans.living([pid for pid in now if pid not in seen_pids])
             self._orphans.update(pids)
             for pid in pids:
                 self._on_orphan(pid)
-            self._looks += 1
-            if self._looks > _MIN_ORPHAN_SCANS and time.monotonic() > self._deadline:
+            self._orphan_scans += 1
+            if self._orphan_scans > _MIN_ORPHAN_SCANS and time.monotonic() > self._deadline:
                 raise StopTimeoutError(
                     limit_ms=self._limit.total_seconds() * 1e3,
                     evidence=["helpers of the job keep forking and exiting"],
                 )
-            found = [m for m in (_member(pid, self._known) for pid in pids) if m]
+            found = [member for member in (_member(pid, self._known) for pid in pids) if member]
             if found:
                 return found
         return []
@@ -244,12 +250,16 @@ class _StopAttempt:
                 waiting.append(member)
         # The list is complete: a process with a pending signal can't create threads (kernel/fork.c,
         # copy_process).
-        left = {m.pid: _threads(m.pid) for m in waiting}
-        while waiting := [m for m in waiting if not _all_stopped(m.pid, left[m.pid])]:
+        running_tids = {member.pid: _threads(member.pid) for member in waiting}
+        while waiting := [
+            member for member in waiting if not _all_stopped(member.pid, running_tids[member.pid])
+        ]:
             if time.monotonic() > self._deadline:
-                frozen = list(freezer.frozen_groups([m.pid for m in waiting]))
-                evidence = [_describe_states(m.pid, explain=not frozen) for m in waiting]
-                evidence += [f"the cgroup {g.folder} is frozen; `{g.thaw}` thaws it" for g in frozen]
+                frozen = list(freezer.frozen_groups([member.pid for member in waiting]))
+                evidence = [_describe_states(member.pid, explain=not frozen) for member in waiting]
+                evidence += [
+                    f"the cgroup {group.folder} is frozen; `{group.thaw}` thaws it" for group in frozen
+                ]
                 raise StopTimeoutError(limit_ms=self._limit.total_seconds() * 1e3, evidence=evidence)
             time.sleep(_POLL)
 
@@ -286,15 +296,15 @@ def root_folder(pid: int) -> Path:
     """Return a path by which we can reach a process's root folder: /proc/PID/root, or `/` if the process has
     the same root as we do. The latter stays valid after the process exits.
     """
-    theirs = procfs.PROC / str(pid) / "root"
+    process_root = procfs.PROC / str(pid) / "root"
     try:
-        return Path("/") if theirs.samefile("/") else theirs
+        return Path("/") if process_root.samefile("/") else process_root
     except PermissionError:
-        return theirs  # preflight reports what is wrong with such a process
+        return process_root  # preflight reports what is wrong with such a process
     except (FileNotFoundError, ProcessLookupError) as error:
         with suppress(ProcessGoneError):
             if not procfs.has_ended(pid):
-                return theirs  # only its main thread exited: preflight reports that
+                return process_root  # only its main thread exited: preflight reports that
         raise TreeGoneError(pid=pid) from error
 
 
@@ -314,11 +324,11 @@ def stop(
     Returns the stopped tree. If a thread does not stop within `limit`, the processes that we stopped are
     resumed and :class:`StopTimeoutError` is raised; the caller may retry.
     """
-    stopping = _StopAttempt(before, limit, on_stopped, on_orphan)
+    attempt = _StopAttempt(before, limit, on_stopped, on_orphan)
     try:
-        return stopping.run()
+        return attempt.run()
     except BaseException:
-        resume(stopping.signalled)
+        resume(attempt.signalled)
         raise
 
 

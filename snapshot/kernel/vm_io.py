@@ -28,7 +28,7 @@ Piece = tuple[int, Buffer]
 
 MOST_PARTS = 1024
 """The most buffers that one vectored system call, such as process_vm_writev(2), accepts (IOV_MAX)."""
-_IOVEC = 16
+_IOVEC_BYTES = 16
 
 
 _writev = LIBC.process_vm_writev
@@ -79,12 +79,12 @@ class ProcessMemory:
 
         :raises OSError: that memory can't be read; ESRCH when the process has died.
         """
-        done = 0
-        while done < len(buffer):
-            count = os.preadv(self._fd, [buffer[done:]], address + done)
+        bytes_read = 0
+        while bytes_read < len(buffer):
+            count = os.preadv(self._fd, [buffer[bytes_read:]], address + bytes_read)
             if count == 0:  # no address space any more
                 raise OSError(errno.ESRCH, "the process has died")
-            done += count
+            bytes_read += count
 
     def write(self, pieces: Sequence[Piece]) -> None:
         """Write each (address, data) piece into the other process's memory. Many are written at once with
@@ -99,36 +99,38 @@ class ProcessMemory:
     def _write(self, pieces: Sequence[Piece]) -> None:
         count = len(pieces)
         # Two arrays of struct iovec: where the bytes are, and where they go.
-        here = array("Q")
-        there = array("Q")
+        local_iovecs = array("Q")
+        remote_iovecs = array("Q")
         for address, data in pieces:
-            here.extend((_address(data), len(data)))
-            there.extend((address, len(data)))
-        ours = here.buffer_info()[0]
-        theirs = there.buffer_info()[0]
-        at = 0
-        while at < count:
-            skipped = _IOVEC * at
-            left = count - at
-            done = max(0, _writev(self.pid, ours + skipped, left, theirs + skipped, left, 0))
-            while at < count and done >= (size := there[2 * at + 1]):
-                done -= size
-                at += 1
-            if at < count:
-                address, data = pieces[at]
+            local_iovecs.extend((_address(data), len(data)))
+            remote_iovecs.extend((address, len(data)))
+        local_start = local_iovecs.buffer_info()[0]
+        remote_start = remote_iovecs.buffer_info()[0]
+        index = 0
+        while index < count:
+            skipped = _IOVEC_BYTES * index
+            remaining = count - index
+            written = max(
+                0, _writev(self.pid, local_start + skipped, remaining, remote_start + skipped, remaining, 0)
+            )
+            while index < count and written >= (size := remote_iovecs[2 * index + 1]):
+                written -= size
+                index += 1
+            if index < count:
+                address, data = pieces[index]
                 try:
-                    self._force(address + done, memoryview(data)[done:])
+                    self._write_through_proc(address + written, memoryview(data)[written:])
                 except OSError as error:
                     raise UnwritableError(address, error) from error
-                at += 1
+                index += 1
 
-    def _force(self, address: int, data: memoryview) -> None:
-        done = 0
-        while done < len(data):
-            count = os.pwrite(self._fd, data[done:], address + done)
+    def _write_through_proc(self, address: int, data: memoryview) -> None:
+        written = 0
+        while written < len(data):
+            count = os.pwrite(self._fd, data[written:], address + written)
             if count == 0:
                 raise OSError(errno.ESRCH, "the process has died")
-            done += count
+            written += count
 
 
 def _address(data: Buffer) -> int:

@@ -49,11 +49,11 @@ def why_unsafe() -> str | None:
     """Return why other users could rename our folders in /dev/shm (inode(7), the sticky bit); None if they
     can't.
     """
-    seen = PARENT.stat()
-    if seen.st_uid not in (0, os.geteuid()):
-        return f"{PARENT} belongs to uid {seen.st_uid}"
-    if seen.st_mode & _OTHERS_WRITE and not seen.st_mode & stat.S_ISVTX:
-        return f"{PARENT} has mode {stat.S_IMODE(seen.st_mode):o}, without the sticky bit"
+    folder_stat = PARENT.stat()
+    if folder_stat.st_uid not in (0, os.geteuid()):
+        return f"{PARENT} belongs to uid {folder_stat.st_uid}"
+    if folder_stat.st_mode & _OTHERS_WRITE and not folder_stat.st_mode & stat.S_ISVTX:
+        return f"{PARENT} has mode {stat.S_IMODE(folder_stat.st_mode):o}, without the sticky bit"
     return None
 
 
@@ -65,22 +65,22 @@ def _open_ours(path: Path, forbidden: int = _OTHERS_WRITE) -> int | None:
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
     except (FileNotFoundError, NotADirectoryError, PermissionError):
         return None
-    seen = os.fstat(fd)
-    if seen.st_uid == os.geteuid() and not seen.st_mode & forbidden:
+    folder_stat = os.fstat(fd)
+    if folder_stat.st_uid == os.geteuid() and not folder_stat.st_mode & forbidden:
         return fd
     os.close(fd)
     return None
 
 
 def _ours_in(folder: Path, prefix: str, forbidden: int = _OTHERS_WRITE) -> list[Path]:
-    found = []
+    our_folders = []
     for path in sorted(folder.glob(f"{prefix}*")):
         with suppress(OSError):  # a stranger's entry may be a dead FUSE mount
             fd = _open_ours(path, forbidden)
             if fd is not None:
                 os.close(fd)
-                found.append(path)
-    return found
+                our_folders.append(path)
+    return our_folders
 
 
 def _base_folder_name() -> str:
@@ -103,12 +103,16 @@ def private_base_folder() -> Path:
     why = why_unsafe()
     if why:
         raise UnsafeTmpfsError(why=why)
-    homes = _base_folders()
-    if not homes:
+    base_folders = _base_folders()
+    if not base_folders:
         with suppress(FileExistsError):
             (PARENT / _base_folder_name()).mkdir(mode=0o700)
-        homes = _base_folders()
-    return homes[0] if homes else Path(tempfile.mkdtemp(prefix=f"{_base_folder_name()}-", dir=PARENT))
+        base_folders = _base_folders()
+    return (
+        base_folders[0]
+        if base_folders
+        else Path(tempfile.mkdtemp(prefix=f"{_base_folder_name()}-", dir=PARENT))
+    )
 
 
 def work_folder_of(name: str) -> Path:
@@ -215,8 +219,8 @@ def work_folders() -> list[Path]:
 
 
 def _in_use(path: Path) -> bool:
-    with lock_if_abandoned(path) as ours:
-        return not ours
+    with lock_if_abandoned(path) as is_abandoned:
+        return not is_abandoned
 
 
 @contextmanager
@@ -254,9 +258,9 @@ def registration_lock() -> Iterator[None]:
     registers itself by creating its temporary folder.
     """
     private_base_folder()
-    with ExitStack() as held:
-        for home in _base_folders():  # every list has the oldest, and the same order
-            fd = _lock(home, fcntl.LOCK_EX)
+    with ExitStack() as locks:
+        for base_folder in _base_folders():  # every list has the oldest, and the same order
+            fd = _lock(base_folder, fcntl.LOCK_EX)
             if fd is not None:
-                held.callback(os.close, fd)
+                locks.callback(os.close, fd)
         yield

@@ -30,8 +30,8 @@ _FACCESSAT2 = 439
 _AT_EACCESS = 0x200
 _AT_EMPTY_PATH = 0x1000
 _CAPABILITY_VERSION = 0x20080522
-_WORD = 32
-_OVER_FILES = 0x1F
+_WORD_BITS = 32
+_FILE_OVERRIDES = 0x1F
 """The bit mask of the capabilities that override file permissions: CAP_CHOWN, CAP_DAC_OVERRIDE,
 CAP_DAC_READ_SEARCH, CAP_FOWNER and CAP_FSETID (linux/capability.h).
 """
@@ -74,9 +74,11 @@ def of_container(root: ContainerRoot) -> Credentials:
     """
     if root.user:
         return Credentials(root.user[0], root.user[1], tuple(root.user[2]))
-    has = rights.of_process(root.pid)
-    more = _OVER_FILES if has.permitted & rights.SETUID else 0
-    return Credentials(has.uid, has.gid, has.groups, has.permitted | more)
+    process_rights = rights.of_process(root.pid)
+    gainable = _FILE_OVERRIDES if process_rights.permitted & rights.SETUID else 0
+    return Credentials(
+        process_rights.uid, process_rights.gid, process_rights.groups, process_rights.permitted | gainable
+    )
 
 
 def call_as(who: Credentials | None, work: Callable[[], _T]) -> _T:
@@ -88,13 +90,13 @@ def call_as(who: Credentials | None, work: Callable[[], _T]) -> _T:
     if who is None or os.geteuid():
         return work()
 
-    def demoted() -> _T:
+    def work_as_user() -> _T:
         _check(LIBC.syscall(_SETGROUPS, len(who.groups), (ctypes.c_uint * len(who.groups))(*who.groups)))
         _become(who)
         return work()
 
     with ThreadPoolExecutor(1) as thread:
-        return thread.submit(demoted).result()
+        return thread.submit(work_as_user).result()
 
 
 def acting_as() -> Credentials | None:
@@ -134,12 +136,12 @@ def _set_effective(capabilities: int) -> None:
     header = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION, 0)
     sets = (ctypes.c_uint32 * 6)()
     _check(LIBC.capget(header, sets))
-    sets[0], sets[3] = sets[1] & capabilities, sets[4] & capabilities >> _WORD
+    sets[0], sets[3] = sets[1] & capabilities, sets[4] & capabilities >> _WORD_BITS
     _check(LIBC.capset(header, sets))
 
 
-def _check(result: int) -> None:
-    check(result, "acting as a job's owner needs CAP_SETUID and CAP_SETGID")
+def _check(return_code: int) -> None:
+    check(return_code, "acting as a job's owner needs CAP_SETUID and CAP_SETGID")
 
 
 def check_access(fd: int, wanted: int) -> None:
@@ -151,9 +153,9 @@ def check_access(fd: int, wanted: int) -> None:
     """
     if not wanted or not LIBC.syscall(_FACCESSAT2, fd, b"", wanted, _AT_EACCESS | _AT_EMPTY_PATH):
         return
-    number = ctypes.get_errno()
-    if number != errno.ENOSYS:
-        raise OSError(number, os.strerror(number))
+    error_number = ctypes.get_errno()
+    if error_number != errno.ENOSYS:
+        raise OSError(error_number, os.strerror(error_number))
     _check_by_opening(fd, wanted)
 
 

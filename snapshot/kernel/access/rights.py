@@ -60,20 +60,22 @@ def of_process(pid: int) -> ProcessRights:
     :raises ProcessGoneError: it has exited.
     """
     status = procfs.status(pid)
-    base = procfs.PROC / str(pid)
-    ours = procfs.namespace(pid, "user") == procfs.namespace(os.getpid(), "user")
+    proc_folder = procfs.PROC / str(pid)
+    in_our_namespace = procfs.namespace(pid, "user") == procfs.namespace(os.getpid(), "user")
     try:
-        limits = [line[_LIMIT_COLUMN:].split()[1] for line in (base / "limits").read_text().splitlines()[1:]]
-        oom_score_adj = int((base / "oom_score_adj").read_text())
+        limits = [
+            line[_LIMIT_COLUMN:].split()[1] for line in (proc_folder / "limits").read_text().splitlines()[1:]
+        ]
+        oom_score_adj = int((proc_folder / "oom_score_adj").read_text())
     except (FileNotFoundError, ProcessLookupError) as error:
         raise procfs.ProcessGoneError(pid=pid) from error
     return ProcessRights(
         uid=int(status["Uid"].split()[0]),
         gid=int(status["Gid"].split()[0]),
         groups=tuple(map(int, status["Groups"].split())),
-        permitted=int(status["CapPrm"], 16) if ours else 0,
-        bounding=int(status["CapBnd"], 16) if ours else 0,
-        no_new_privs=status["NoNewPrivs"] == "1" or not ours,
+        permitted=int(status["CapPrm"], 16) if in_our_namespace else 0,
+        bounding=int(status["CapBnd"], 16) if in_our_namespace else 0,
+        no_new_privs=status["NoNewPrivs"] == "1" or not in_our_namespace,
         hard_limits=tuple(_UNLIMITED if limit == "unlimited" else int(limit) for limit in limits),
         oom_score_adj=oom_score_adj,
     )

@@ -70,8 +70,8 @@ def of_process(pid: int) -> Root:
     if it is our root too, else a `ContainerRoot`. Raises OSError or ProcessGoneError if the process has
     exited.
     """
-    theirs = procfs.PROC / str(pid) / "root"
-    return theirs if theirs.samefile("/") else ContainerRoot(pid)
+    process_root = procfs.PROC / str(pid) / "root"
+    return process_root if process_root.samefile("/") else ContainerRoot(pid)
 
 
 def has_nodes_files(root: Root) -> bool:
@@ -88,8 +88,8 @@ def pid_inside(root: Root) -> int:
 
 def open_beneath(folder: int, path: str, flags: int) -> int:
     """Open a relative path without following a link (ELOOP) or leaving the folder or its mount (EXDEV)."""
-    how = struct.pack("=QQQ", flags | os.O_NOFOLLOW | os.O_CLOEXEC, 0, _CONFINED)
-    fd: int = LIBC.syscall(_OPENAT2, folder, os.fsencode(path), how, ctypes.c_size_t(len(how)))
+    open_how = struct.pack("=QQQ", flags | os.O_NOFOLLOW | os.O_CLOEXEC, 0, _CONFINED)
+    fd: int = LIBC.syscall(_OPENAT2, folder, os.fsencode(path), open_how, ctypes.c_size_t(len(open_how)))
     if fd < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), path)
     return fd
@@ -108,12 +108,12 @@ def as_its_user(root: Root, work: Callable[[], _T]) -> _T:
         return work()
     uid, gid, groups = root.user
 
-    def demoted() -> _T:
+    def work_as_user() -> _T:
         act_as(uid, gid, groups)
         return work()
 
     with ThreadPoolExecutor(1) as thread:
-        return thread.submit(demoted).result()
+        return thread.submit(work_as_user).result()
 
 
 def act_as(uid: int, gid: int, groups: Sequence[int]) -> None:

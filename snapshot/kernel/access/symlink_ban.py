@@ -33,13 +33,13 @@ def apply(pid: int, *, ban: bool) -> None:
     :raises OSError: the process has exited.
     """
 
-    def inside(space: int) -> None:
-        enter_mount_namespace(space)
+    def apply_in_namespace(namespace_fd: int) -> None:
+        enter_mount_namespace(namespace_fd)
         set_on_mount(b"/", RECURSIVE, ban=ban)
         set_on_mount(b"/proc", _NOFOLLOW, ban=False)
 
     with (PROC / str(pid) / "ns/mnt").open("rb") as file, ThreadPoolExecutor(1) as thread:
-        thread.submit(inside, file.fileno()).result()
+        thread.submit(apply_in_namespace, file.fileno()).result()
 
 
 def set_on_mount(path: bytes, flags: int, *, ban: bool) -> None:

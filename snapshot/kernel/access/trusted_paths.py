@@ -81,8 +81,8 @@ def stat_path(path: str | Path, root: Root = ROOT) -> os.stat_result:
     """Return a path's `stat`, following only symbolic links that no other user could have made or
     replaced.
     """
-    with open_path(path, root) as held:
-        return held.stat
+    with open_path(path, root) as handle:
+        return handle.stat
 
 
 def lstat_path(path: str | Path, root: Root = ROOT) -> os.stat_result:
@@ -112,7 +112,7 @@ def resolve(path: str | Path, root: Root) -> str:
         (symlink(7), magic links).
     """
 
-    def refuse_magic(link: str, _seen: os.stat_result, _folder: int) -> None:
+    def refuse_magic(link: str, _link_stat: os.stat_result, _folder: int) -> None:
         if link.startswith("/proc/"):
             raise ForeignLinkError(link, "of the kernel")
 
@@ -124,53 +124,53 @@ def resolve(path: str | Path, root: Root) -> str:
             os.close(fd)
 
 
-def _refuse(link: str, _seen: os.stat_result, _folder: int) -> None:
+def _refuse(link: str, _link_stat: os.stat_result, _folder: int) -> None:
     raise ForeignLinkError(link, "in a container")
 
 
-def _refuse_foreign(link: str, seen: os.stat_result, folder: int) -> None:
-    if not _is_ours(seen, os.fstat(folder)):
-        uid = seen.st_uid
+def _refuse_foreign(link: str, link_stat: os.stat_result, folder: int) -> None:
+    if not _is_ours(link_stat, os.fstat(folder)):
+        uid = link_stat.st_uid
         raise ForeignLinkError(link, f"of uid {uid}" if uid else "in a folder that others can write")
 
 
 def _walk(
-    fds: list[int], path: str, make: int | None, check: Callable[[str, os.stat_result, int], None]
+    fds: list[int], path: str, make: int | None, check_link: Callable[[str, os.stat_result, int], None]
 ) -> str:
     """Walk a path one name at a time, appending a descriptor for each to `fds`, which starts with that of the
     root folder; return where the walk ends.
 
-    :param check: called with each symbolic link and its folder before the link is followed.
+    :param check_link: called with each symbolic link and its folder before the link is followed.
     """
-    names = path.split("/")[::-1]
+    names_to_walk = path.split("/")[::-1]
     walked = list[str]()
-    links = 0
+    links_followed = 0
 
-    def up(levels: int) -> None:
+    def go_up(levels: int) -> None:
         for _ in range(min(levels, len(walked))):
             os.close(fds.pop())
             walked.pop()
 
-    while names:
-        name = names.pop()
+    while names_to_walk:
+        name = names_to_walk.pop()
         if name in ("", ".", ".."):
-            up(name == "..")
+            go_up(name == "..")
             continue
         try:
             fds.append(_open(name, fds[-1], make))
         except OSError as error:
             raise OSError(error.errno, error.strerror, path) from None
         walked.append(name)
-        seen = os.fstat(fds[-1])
-        if not stat.S_ISLNK(seen.st_mode):
+        entry_stat = os.fstat(fds[-1])
+        if not stat.S_ISLNK(entry_stat.st_mode):
             continue
-        check("/" + "/".join(walked), seen, fds[-2])
-        links = links + 1
-        if links > _MOST_LINKS:
+        check_link("/" + "/".join(walked), entry_stat, fds[-2])
+        links_followed = links_followed + 1
+        if links_followed > _MOST_LINKS:
             raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), path)
         target = os.readlink("", dir_fd=fds[-1])
-        up(len(walked) if target.startswith("/") else 1)
-        names += target.split("/")[::-1]
+        go_up(len(walked) if target.startswith("/") else 1)
+        names_to_walk += target.split("/")[::-1]
     return "/" + "/".join(walked)
 
 
@@ -184,17 +184,17 @@ def _open(name: str, folder: int, make: int | None) -> int:
         if make is None:
             raise
         with suppress(FileExistsError):
-            mask = os.umask(0o022)  # a chmod afterwards could hit something else
+            old_umask = os.umask(0o022)  # a chmod afterwards could hit something else
             try:
                 os.mkdir(name, make, dir_fd=folder)
             finally:
-                os.umask(mask)
+                os.umask(old_umask)
     return os.open(name, _OPEN_FLAGS, dir_fd=folder)
 
 
-def is_foreign(seen: os.stat_result) -> bool:
+def is_foreign(file_stat: os.stat_result) -> bool:
     """Return whether a file's owner is neither root nor the user who runs us, directly or through sudo."""
-    return seen.st_uid not in (0, os.getuid()) and str(seen.st_uid) != os.environ.get("SUDO_UID")
+    return file_stat.st_uid not in (0, os.getuid()) and str(file_stat.st_uid) != os.environ.get("SUDO_UID")
 
 
 def _is_ours(link: os.stat_result, folder: os.stat_result) -> bool:

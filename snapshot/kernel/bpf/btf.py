@@ -34,21 +34,21 @@ class KernelTypes:
 
     def __init__(self, data: bytes) -> None:
         self._data = data
-        magic, _, _, header_size, types_at, types_size, names_at, _ = self._unpack(_HEADER, 0)
+        magic, _, _, header_size, types_offset, types_size, names_offset, _ = self._unpack(_HEADER, 0)
         if magic != _MAGIC:
             raise BtfError("the kernel's type information has an unknown format")
-        self._names_at = header_size + names_at
-        self._next = header_size + types_at
-        self._end = self._next + types_size
-        self._places: list[int] = []
+        self._names_start = header_size + names_offset
+        self._next_position = header_size + types_offset
+        self._end = self._next_position + types_size
+        self._type_positions: list[int] = []
         """Where each type that has been read begins. Its id is its index plus 1."""
-        self._structs: dict[str, int] = {}
+        self._struct_ids: dict[str, int] = {}
 
     def offset(self, structure: str, *path: str) -> int:
         """Return the offset in bytes of a member, or of a member of that member and so on."""
-        while structure not in self._structs:
+        while structure not in self._struct_ids:
             self._read_next(f"struct {structure}")
-        type_id = self._structs[structure]
+        type_id = self._struct_ids[structure]
         bits = 0
         for name in path:
             found = next((one for one in self._members(type_id) if one[0] == name), None)
@@ -60,42 +60,46 @@ class KernelTypes:
 
     def _members(self, type_id: int, depth: int = 8) -> Iterator[tuple[str, int, int]]:
         """Yield the name, type and bit offset of each member, also of those in anonymous members."""
-        while len(self._places) < type_id:
+        while len(self._type_positions) < type_id:
             self._read_next(f"type {type_id}")
         if not (type_id and depth):
             return
-        place = self._places[type_id - 1]
-        _, info, _ = self._unpack(_TYPE, place)
+        position = self._type_positions[type_id - 1]
+        _, info, _ = self._unpack(_TYPE, position)
         if _kind(info) not in (_STRUCT, _UNION):
             return
         for index in range(info & 0xFFFF):
-            name_at, member_type, bits = self._unpack(_MEMBER, place + _TYPE.size + index * _MEMBER.size)
+            name_offset, member_type, bits = self._unpack(
+                _MEMBER, position + _TYPE.size + index * _MEMBER.size
+            )
             bits &= 0xFFFFFF  # the rest is the size of a bit field
-            if name_at:
-                yield self._name(name_at), member_type, bits
+            if name_offset:
+                yield self._name(name_offset), member_type, bits
             else:
                 inner = self._members(member_type, depth - 1)
-                yield from ((name, inner_type, bits + more) for name, inner_type, more in inner)
+                yield from ((name, inner_type, bits + inner_bits) for name, inner_type, inner_bits in inner)
 
-    def _read_next(self, wanted: str) -> None:
-        if self._next >= self._end:
-            raise BtfError(f"the kernel's type information has no {wanted}")
-        name_at, info, _ = self._unpack(_TYPE, self._next)
+    def _read_next(self, looking_for: str) -> None:
+        if self._next_position >= self._end:
+            raise BtfError(f"the kernel's type information has no {looking_for}")
+        name_offset, info, _ = self._unpack(_TYPE, self._next_position)
         kind = _kind(info)
         if kind > _NEWEST_KIND:
             raise BtfError(f"the kernel's type information has the unknown kind {kind}")
-        self._places.append(self._next)
-        if kind == _STRUCT and name_at:
-            self._structs.setdefault(self._name(name_at), len(self._places))
-        self._next += _TYPE.size + _FIXED_BYTES.get(kind, 0) + _BYTES_PER_ITEM.get(kind, 0) * (info & 0xFFFF)
+        self._type_positions.append(self._next_position)
+        if kind == _STRUCT and name_offset:
+            self._struct_ids.setdefault(self._name(name_offset), len(self._type_positions))
+        self._next_position += (
+            _TYPE.size + _FIXED_BYTES.get(kind, 0) + _BYTES_PER_ITEM.get(kind, 0) * (info & 0xFFFF)
+        )
 
     def _name(self, offset: int) -> str:
-        start = self._names_at + offset
+        start = self._names_start + offset
         return self._data[start : self._data.find(0, start)].decode(errors="replace")
 
-    def _unpack(self, form: struct.Struct, place: int) -> tuple[int, ...]:
+    def _unpack(self, layout: struct.Struct, position: int) -> tuple[int, ...]:
         try:
-            return form.unpack_from(self._data, place)
+            return layout.unpack_from(self._data, position)
         except struct.error as error:
             raise BtfError("the kernel's type information is cut off") from error
 

@@ -61,8 +61,8 @@ def _buffer(content: bytes | int) -> ctypes.Array[ctypes.c_char]:
 
 def _call(command: _Command, attributes: bytes | ctypes.Array[ctypes.c_char]) -> int:
     # The kernel writes some results behind the fields that older kernels know.
-    given = _buffer(attributes.ljust(128, b"\0")) if isinstance(attributes, bytes) else attributes
-    return check(LIBC.syscall(call_number("bpf"), command, given, len(given)), f"bpf {command.name}")
+    buffer = _buffer(attributes.ljust(128, b"\0")) if isinstance(attributes, bytes) else attributes
+    return check(LIBC.syscall(call_number("bpf"), command, buffer, len(buffer)), f"bpf {command.name}")
 
 
 def create_map(name: str, key_size: int, value_size: int, most_entries: int) -> int:
@@ -78,8 +78,8 @@ def open_map(map_id: int) -> int:
 def _map_call(
     command: _Command, fd: int, key: bytes | None, value: ctypes.Array[ctypes.c_char] | None
 ) -> None:
-    given = None if key is None else _buffer(key)
-    pointers = (0 if one is None else ctypes.addressof(one) for one in (given, value))
+    key_buffer = None if key is None else _buffer(key)
+    pointers = (0 if one is None else ctypes.addressof(one) for one in (key_buffer, value))
     _call(command, struct.pack("=I4xQQ", fd, *pointers))
 
 
@@ -141,12 +141,12 @@ def attached(cgroup: int, hook: CgroupHook) -> Iterator[AttachedProgram]:
 
 def _describe(program_id: int) -> AttachedProgram:
     first_map = ctypes.c_uint32()
-    form = struct.Struct("=52xIQ16s")  # of struct bpf_prog_info: nr_map_ids, map_ids, name
-    info = _buffer(form.pack(1, ctypes.addressof(first_map), b""))
+    layout = struct.Struct("=52xIQ16s")  # of struct bpf_prog_info: nr_map_ids, map_ids, name
+    info = _buffer(layout.pack(1, ctypes.addressof(first_map), b""))
     program = _call(_Command.PROG_GET_FD_BY_ID, struct.pack("=I", program_id))
     try:
-        _call(_Command.OBJ_GET_INFO_BY_FD, struct.pack("=IIQ", program, form.size, ctypes.addressof(info)))
+        _call(_Command.OBJ_GET_INFO_BY_FD, struct.pack("=IIQ", program, layout.size, ctypes.addressof(info)))
     finally:
         os.close(program)
-    name = form.unpack_from(info)[2].rstrip(b"\0").decode(errors="replace")
+    name = layout.unpack_from(info)[2].rstrip(b"\0").decode(errors="replace")
     return AttachedProgram(program_id, name, first_map.value)

@@ -65,7 +65,7 @@ class ConntrackError(Exception):
     """The kernel refused a conntrack request."""
 
 
-def _tracked() -> int | None:
+def _tracked_count() -> int | None:
     """Return how many connections are tracked in our network namespace
     (net/netfilter/nf_conntrack_standalone.c); None if the kernel does not report it.
     """
@@ -80,7 +80,7 @@ def forget(connections: Iterable[Endpoints]) -> None:
 
     :raises ConntrackError: one is still tracked.
     """
-    if _tracked() == 0:
+    if _tracked_count() == 0:
         return
     for ends in connections:
         _exchange(_DELETE, socket.IPPROTO_TCP, ends)
@@ -104,7 +104,7 @@ def forget_leading_to(addresses: Collection[str], connections: Iterable[Endpoint
 
     :raises ConntrackError: one is still tracked.
     """
-    for ends in connections if _tracked() != 0 else ():
+    for ends in connections if _tracked_count() != 0 else ():
         found = attributes(_exchange(_GET, socket.IPPROTO_TCP, ends))
         if found and str(_ends(found[_REPLY])[0]) in addresses:
             _exchange(_DELETE, socket.IPPROTO_TCP, ends)
@@ -134,7 +134,7 @@ def flows(protocol: int) -> list[tuple[Endpoints, Endpoints]]:
 
     :raises ConntrackError: the kernel does not tell.
     """
-    if _tracked() == 0:
+    if _tracked_count() == 0:
         return []
     try:
         return [
@@ -166,11 +166,11 @@ def reply_endpoints(protocol: int, packets: Endpoints) -> Endpoints:
 
     :raises ConntrackError: the kernel refused the query.
     """
-    found = attributes(_exchange(_GET, protocol, packets)) if _tracked() != 0 else {}
-    if not found:
+    entry = attributes(_exchange(_GET, protocol, packets)) if _tracked_count() != 0 else {}
+    if not entry:
         return reverse(packets)
-    original = _ends(found[_ORIGINAL])
-    reply = _ends(found[_REPLY])
+    original = _ends(entry[_ORIGINAL])
+    reply = _ends(entry[_REPLY])
     return reply if original == packets else original
 
 
@@ -180,12 +180,12 @@ def reverse(ends: Endpoints) -> Endpoints:
 
 
 def _attribute(kind: int, *parts: bytes) -> bytes:
-    data = b"".join(parts)
-    return ATTRIBUTE.pack(ATTRIBUTE.size + len(data), kind) + data + bytes(-len(data) % 4)
+    payload = b"".join(parts)
+    return ATTRIBUTE.pack(ATTRIBUTE.size + len(payload), kind) + payload + bytes(-len(payload) % 4)
 
 
-def _ends(data: bytes) -> Endpoints:
-    parts = attributes(data)
+def _ends(tuple_attribute: bytes) -> Endpoints:
+    parts = attributes(tuple_attribute)
     source, target = (ip_address(raw) for _, raw in sorted(attributes(parts[_ADDRESSES]).items()))
     ports = attributes(parts[_PORTS])
     return source, int.from_bytes(ports[_SPORT], "big"), target, int.from_bytes(ports[_DPORT], "big")

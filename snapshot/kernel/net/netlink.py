@@ -22,22 +22,22 @@ _HEADER = struct.Struct("=IHHII")
 
 def messages(data: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the type and body of each netlink message in `data`."""
-    at = 0
-    while at + _HEADER.size <= len(data):
-        length, kind, *_ = _HEADER.unpack_from(data, at)
-        yield kind, data[at + _HEADER.size : at + length]
-        at += max(length + -length % 4, _HEADER.size)
+    offset = 0
+    while offset + _HEADER.size <= len(data):
+        length, kind, *_ = _HEADER.unpack_from(data, offset)
+        yield kind, data[offset + _HEADER.size : offset + length]
+        offset += max(length + -length % 4, _HEADER.size)
 
 
 def attributes(data: bytes) -> dict[int, bytes]:
     """Parse a sequence of netlink attributes, and return their payloads by type."""
-    found = {}
-    at = 0
-    while at + ATTRIBUTE.size <= len(data):
-        length, kind = ATTRIBUTE.unpack_from(data, at)
-        found[kind & ~NESTED] = data[at + ATTRIBUTE.size : at + length]
-        at += max(length + -length % 4, ATTRIBUTE.size)
-    return found
+    payloads = {}
+    offset = 0
+    while offset + ATTRIBUTE.size <= len(data):
+        length, kind = ATTRIBUTE.unpack_from(data, offset)
+        payloads[kind & ~NESTED] = data[offset + ATTRIBUTE.size : offset + length]
+        offset += max(length + -length % 4, ATTRIBUTE.size)
+    return payloads
 
 
 def sock_diag() -> socket.socket:

@@ -42,13 +42,13 @@ class _NftContext:
         self._calls.nft_ctx_get_error_buffer.restype = ctypes.c_char_p
         self._context = ctypes.c_void_p(self._calls.nft_ctx_new(0))
         self._calls.nft_ctx_buffer_error(self._context)
-        self._turn = threading.Lock()
+        self._lock = threading.Lock()
 
     def apply(self, commands: str) -> None:
-        with self._turn:
+        with self._lock:
             if self._calls.nft_run_cmd_from_buffer(self._context, commands.encode()):
-                said = self._calls.nft_ctx_get_error_buffer(self._context) or b""
-                raise NftError(said.decode(errors="replace").strip())
+                message = self._calls.nft_ctx_get_error_buffer(self._context) or b""
+                raise NftError(message.decode(errors="replace").strip())
 
 
 _libraries: dict[tuple[int, int], _NftContext] = {}
@@ -75,9 +75,9 @@ def apply(commands: str) -> None:
 
     :raises NftError: a command failed, so none has taken effect.
     """
-    library = _libraries.get((os.getpid(), network_namespace()))
-    if library:
-        library.apply(commands)
+    context = _libraries.get((os.getpid(), network_namespace()))
+    if context:
+        context.apply(commands)
     else:
         _run(commands)
 
@@ -118,7 +118,7 @@ def _listing(what: str) -> str:
 
 def _run(commands: str) -> str:
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             [tool("nft"), "-f", "-"],
             input=commands,
             capture_output=True,
@@ -128,6 +128,6 @@ def _run(commands: str) -> str:
         )
     except OSError as error:
         raise NftError(error.strerror) from error
-    if done.returncode:
-        raise NftError(done.stderr.strip())
-    return done.stdout
+    if process.returncode:
+        raise NftError(process.stderr.strip())
+    return process.stdout

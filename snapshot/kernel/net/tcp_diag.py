@@ -96,17 +96,17 @@ def quiet_times() -> dict[int, tuple[int, int]]:
     """Return, by inode, the milliseconds since each connection has last sent data, and received data."""
     states = sum(1 << state for state in (*RECEIVING, TcpState.CLOSE_WAIT))
     extensions = bytes([0, 0, 0, 1 << (_INFO - 1)])
-    wanted = extensions + bytes(_ENDS.size) + _ANY_COOKIE + struct.pack("=II", states, 0)
+    query = extensions + bytes(_ENDS.size) + _ANY_COOKIE + struct.pack("=II", states, 0)
     times = {}
     with sock_diag() as link:
-        for answer in request(link, _BOTH_FAMILIES, REQUEST_ALL, wanted):
+        for answer in request(link, _BOTH_FAMILIES, REQUEST_ALL, query):
             *_, inode = _QUEUES_AND_INODE.unpack_from(answer)
-            at = _QUEUES_AND_INODE.size
-            while at < len(answer):
-                size, kind = _ATTRIBUTE.unpack_from(answer, at)
+            offset = _QUEUES_AND_INODE.size
+            while offset < len(answer):
+                size, kind = _ATTRIBUTE.unpack_from(answer, offset)
                 if kind == _INFO:
-                    times[inode] = _LAST_DATA.unpack_from(answer, at + _ATTRIBUTE.size)
-                at += (size + 3) & ~3
+                    times[inode] = _LAST_DATA.unpack_from(answer, offset + _ATTRIBUTE.size)
+                offset += (size + 3) & ~3
     return times
 
 
@@ -114,18 +114,18 @@ def destroy_closed(connections: Iterable[tuple[Address, int, Address, int]]) -> 
     """Destroy the kernel's remaining sockets of closed connections with these local and remote ends. That has
     no effect on a kernel without CONFIG_INET_DIAG_DESTROY, nor before Linux 6.0 on sockets in TIME_WAIT.
     """
-    closed = (*DELIVERING, TcpState.FIN_WAIT2, TcpState.TIME_WAIT)
+    closed_states = (*DELIVERING, TcpState.FIN_WAIT2, TcpState.TIME_WAIT)
     with sock_diag() as link:
         for local, local_port, remote, remote_port in connections:
             family = socket.AF_INET if local.version == 4 else socket.AF_INET6
             head = struct.pack("=BB2xI", family, socket.IPPROTO_TCP, 0)
             ends = _ENDS.pack(local_port, remote_port, local.packed, remote.packed)
             try:
-                found = next(request(link, BY_FAMILY, REQUEST, head + ends + _ANY_COOKIE))
-                sock = _parsed(found)
-                if sock.state in closed and not sock.inode:
+                answer = next(request(link, BY_FAMILY, REQUEST, head + ends + _ANY_COOKIE))
+                sock = _parsed(answer)
+                if sock.state in closed_states and not sock.inode:
                     # The cookie makes sure that it is still that socket.
-                    list(request(link, _DESTROY, REQUEST_WITH_ACK, head + ends + found[_ID][-8:]))
+                    list(request(link, _DESTROY, REQUEST_WITH_ACK, head + ends + answer[_ID][-8:]))
             except OSError as error:
                 if error.errno not in (errno.ENOENT, errno.ESTALE, errno.EOPNOTSUPP):
                     raise
@@ -134,11 +134,11 @@ def destroy_closed(connections: Iterable[tuple[Address, int, Address, int]]) -> 
 def can_destroy_time_wait() -> bool:
     """Return whether this kernel lets us destroy closed TCP sockets in every state, including TIME_WAIT."""
     with sock_diag() as link:
-        nobody = (
+        no_such_socket = (
             struct.pack("=BB2xI", socket.AF_INET, socket.IPPROTO_TCP, 0) + bytes(_ENDS.size) + _ANY_COOKIE
         )
         try:
-            list(request(link, _DESTROY, REQUEST_WITH_ACK, nobody))
+            list(request(link, _DESTROY, REQUEST_WITH_ACK, no_such_socket))
         except OSError as error:
             return error.errno == errno.ENOENT and int(os.uname().release.partition(".")[0]) >= 6
     return False
