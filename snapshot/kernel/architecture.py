@@ -33,7 +33,8 @@ from 424 up are the same everywhere.
 
 def call_number(name: str) -> int:
     """Return the number of a system call on this machine."""
-    return _NUMBERS[name][ARM]
+    on_x86, on_arm = _NUMBERS[name]
+    return on_arm if ARM else on_x86
 
 
 def sve_bits() -> int:

@@ -97,11 +97,13 @@ class Hierarchy:
 def hierarchies(mountinfo: str) -> list[Hierarchy]:
     """Return the hierarchies in a text like /proc/PID/mountinfo (proc(5))."""
     versions = {"cgroup": 1, "cgroup2": 2}
-    return [
-        Hierarchy(version, frozenset(m.options if version == 1 else ()), m.source, Path(m.point))
-        for m in parse_mounts(os.fsencode(mountinfo))
-        if (version := versions.get(m.kind))
-    ]
+    mounted = []
+    for mount in parse_mounts(os.fsencode(mountinfo)):
+        version = versions.get(mount.kind)
+        if version:
+            controllers = frozenset(mount.options if version == 1 else ())
+            mounted.append(Hierarchy(version, controllers, mount.source, Path(mount.point)))
+    return mounted
 
 
 def _mounted() -> list[Hierarchy]:
@@ -133,6 +135,7 @@ def group_folders(controller: str, mounted: Iterable[Hierarchy], membership: str
 
     :param membership: the text of the process's /proc/PID/cgroup.
     """
+    # A line is "id:controllers:path". That of version 2 names no controller, so its key is "".
     paths: dict[str, str] = {}
     for line in membership.splitlines():
         _, controllers, group_path = line.split(":", 2)
@@ -141,12 +144,14 @@ def group_folders(controller: str, mounted: Iterable[Hierarchy], membership: str
     ordered = sorted(mounted, key=lambda hierarchy: hierarchy.version)
     for hierarchy in ordered:
         path = paths.get(controller if hierarchy.version == 1 else "")
-        if path is None or (hierarchy.version == 1 and controller not in hierarchy.controllers):
+        if path is None:
+            continue
+        if hierarchy.version == 1 and controller not in hierarchy.controllers:
             continue
         try:
             inner = PurePosixPath(path).relative_to(hierarchy.root)
         except ValueError:
-            continue  # of another container
+            continue  # the mount shows another container's cgroups
         if ".." in inner.parts:
             continue  # outside of our cgroup namespace
         return [hierarchy.mount / part for part in [inner, *inner.parents]]
@@ -169,13 +174,14 @@ def folders(pids: Iterable[int], controller: str) -> list[Path]:
 def memory_group(folder: Path, *, kills_all: bool = False) -> MemoryGroup | None:
     """Read a cgroup's memory limit and usage; None if it has no limit or was removed."""
     try:
-        if (folder / "memory.max").exists():
+        if (folder / "memory.max").exists():  # version 2
             limit = min(_number(folder / "memory.max"), _number(folder / "memory.high"))
             usage = _number(folder / "memory.current")
             cache_fields = ("inactive_file", "active_file")
             kills = _fields(folder / "memory.events").get("oom_kill", 0)
         else:
-            limit, usage = (_number(folder / f"memory.{n}_in_bytes") for n in ("limit", "usage"))
+            limit = _number(folder / "memory.limit_in_bytes")
+            usage = _number(folder / "memory.usage_in_bytes")
             cache_fields = ("total_inactive_file", "total_active_file")
             kills = _fields(folder / "memory.oom_control").get("oom_kill", 0)
         stat = _fields(folder / "memory.stat")
@@ -183,7 +189,8 @@ def memory_group(folder: Path, *, kills_all: bool = False) -> MemoryGroup | None
         return None
     if limit >= _UNLIMITED:
         return None
-    return MemoryGroup(str(folder), limit, usage, sum(stat.get(n, 0) for n in cache_fields), kills, kills_all)
+    reclaimable = sum(stat.get(name, 0) for name in cache_fields)
+    return MemoryGroup(str(folder), limit, usage, reclaimable, kills, kills_all)
 
 
 def memory_groups(places: Iterable[Path]) -> list[MemoryGroup]:
@@ -235,6 +242,7 @@ def cpu_quota(places: Iterable[Path]) -> float:
     """
     lowest_quota = math.inf
     for folder in places:
+        # Version 2 has the quota and the period in one file, version 1 in two.
         for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
             with suppress(OSError):
                 quota, period = " ".join((folder / name).read_text() for name in names).split()
@@ -246,14 +254,16 @@ def cpu_quota(places: Iterable[Path]) -> float:
 def pids_group(folder: Path) -> PidsGroup | None:
     """Read a cgroup's task limit and count; None if it has no limit or was removed."""
     try:
-        limit, tasks = _number(folder / "pids.max"), _number(folder / "pids.current")
+        limit = _number(folder / "pids.max")
+        tasks = _number(folder / "pids.current")
         peak = _number(folder / "pids.peak") if (folder / "pids.peak").exists() else 0
         refused = _fields(folder / "pids.events").get("max", 0)
     except OSError:
         return None
     if limit >= _UNLIMITED:
         return None
-    return PidsGroup(str(folder), limit, tasks, peak, refused, keeps_shadows=not (folder / "tasks").exists())
+    is_version_2 = not (folder / "tasks").exists()
+    return PidsGroup(str(folder), limit, tasks, peak, refused, keeps_shadows=is_version_2)
 
 
 def pids_of(pids: Iterable[int]) -> list[PidsGroup]:
@@ -274,6 +284,7 @@ def leave_pids_groups(pids: Iterable[int]) -> None:
     our_folders = folders([os.getpid()], "pids")
     if not our_folders or not (our_folders[0] / "tasks").exists():  # a file of version 1
         return
+    # Version 1 can mount both controllers in one hierarchy.
     if our_folders[0] in folders([os.getpid()], "memory"):
         return
     for pid in pids:
@@ -292,7 +303,8 @@ def join(member: int, pids: Iterable[int]) -> None:
             for line in target_groups - _membership(pid):
                 if not line.isprintable():  # users can name groups, and one line must not pass for two
                     raise OSError(errno.EINVAL, "its name has control characters", line)
-                places = group_folders(line.split(":")[1].split(",")[0], mounted, line)
+                controllers = line.split(":")[1].split(",")
+                places = group_folders(controllers[0], mounted, line)
                 if not places:
                     raise FileNotFoundError(
                         errno.ENOENT, "not mounted here, or in another cgroup namespace", line
@@ -301,6 +313,7 @@ def join(member: int, pids: Iterable[int]) -> None:
 
 
 def _membership(pid: int) -> set[str]:
+    """Return the lines of /proc/PID/cgroup, each "id:controllers:path"."""
     return set(os.fsdecode((procfs.PROC / str(pid) / "cgroup").read_bytes()).split("\n")[:-1])
 
 

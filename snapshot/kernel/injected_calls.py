@@ -15,10 +15,10 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.architecture import call_number
 from cw_snapshot.snapshot.native import program
 
-_ARGUMENT_COUNT, _WORDS = 5, struct.Struct("=16Q")
-"""The format of a request to our program that injects system calls (native/criu_cow/tools/inject_calls.c):
-the number of a call's arguments, and the 128 bytes that its pointer argument points to.
-"""
+# A request to our program that injects system calls (native/criu_cow/tools/inject_calls.c) has a fixed number
+# of arguments, and then the 128 bytes that the pointer argument points to, as 16 words.
+_ARGUMENT_COUNT = 5
+_WORDS = struct.Struct("=16Q")
 
 
 class InjectedCallFailedError(CwError):
@@ -74,13 +74,20 @@ def _code_address(tid: int) -> int:
     injected; 0 if it has none. The program's own code comes early, so few mappings are read.
     """
     with (procfs.PROC / f"{tid}/maps").open("rb") as maps:
-        rows = map(bytes.split, maps)
-        return next((int(r[0].split(b"-")[0], 16) for r in rows if r[1] == b"r-xp" and r[4] != b"0"), 0)
+        for line in maps:
+            address_range, permissions, _offset, _device, inode, *_ = line.split()
+            if permissions == b"r-xp" and inode != b"0":
+                return int(address_range.split(b"-")[0], 16)
+    return 0
 
 
 def _request_line(call: InjectedCall, code_address: int) -> str:
-    ((pointer, data),) = ((at, one) for at, one in enumerate(call.arguments) if isinstance(one, bytes))
-    numbers = [0 if isinstance(one, bytes) else one for one in call.arguments]
+    buffers = [
+        (index, argument) for index, argument in enumerate(call.arguments) if isinstance(argument, bytes)
+    ]
+    [(pointer_index, buffer)] = buffers  # there is exactly one
+    numbers = [0 if isinstance(argument, bytes) else argument for argument in call.arguments]
     numbers += [0] * (_ARGUMENT_COUNT - len(numbers))
-    words = _WORDS.unpack(data.ljust(_WORDS.size, b"\0"))
-    return " ".join(map(str, (call.tid, code_address, call_number(call.name), pointer, *numbers, *words)))
+    words = _WORDS.unpack(buffer.ljust(_WORDS.size, b"\0"))
+    fields = (call.tid, code_address, call_number(call.name), pointer_index, *numbers, *words)
+    return " ".join(map(str, fields))

@@ -40,8 +40,9 @@ class Mount:
     @property
     def upper(self) -> str:
         """An overlay's upper folder, as the path that was given to mount(2); else empty."""
-        named = dict(option.partition("=")[::2] for option in self.options)
-        return named.get("upperdir", "") if self.kind == "overlay" else ""
+        options = (option.partition("=") for option in self.options)
+        values_by_name = {name: value for name, _, value in options}
+        return values_by_name.get("upperdir", "") if self.kind == "overlay" else ""
 
 
 def _text(field: bytes) -> str:
@@ -59,11 +60,19 @@ def parse_mounts(table: bytes) -> tuple[Mount, ...]:
     """
     mounts = []
     for line in filter(None, table.split(b"\n")):
-        before, after = (half.split(b" ") for half in line.split(b" - ", 1))
-        device = os.makedev(*map(int, before[2].split(b":")))
-        source, point, kind = map(_text, (before[3], before[4], after[0]))
-        flags, options = (tuple(map(_text, field.split(b","))) for field in (before[5], after[2]))
-        mounts.append(Mount(int(before[0]), device, source, point, flags, kind, options))
+        mount_part, file_system_part = line.split(b" - ", 1)
+        mount_id, _parent_id, device, source, point, flags, *_ = mount_part.split(b" ")
+        kind, _device_name, options, *_ = file_system_part.split(b" ")
+        mount = Mount(
+            id=int(mount_id),
+            device=os.makedev(*map(int, device.split(b":"))),
+            source=_text(source),
+            point=_text(point),
+            flags=tuple(map(_text, flags.split(b","))),
+            kind=_text(kind),
+            options=tuple(map(_text, options.split(b","))),
+        )
+        mounts.append(mount)
     return tuple(mounts)
 
 

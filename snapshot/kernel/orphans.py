@@ -39,11 +39,10 @@ def adopting_parent(root: int) -> int:
     """
     with suppress(ProcessGoneError, PermissionError):
         parent = procfs.read_stat(root).ppid
-        if (
-            parent > 1
-            and (procfs.ns_pid(parent) == 1 or procfs.read_stat(parent).comm == "cw-reaper")
-            and procfs.namespace(parent, "pid") == procfs.namespace(root, "pid")
-        ):
+        if parent <= 1:  # invisible to us, or our own init, which adopts everybody's orphans
+            return 0
+        adopts_orphans = procfs.ns_pid(parent) == 1 or procfs.read_stat(parent).comm == "cw-reaper"
+        if adopts_orphans and procfs.namespace(parent, "pid") == procfs.namespace(root, "pid"):
             return parent
     return 0
 
@@ -54,11 +53,10 @@ def reaper_of(root: int) -> int:
     """
     with suppress(ProcessGoneError):
         parent = adopting_parent(root)
-        if parent and procfs.read_stat(parent).comm in {
-            *CONTAINER_INITS,
-            "cw-init",
-        }:
-            return parent if living(children_by_age(parent))[:1] == [root] else 0
+        if parent and procfs.read_stat(parent).comm in {*CONTAINER_INITS, "cw-init"}:
+            # An init's command is its oldest child.
+            is_its_command = living(children_by_age(parent))[:1] == [root]
+            return parent if is_its_command else 0
     return 0
 
 

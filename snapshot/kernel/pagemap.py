@@ -24,6 +24,7 @@ from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, ProcessGoneError
 
 _PAGEMAP_SCAN = 0xC0606610
 _ARG = struct.Struct("<12Q")
+"""struct pm_scan_arg (linux/fs.h)."""
 _WALK_END_INDEX = 4
 _ENTRY = struct.Struct("<Q")
 
@@ -75,17 +76,17 @@ def _ioctl(
     arg = bytearray(
         _ARG.pack(
             _ARG.size,
-            0,
+            0,  # flags
             start,
             end,
-            0,
+            0,  # walk_end, which the kernel sets
             vector.ctypes.data,
             len(vector),
-            0,
-            excluded,
-            excluded,
-            wanted,
-            wanted,
+            0,  # max_pages: no limit
+            excluded,  # category_inverted, and
+            excluded,  # category_mask: a page must have none of these categories
+            wanted,  # category_anyof_mask: it must have at least one of these
+            wanted,  # return_mask
         )
     )
     count = fcntl.ioctl(fd, _PAGEMAP_SCAN, arg, True)
@@ -105,15 +106,18 @@ def supported_categories() -> int:
         return 0
     vector = np.empty((1, 3), np.uint64)
     page = ctypes.create_string_buffer(2 * PAGE_SIZE)
+    # Round up to the first whole page of the buffer.
     start = -(-ctypes.addressof(page) // PAGE_SIZE) * PAGE_SIZE
     basic_categories = _IS_FILE | _IS_PRESENT | _IS_SWAPPED | _IS_PFNZERO
     fd = os.open("/proc/self/pagemap", os.O_RDONLY | os.O_CLOEXEC)
     try:
         for categories in (basic_categories | _IS_GUARD, basic_categories):
             try:
-                _ioctl(fd, start, start + PAGE_SIZE, vector, categories & _IS_GUARD | _IS_FILE, _IS_PRESENT)
+                excluded = (categories & _IS_GUARD) | _IS_FILE
+                _ioctl(fd, start, start + PAGE_SIZE, vector, excluded, _IS_PRESENT)
                 return categories
             except OSError as error:
+                # EINVAL: the kernel does not know a category. ENOTTY: it does not know the ioctl.
                 if error.errno not in (errno.EINVAL, errno.ENOTTY):
                     raise
         return 0
@@ -135,7 +139,7 @@ def _zero_frame() -> int:
     it as a file's page.
     """
     untouched = mmap.mmap(-1, PAGE_SIZE, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-    _ = untouched[0]
+    _ = untouched[0]  # the read maps the zero page
     address = ctypes.addressof(ctypes.c_char.from_buffer(untouched))
     with Pagemap(os.getpid()) as pagemap:
         return int(pagemap.frames([(address, PAGE_SIZE)])[0])
@@ -147,23 +151,26 @@ def _merged(regions: npt.NDArray[np.uint64]) -> Runs:
         return []
     starts = regions[:, 0]
     ends = regions[:, 1]
-    first = np.ones(len(regions), bool)
-    first[1:] = starts[1:] != ends[:-1]
-    last = np.roll(first, -1)
-    last[-1] = True
-    begin = starts[first]
-    size = ends[last] - starts[first]
-    return list(zip(begin.tolist(), size.tolist(), strict=True))
+    begins_run = np.ones(len(regions), bool)
+    begins_run[1:] = starts[1:] != ends[:-1]
+    # A range ends a run if the next range begins one.
+    ends_run = np.roll(begins_run, -1)
+    ends_run[-1] = True
+    run_starts = starts[begins_run]
+    run_sizes = ends[ends_run] - run_starts
+    return list(zip(run_starts.tolist(), run_sizes.tolist(), strict=True))
 
 
 def join(runs: Iterable[tuple[int, int]]) -> Runs:
     """Merge adjacent (start, bytes) ranges; they must be ascending and disjoint."""
     joined: Runs = []
     for start, size in runs:
-        if joined and joined[-1][0] + joined[-1][1] == start:
-            joined[-1] = joined[-1][0], joined[-1][1] + size
-        else:
-            joined.append((start, size))
+        if joined:
+            last_start, last_size = joined[-1]
+            if last_start + last_size == start:
+                joined[-1] = (last_start, last_size + size)
+                continue
+        joined.append((start, size))
     return joined
 
 
@@ -268,11 +275,14 @@ class Pagemap:
         pages = addresses.view(np.int64) // PAGE_SIZE
         frames = np.empty(len(pages), np.uint64)
         gaps = np.flatnonzero(np.diff(pages) > _NEARBY_PAGES) + 1
-        for begin, end in pairwise(sorted({*range(0, len(pages), _BATCH_PAGES), *gaps.tolist(), len(pages)})):
+        # One read ends at a wide gap, or when it has a full batch of pages.
+        boundaries = sorted({*range(0, len(pages), _BATCH_PAGES), *gaps.tolist(), len(pages)})
+        for begin, end in pairwise(boundaries):
             first = int(pages[begin])
             entries = np.empty(int(pages[end - 1]) - first + 1, np.uint64)
             if os.preadv(self._fd, [entries.view(np.uint8).data], first * 8) < entries.nbytes:
                 raise ProcessGoneError(pid=self._pid)
+            # Drop the entries of the pages in between, which nobody asked for.
             if len(entries) > end - begin:
                 entries = entries[pages[begin:end] - first]
             shared = entries & np.uint64(_PM_PRESENT | _PM_EXCLUSIVE) == np.uint64(_PM_PRESENT)
@@ -283,6 +293,7 @@ class Pagemap:
         """Return the frame numbers of the present private pages whose page number is a multiple of `step`."""
         frames = []
         for begin, size in self.private_pages(start, end):
+            # The run's first page number, rounded up to a multiple of `step`.
             first = -(begin // PAGE_SIZE // -step) * step
             for page in range(first, (begin + size) // PAGE_SIZE, step):
                 (entry,) = _ENTRY.unpack(os.pread(self._fd, 8, page * 8) or bytes(8))

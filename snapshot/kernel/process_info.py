@@ -45,12 +45,12 @@ def gather(tree: Tree) -> list[ProcessInfo]:
         try:
             processes.append(
                 ProcessInfo(
-                    member,
-                    procfs.read_stat(member.pid).comm,
-                    procfs.status(member.pid),
-                    procfs.descriptors(member.pid),
-                    procfs.mappings(member.pid),
-                    procfs.namespace(member.pid, "ipc") != our_ipc,
+                    member=member,
+                    comm=procfs.read_stat(member.pid).comm,
+                    status=procfs.status(member.pid),
+                    descriptors=procfs.descriptors(member.pid),
+                    mappings=procfs.mappings(member.pid),
+                    own_ipc=procfs.namespace(member.pid, "ipc") != our_ipc,
                 )
             )
         except (ProcessGoneError, PermissionError):

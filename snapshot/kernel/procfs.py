@@ -109,11 +109,23 @@ def _parse_stat(text: str) -> ProcessStat:
     # The name may contain anything, ")" included: it ends at the last one.
     head, tail = text.rsplit(")", 1)
     pid, comm = head.split(" (", 1)
-    f = tail.split()
-    cpu = (int(f[11]) + int(f[12])) / _TICKS
-    killed = bool(int(f[6]) & _DYING_FLAGS or int(f[28]) & _PENDING_SIGKILL)
+    fields = tail.split()  # field N of proc_pid_stat(5) has the index N - 3
+    flags = int(fields[6])
+    user_ticks = int(fields[11])
+    system_ticks = int(fields[12])
+    pending_signals = int(fields[28])
     return ProcessStat(
-        int(pid), comm, f[0], int(f[1]), int(f[2]), int(f[3]), int(f[19]), cpu, int(f[4]), int(f[29]), killed
+        pid=int(pid),
+        comm=comm,
+        state=fields[0],
+        ppid=int(fields[1]),
+        pgrp=int(fields[2]),
+        session=int(fields[3]),
+        starttime=int(fields[19]),
+        cpu_seconds=(user_ticks + system_ticks) / _TICKS,
+        terminal=int(fields[4]),
+        blocked=int(fields[29]),
+        killed=bool(flags & _DYING_FLAGS or pending_signals & _PENDING_SIGKILL),
     )
 
 
@@ -184,8 +196,10 @@ def children(pid: int) -> list[int]:
 def ancestors(pid: int) -> Iterator[int]:
     """Yield a process's parent, grandparent and so on, as far as they exist and are visible to us."""
     with suppress(ProcessGoneError):
-        while pid := read_stat(pid).ppid:
-            yield pid
+        parent = read_stat(pid).ppid
+        while parent:
+            yield parent
+            parent = read_stat(parent).ppid
 
 
 def status(pid: int) -> dict[str, str]:
@@ -238,8 +252,10 @@ def vm_flags(pid: int) -> dict[tuple[int, int], str]:
         if line.startswith("VmFlags:"):
             if address_range:
                 flags[address_range] = line.partition(":")[2].strip()
-        elif line[0] in "0123456789abcdef" and (mapping := _parse_mapping(line)):
-            address_range = mapping.start, mapping.end
+        elif line[0] in "0123456789abcdef":  # a mapping's first line starts with its address
+            mapping = _parse_mapping(line)
+            if mapping:
+                address_range = (mapping.start, mapping.end)
     return flags
 
 
@@ -309,6 +325,7 @@ def blocked_calls(pid: int) -> Iterator[tuple[int, list[int]]]:
         for tid in thread_ids(pid):
             with suppress(OSError):
                 words = _read(f"/proc/{pid}/task/{tid}/syscall").split()
+                # The line of a thread that runs, or sleeps outside a system call, has fewer words.
                 if len(words) > 6:
                     yield tid, [int(word, 0) for word in words[:7]]
 

@@ -20,7 +20,8 @@ FIX = f"start the job with `cw-snapshot run` or with GLIBC_TUNABLES={_OFF}, or u
 
 def kernel_too_old() -> bool:
     """Return whether this kernel is older than 5.13, so that criu can't read a thread's rseq area."""
-    return [int(part) for part in re.findall(r"\d+", os.uname().release)[:2]] < [5, 13]
+    major_and_minor = [int(part) for part in re.findall(r"\d+", os.uname().release)[:2]]
+    return major_and_minor < [5, 13]
 
 
 def job_variables(environment: Mapping[str, str]) -> dict[str, str]:
@@ -41,10 +42,13 @@ def used_by(pid: int, mapped: Iterable[str]) -> bool:
     loaders = (Path(f"{process}/root{path}") for path in mapped if Path(path).name.startswith("ld-"))
     try:
         environment = (process / "environ").read_bytes()
-        # setproctitle wipes the environment.
-        if _OFF.encode() in environment or (environment and b"=" not in environment):
+        if _OFF.encode() in environment:
+            return False
+        # setproctitle wipes the environment, and then we can't tell.
+        if environment and b"=" not in environment:
             return False
         # The names of the tunables are in the loader, or in a static program itself.
-        return _TUNABLE.encode() in next(loaders, process / "exe").read_bytes()
+        binary = next(loaders, process / "exe")
+        return _TUNABLE.encode() in binary.read_bytes()
     except OSError:
         return False

@@ -69,8 +69,10 @@ class PauseTimes:
     """
     shadowed: float = 0.0
     went: float = 0.0
+    """Seconds into the pause at which the job was resumed."""
 
     def mark(self, name: str) -> None:
+        """Record that the pause has now reached the point `name`, one of the fields."""
         setattr(self, name, time.monotonic() - self.begin)
 
     def remaining(self, pause: timedelta) -> timedelta:

@@ -25,6 +25,9 @@ from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 _POLL = 0.0001
 """Seconds between polls of a task that is about to stop; it takes tens of microseconds."""
 
+_STOPPED_OR_DEAD = "TtZX"
+"""The state letters of a thread that runs no more: stopped, traced, zombie and dead."""
+
 _CAUSES = {
     "D": " (it waits in the kernel: a disk, a driver or a vfork)",
     "R": " (it gets no CPU, is in a long system call, or somebody sends it SIGCONT)",
@@ -107,10 +110,20 @@ class Tree:
 
 
 def _member(pid: int, ns_pids: dict[int, int]) -> TreeProcess | None:
+    """Describe a process; None if it is gone.
+
+    :param ns_pids: by pid, the pids in their own namespace that are already known and need not be read.
+    """
     try:
         return TreeProcess(pid, ns_pids.get(pid) or procfs.ns_pid(pid), procfs.has_ended(pid))
     except ProcessGoneError:
         return None
+
+
+def _existing_members(pids: Iterable[int], ns_pids: dict[int, int]) -> list[TreeProcess]:
+    """Describe those of the processes that still exist, zombies included."""
+    members = (_member(pid, ns_pids) for pid in pids)
+    return [member for member in members if member]
 
 
 def find(root: int, known_orphans: Iterable[int] | None = None) -> Tree:
@@ -125,11 +138,13 @@ def find(root: int, known_orphans: Iterable[int] | None = None) -> Tree:
     reaper = orphans.reaper_of(root) if known_orphans is None else 0
     if reaper:
         known_orphans = orphans.living([pid for pid in orphans.children_by_age(reaper) if pid != root])
-    adopted = [member for member in (_member(pid, {}) for pid in known_orphans or ()) if member]
+    adopted = _existing_members(known_orphans or (), {})
+
     members = [root_process, *adopted]
     level = [root_process, *adopted]
     while level:
-        level = [member for parent in level for member in _children(parent, {}, {p.pid for p in members})]
+        seen_pids = {member.pid for member in members}
+        level = [child for parent in level for child in _children(parent, {}, seen_pids)]
         members += level
     return Tree(root_process, tuple(members), reaper=reaper, orphans=tuple(adopted))
 
@@ -141,14 +156,13 @@ def _children(parent: TreeProcess, ns_pids: dict[int, int], seen_pids: set[int])
         pids = procfs.children(parent.pid)
     except ProcessGoneError:
         return []
-    found = (_member(pid, ns_pids) for pid in pids if pid not in seen_pids)
-    return [member for member in found if member]
+    return _existing_members((pid for pid in pids if pid not in seen_pids), ns_pids)
 
 
 def _all_stopped(pid: int, running_tids: list[int]) -> bool:
-    """Return whether all threads in `running_tids` have stopped. Removes the stopped ones from it."""
+    """Return whether all threads in `running_tids` have stopped. Removes the stopped ones from that list."""
     while running_tids:
-        if procfs.thread_state(pid, running_tids[-1]) not in "TtZX":
+        if procfs.thread_state(pid, running_tids[-1]) not in _STOPPED_OR_DEAD:
             return False
         running_tids.pop()
     return True
@@ -175,7 +189,7 @@ class _StopAttempt:
         self._orphans: set[int] = set()
         self._on_orphan = on_orphan
         self._orphan_scans = 0
-        self._known = {member.pid: member.ns_pid for member in before.members}
+        self._ns_pids = {member.pid: member.ns_pid for member in before.members}
         self._root = before.root
         self._limit = limit
         self._on_stopped = on_stopped
@@ -186,37 +200,43 @@ class _StopAttempt:
         self.stopped_before: set[int] = set()
 
     def run(self) -> Tree:
-        level = [member for member in [_member(self._root.pid, self._known)] if member and not member.zombie]
-        if not level:
+        root = _member(self._root.pid, self._ns_pids)
+        if root is None or root.zombie:
             raise TreeGoneError(pid=self._root.pid)
+
+        level = [root]
         while level:
             self._stop_level(level)
             # A stopped process can't fork, but a subreaper may adopt the orphans of a child that exited just
             # before its turn. So every level rechecks all parents.
             seen_pids = {member.pid for member in self.members}
             level = [
-                member for parent in self.members for member in _children(parent, self._known, seen_pids)
+                child for parent in self.members for child in _children(parent, self._ns_pids, seen_pids)
             ]
             level = level or self._new_orphans(seen_pids)
-        # One that exited before its signal arrived is a zombie: its stopped parent can't reap it.
-        members = [
-            member for member in (_member(member.pid, self._known) for member in self.members) if member
-        ]
-        members = [
-            member for member in members if not (member.zombie and member.pid in self._orphans)
-        ]  # but init can
+
+        # A process that exited before its signal arrived is now a zombie: its stopped parent can't reap it.
+        members = _existing_members((member.pid for member in self.members), self._ns_pids)
+        # But the init still runs, and will reap an orphan that has exited.
+        members = [member for member in members if not (member.zombie and member.pid in self._orphans)]
         adopted = tuple(member for member in members if member.pid in self._orphans)
         return Tree(members[0], tuple(members), frozenset(self.stopped_before), self._reaper, adopted)
 
     def _new_orphans(self, seen_pids: set[int]) -> list[TreeProcess]:
-        """Return the job's orphans (processes whose parent has exited) whose pids are not in `seen_pids`. An
+        """Return the job's orphans (processes whose parent has exited) that are not in `seen_pids`. An
         orphan that exits during our scan may leave orphans of its own, so we report none only after two scans
         in a row list the same processes.
         """
-        before = None
-        while self._reaper and (now := orphans.children_by_age(self._reaper)) != before:
-            before = now
-            pids = orphans.living([pid for pid in now if pid not in seen_pids])
+        if not self._reaper:
+            return []
+        previous_scan = None
+        while True:
+            scan = orphans.children_by_age(self._reaper)
+            if scan == previous_scan:
+                return []
+            previous_scan = scan
+
+            pids = orphans.living([pid for pid in scan if pid not in seen_pids])
             self._orphans.update(pids)
             for pid in pids:
                 self._on_orphan(pid)
@@ -226,10 +246,9 @@ class _StopAttempt:
                     limit_ms=self._limit.total_seconds() * 1e3,
                     evidence=["helpers of the job keep forking and exiting"],
                 )
-            found = [member for member in (_member(pid, self._known) for pid in pids) if member]
-            if found:
-                return found
-        return []
+            new_orphans = _existing_members(pids, self._ns_pids)
+            if new_orphans:
+                return new_orphans
 
     def _stop_level(self, level: list[TreeProcess]) -> None:
         self.members += level
@@ -248,12 +267,16 @@ class _StopAttempt:
                 self.signalled.append(member)  # first: an interruption in between must resume it
                 os.kill(member.pid, signal.SIGSTOP)
                 waiting.append(member)
-        # The list is complete: a process with a pending signal can't create threads (kernel/fork.c,
-        # copy_process).
+        self._wait_until_stopped(waiting)
+
+    def _wait_until_stopped(self, waiting: list[TreeProcess]) -> None:
+        # The lists of threads are complete: a process with a pending signal can't create threads
+        # (kernel/fork.c, copy_process).
         running_tids = {member.pid: _threads(member.pid) for member in waiting}
-        while waiting := [
-            member for member in waiting if not _all_stopped(member.pid, running_tids[member.pid])
-        ]:
+        while True:
+            waiting = [member for member in waiting if not _all_stopped(member.pid, running_tids[member.pid])]
+            if not waiting:
+                return
             if time.monotonic() > self._deadline:
                 frozen = list(freezer.frozen_groups([member.pid for member in waiting]))
                 evidence = [_describe_states(member.pid, explain=not frozen) for member in waiting]
@@ -275,19 +298,22 @@ class _StopAttempt:
             return
         self._parents.add(parent)
         with suppress(ProcessLookupError, ProcessGoneError):
-            if procfs.read_stat(parent).blocked >> (signal.SIGCHLD - 1) & 1:
+            # A process that reads a signal from a signalfd keeps that signal blocked.
+            blocks_sigchld = procfs.read_stat(parent).blocked & (1 << (signal.SIGCHLD - 1))
+            if blocks_sigchld:
                 os.kill(parent, signal.SIGCHLD)
 
 
 def _describe_states(pid: int, *, explain: bool) -> str:
     try:
-        stat, states = procfs.read_stat(pid), procfs.thread_states(pid)
+        stat = procfs.read_stat(pid)
+        states = procfs.thread_states(pid)
     except ProcessGoneError:
         return f"pid {pid} has ended"
     running = [
         f"thread {tid} is {state}{_CAUSES.get(state, '') if explain else ''}"
         for tid, state in states.items()
-        if state not in "TtZX"
+        if state not in _STOPPED_OR_DEAD
     ]
     return f"pid {pid} ({stat.comm}): {', '.join(running) or 'now stopped'}"
 

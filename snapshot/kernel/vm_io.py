@@ -33,9 +33,12 @@ _IOVEC_BYTES = 16
 
 _writev = LIBC.process_vm_writev
 _writev.argtypes = (
-    ctypes.c_int,
-    *2 * (ctypes.c_void_p, ctypes.c_ulong),
-    ctypes.c_ulong,
+    ctypes.c_int,  # pid
+    ctypes.c_void_p,  # local_iov
+    ctypes.c_ulong,  # liovcnt
+    ctypes.c_void_p,  # remote_iov
+    ctypes.c_ulong,  # riovcnt
+    ctypes.c_ulong,  # flags
 )
 _writev.restype = ctypes.c_ssize_t
 
@@ -106,16 +109,23 @@ class ProcessMemory:
             remote_iovecs.extend((address, len(data)))
         local_start = local_iovecs.buffer_info()[0]
         remote_start = remote_iovecs.buffer_info()[0]
+
         index = 0
         while index < count:
             skipped = _IOVEC_BYTES * index
             remaining = count - index
+            # The call stops at the first page that it can't write. It returns -1 if it wrote nothing.
             written = max(
                 0, _writev(self.pid, local_start + skipped, remaining, remote_start + skipped, remaining, 0)
             )
-            while index < count and written >= (size := remote_iovecs[2 * index + 1]):
+            # Skip the pieces that were written whole.
+            while index < count:
+                size = remote_iovecs[2 * index + 1]
+                if written < size:
+                    break
                 written -= size
                 index += 1
+            # The call stopped in this piece, so its rest takes the slower way.
             if index < count:
                 address, data = pieces[index]
                 try:

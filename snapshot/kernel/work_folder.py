@@ -118,7 +118,10 @@ def private_base_folder() -> Path:
 def work_folder_of(name: str) -> Path:
     """Return the path of an operation's work folder, which exists while the operation runs."""
     name = f"{_PREFIX}{name}"
-    return next((path for path in work_folders() if path.name == name), None) or private_base_folder() / name
+    for path in work_folders():
+        if path.name == name:
+            return path
+    return private_base_folder() / name
 
 
 class WorkFolder:
@@ -172,6 +175,7 @@ def read_guard_file(path: Path) -> list[str]:
             os.close(fd)
     except OSError:
         return []
+    # A last line without a newline is incomplete.
     return text.rpartition("\n")[0].splitlines()
 
 
@@ -188,7 +192,8 @@ def remove_folder(path: Path) -> None:
     """Remove an operation's temporary folder. The file that the guard reads goes last, so that the guard
     still finishes the cleanup if we die midway.
     """
-    for entry in path.iterdir() if path.is_dir() else []:  # a guard that has acted has removed it
+    entries = path.iterdir() if path.is_dir() else []  # a guard that has acted has removed the folder
+    for entry in entries:
         if entry.is_dir() and not entry.is_symlink():
             shutil.rmtree(entry, ignore_errors=True)
         elif entry.name != GUARD_FILE:
@@ -233,7 +238,8 @@ def lock_if_abandoned(path: Path) -> Iterator[bool]:
     except OSError:
         fd = None
     try:
-        yield fd is not None and not in_other_pid_namespace(path) and not _guard_is_alive(path)
+        is_abandoned = fd is not None and not in_other_pid_namespace(path) and not _guard_is_alive(path)
+        yield is_abandoned
     finally:
         if fd is not None:
             os.close(fd)
@@ -259,7 +265,9 @@ def registration_lock() -> Iterator[None]:
     """
     private_base_folder()
     with ExitStack() as locks:
-        for base_folder in _base_folders():  # every list has the oldest, and the same order
+        # There may be several base folders. Every process sees at least the oldest, so any two exclude each
+        # other. All lock them in the same order, so they can't deadlock.
+        for base_folder in _base_folders():
             fd = _lock(base_folder, fcntl.LOCK_EX)
             if fd is not None:
                 locks.callback(os.close, fd)

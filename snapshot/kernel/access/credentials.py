@@ -25,8 +25,12 @@ from cw_snapshot.snapshot.kernel.access import rights
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 
 _T = TypeVar("_T")
-_SETRESUID, _SETRESGID, _SETGROUPS = (147, 149, 159) if architecture.ARM else (117, 119, 116)
+# System call numbers.
+_SETRESUID = 147 if architecture.ARM else 117
+_SETRESGID = 149 if architecture.ARM else 119
+_SETGROUPS = 159 if architecture.ARM else 116
 _FACCESSAT2 = 439
+
 _AT_EACCESS = 0x200
 _AT_EMPTY_PATH = 0x1000
 _CAPABILITY_VERSION = 0x20080522
@@ -52,7 +56,8 @@ class Credentials:
     capabilities: int = 0
 
 
-_OURS = Credentials(0, os.getegid(), capabilities=-1)
+_ALL_CAPABILITIES = -1
+_OURS = Credentials(0, os.getegid(), capabilities=_ALL_CAPABILITIES)
 
 
 def of_account(uid: int) -> Credentials:
@@ -73,7 +78,9 @@ def of_container(root: ContainerRoot) -> Credentials:
     :raises ProcessGoneError: the process has exited.
     """
     if root.user:
-        return Credentials(root.user[0], root.user[1], tuple(root.user[2]))
+        # The process is in another user namespace, so it has no capabilities in ours.
+        uid, gid, groups = root.user
+        return Credentials(uid, gid, tuple(groups))
     process_rights = rights.of_process(root.pid)
     gainable = _FILE_OVERRIDES if process_rights.permitted & rights.SETUID else 0
     return Credentials(
@@ -87,7 +94,7 @@ def call_as(who: Credentials | None, work: Callable[[], _T]) -> _T:
 
     `work` must import no module: that user may be unable to read our Python installation.
     """
-    if who is None or os.geteuid():
+    if who is None or os.geteuid() != 0:
         return work()
 
     def work_as_user() -> _T:
@@ -119,7 +126,9 @@ def as_ourselves() -> Iterator[None]:
 
 
 def _become(who: Credentials) -> None:
-    _set_effective(-1)
+    """Give this thread the effective ids and capabilities of `who`. An id of -1 stays as it is."""
+    # Changing ids needs CAP_SETUID and CAP_SETGID, which the thread may have dropped.
+    _set_effective(_ALL_CAPABILITIES)
     _check(LIBC.syscall(_SETRESGID, -1, ctypes.c_uint(who.gid), -1))
     _check(LIBC.syscall(_SETRESUID, -1, ctypes.c_uint(who.uid), -1))  # /proc/sys goes by the effective uid
     _set_effective(who.capabilities)
@@ -136,7 +145,9 @@ def _set_effective(capabilities: int) -> None:
     header = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION, 0)
     sets = (ctypes.c_uint32 * 6)()
     _check(LIBC.capget(header, sets))
-    sets[0], sets[3] = sets[1] & capabilities, sets[4] & capabilities >> _WORD_BITS
+    _, permitted_low, _, _, permitted_high, _ = sets
+    sets[0] = permitted_low & capabilities
+    sets[3] = permitted_high & (capabilities >> _WORD_BITS)
     _check(LIBC.capset(header, sets))
 
 
@@ -151,7 +162,9 @@ def check_access(fd: int, wanted: int) -> None:
 
     :param wanted: os.R_OK, os.W_OK and os.X_OK.
     """
-    if not wanted or not LIBC.syscall(_FACCESSAT2, fd, b"", wanted, _AT_EACCESS | _AT_EMPTY_PATH):
+    if not wanted:
+        return
+    if LIBC.syscall(_FACCESSAT2, fd, b"", wanted, _AT_EACCESS | _AT_EMPTY_PATH) == 0:
         return
     error_number = ctypes.get_errno()
     if error_number != errno.ENOSYS:
@@ -202,5 +215,6 @@ def set_owner_and_mode(fd: int, uid: int, gid: int, mode: int) -> None:
         with suppress(PermissionError):
             os.fchown(fd, -1, gid)
         if os.fstat(fd).st_gid != gid:
-            mode &= ~stat.S_IRWXG | (mode & stat.S_IRWXO) << 3
+            others_bits_for_group = (mode & stat.S_IRWXO) << 3
+            mode &= ~stat.S_IRWXG | others_bits_for_group
     os.fchmod(fd, mode)

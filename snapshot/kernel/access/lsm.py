@@ -40,6 +40,7 @@ def label_of(pid: int) -> SecurityLabel | None:
     for file in ("attr/apparmor/current", "attr/current"):
         if _is_served(proc / "self" / file):
             try:
+                # AppArmor appends the profile's mode, as in "name (enforce)".
                 name = (proc / str(pid) / file).read_text().strip("\0\n").partition(" (")[0]
             except (FileNotFoundError, ProcessLookupError) as error:
                 raise procfs.ProcessGoneError(pid=pid) from error
@@ -74,7 +75,9 @@ def must_inherit(label: SecurityLabel | None) -> bool:
     Equal labels are common: on a node with SELinux, containers have the agent's context unless their runtime
     was told otherwise.
     """
-    return label is not None and label == label_of(os.getpid()) and bool(hidden_from_criu(label.module))
+    if label is None or label != label_of(os.getpid()):
+        return False
+    return bool(hidden_from_criu(label.module))
 
 
 def hidden_from_criu(module: str) -> str:
@@ -85,7 +88,7 @@ def hidden_from_criu(module: str) -> str:
         return "" if (_ROOT / "sys/kernel/security/apparmor").exists() else "securityfs is not mounted"
     if module != SELINUX:
         return "criu knows only AppArmor and SELinux"
-    # It asks libselinux, which ignores a read-only selinuxfs (libselinux/src/init.c).
+    # criu asks libselinux, which ignores a read-only selinuxfs (libselinux/src/init.c).
     if not (_ROOT / "sys/fs/selinux/enforce").exists():
         return "selinuxfs is not mounted"
     if os.statvfs(_ROOT / "sys/fs/selinux").f_flag & os.ST_RDONLY:

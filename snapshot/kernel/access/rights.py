@@ -17,13 +17,17 @@ from time import monotonic, sleep
 from cw_snapshot._system.libc import LIBC, check
 from cw_snapshot.snapshot.kernel import procfs
 
-SETGID, SETUID, SYS_PTRACE = 1 << 6, 1 << 7, 1 << 19
-"""The bit masks of CAP_SETGID, CAP_SETUID and CAP_SYS_PTRACE (linux/capability.h)."""
+# The bit masks of CAP_SETGID, CAP_SETUID and CAP_SYS_PTRACE (linux/capability.h).
+SETGID = 1 << 6
+SETUID = 1 << 7
+SYS_PTRACE = 1 << 19
 
-_DETACH, _SEIZE, _INTERRUPT, _GET_FILTER = 17, 0x4206, 0x4207, 0x420C
-"""The request numbers of PTRACE_DETACH, PTRACE_SEIZE, PTRACE_INTERRUPT and PTRACE_SECCOMP_GET_FILTER
-(linux/ptrace.h).
-"""
+# PTRACE_DETACH, PTRACE_SEIZE, PTRACE_INTERRUPT and PTRACE_SECCOMP_GET_FILTER (linux/ptrace.h).
+_DETACH = 17
+_SEIZE = 0x4206
+_INTERRUPT = 0x4207
+_GET_FILTER = 0x420C
+
 _INSTRUCTION_BYTES = 8
 _MOST_INSTRUCTIONS = 4096
 _LIMIT_COLUMN = 26
@@ -63,9 +67,9 @@ def of_process(pid: int) -> ProcessRights:
     proc_folder = procfs.PROC / str(pid)
     in_our_namespace = procfs.namespace(pid, "user") == procfs.namespace(os.getpid(), "user")
     try:
-        limits = [
-            line[_LIMIT_COLUMN:].split()[1] for line in (proc_folder / "limits").read_text().splitlines()[1:]
-        ]
+        # After a heading, each line has a name, the soft limit and the hard limit.
+        limit_lines = (proc_folder / "limits").read_text().splitlines()[1:]
+        limits = [line[_LIMIT_COLUMN:].split()[1] for line in limit_lines]
         oom_score_adj = int((proc_folder / "oom_score_adj").read_text())
     except (FileNotFoundError, ProcessLookupError) as error:
         raise procfs.ProcessGoneError(pid=pid) from error
@@ -97,18 +101,24 @@ def _read_filters(pid: int, limit: timedelta) -> Iterator[bytes]:
     _ptrace(_SEIZE, pid)
     _ptrace(_INTERRUPT, pid)
     deadline = monotonic() + limit.total_seconds()
-    while not (stop := os.waitid(os.P_PID, pid, os.WSTOPPED | os.WNOHANG)):
+    while True:
+        stop = os.waitid(os.P_PID, pid, os.WSTOPPED | os.WNOHANG)
+        if stop:
+            break
         if monotonic() > deadline:
             raise TimeoutError(errno.ETIMEDOUT, "it does not stop")
         sleep(0.001)
+
     program = ctypes.create_string_buffer(_INSTRUCTION_BYTES * _MOST_INSTRUCTIONS)
     try:
-        with suppress(FileNotFoundError):  # past the last one
+        with suppress(FileNotFoundError):  # the index is past the last filter
             for index in count():
                 length = _ptrace(_GET_FILTER, pid, index, ctypes.addressof(program))
                 yield program.raw[: length * _INSTRUCTION_BYTES]
-    finally:  # a signal that arrived first is still to be delivered
-        _ptrace(_DETACH, pid, 0, stop.si_status if stop.si_status < signal.NSIG else 0)
+    finally:
+        # If a signal stopped the process before our interrupt did, that signal must still be delivered.
+        pending_signal = stop.si_status if stop.si_status < signal.NSIG else 0
+        _ptrace(_DETACH, pid, 0, pending_signal)
 
 
 def _ptrace(request: int, pid: int, address: int = 0, data: int = 0) -> int:

@@ -54,8 +54,10 @@ class ContainerRoot:
         """The process's uid, gid and groups, if it is in another user namespace than we are."""
         if procfs.namespace(pid, "user") != procfs.namespace(os.getpid(), "user"):
             status = procfs.status(pid)
-            uids, gids, groups = ([*map(int, status[key].split())] for key in ("Uid", "Gid", "Groups"))
-            self.user = uids[0], gids[0], groups
+            real_uid = int(status["Uid"].split()[0])
+            real_gid = int(status["Gid"].split()[0])
+            groups = [int(group) for group in status["Groups"].split()]
+            self.user = (real_uid, real_gid, groups)
 
     def __fspath__(self) -> str:
         return f"/proc/self/fd/{self._fd}"
@@ -122,7 +124,8 @@ def act_as(uid: int, gid: int, groups: Sequence[int]) -> None:
     """
     failed = LIBC.syscall(_SETGROUPS, len(groups), (ctypes.c_uint * len(groups))(*groups))
     _set_ids(uid, gid)
-    if failed or _set_ids(uid, gid) != (uid, gid):  # setfsuid(2) reports no errors
+    # setfsuid(2) reports no errors. A second call returns the ids that the first one left.
+    if failed or _set_ids(uid, gid) != (uid, gid):
         raise PermissionError(f"acting as uid {uid} needs CAP_SETUID and CAP_SETGID")
 
 

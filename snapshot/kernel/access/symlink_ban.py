@@ -11,8 +11,11 @@ from concurrent.futures import ThreadPoolExecutor
 from cw_snapshot._system.libc import LIBC, check, enter_mount_namespace
 from cw_snapshot.snapshot.kernel.procfs import PROC
 
-_MOUNT_SETATTR, _NOSYMFOLLOW, RECURSIVE, _NOFOLLOW = 442, 0x200000, 0x8000, 0x100
-"""mount_setattr(2), which knows this attribute since Linux 5.14."""
+_MOUNT_SETATTR = 442
+_NOSYMFOLLOW = 0x200000
+"""MOUNT_ATTR_NOSYMFOLLOW, which mount_setattr(2) knows since Linux 5.14."""
+RECURSIVE = 0x8000  # AT_RECURSIVE
+_NOFOLLOW = 0x100  # AT_SYMLINK_NOFOLLOW
 
 
 def available() -> bool:
@@ -44,5 +47,7 @@ def apply(pid: int, *, ban: bool) -> None:
 
 def set_on_mount(path: bytes, flags: int, *, ban: bool) -> None:
     """Ban or allow links on the mount at an absolute path in this thread's namespace (mount_setattr(2))."""
-    change = struct.pack("=4Q", _NOSYMFOLLOW if ban else 0, 0 if ban else _NOSYMFOLLOW, 0, 0)
+    to_set = _NOSYMFOLLOW if ban else 0
+    to_clear = 0 if ban else _NOSYMFOLLOW
+    change = struct.pack("=4Q", to_set, to_clear, 0, 0)  # struct mount_attr
     check(LIBC.syscall(_MOUNT_SETATTR, -1, path, flags, change, ctypes.c_size_t(len(change))))

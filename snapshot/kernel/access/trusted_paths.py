@@ -49,7 +49,8 @@ class PathHandle:
     @property
     def exposed(self) -> bool:
         """Whether a user other than root can write to one of the folders on the path to this file."""
-        return any(seen.st_uid or seen.st_mode & _OTHERS_WRITE for seen in map(os.fstat, self.above))
+        folders = map(os.fstat, self.above)
+        return any(folder.st_uid != 0 or folder.st_mode & _OTHERS_WRITE for folder in folders)
 
     @property
     def path(self) -> Path:
@@ -70,7 +71,8 @@ def open_path(path: str | Path, root: Root = ROOT, *, make: int | None = None) -
     """
     fds = [os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)]
     try:
-        _walk(fds, os.fspath(path), make, _refuse if isinstance(root, ContainerRoot) else _refuse_foreign)
+        check_link = _refuse if isinstance(root, ContainerRoot) else _refuse_foreign
+        _walk(fds, os.fspath(path), make, check_link)
         yield PathHandle(fds[-1], os.fstat(fds[-1]), fds[:-1])
     finally:
         for fd in fds:
@@ -142,19 +144,23 @@ def _walk(
 
     :param check_link: called with each symbolic link and its folder before the link is followed.
     """
+    # A stack: the next name is the last.
     names_to_walk = path.split("/")[::-1]
     walked = list[str]()
     links_followed = 0
 
     def go_up(levels: int) -> None:
+        # The root's descriptor is never dropped, so ".." can't leave the root.
         for _ in range(min(levels, len(walked))):
             os.close(fds.pop())
             walked.pop()
 
     while names_to_walk:
         name = names_to_walk.pop()
-        if name in ("", ".", ".."):
-            go_up(name == "..")
+        if name in ("", "."):
+            continue
+        if name == "..":
+            go_up(1)
             continue
         try:
             fds.append(_open(name, fds[-1], make))
@@ -164,11 +170,13 @@ def _walk(
         entry_stat = os.fstat(fds[-1])
         if not stat.S_ISLNK(entry_stat.st_mode):
             continue
+
         check_link("/" + "/".join(walked), entry_stat, fds[-2])
-        links_followed = links_followed + 1
+        links_followed += 1
         if links_followed > _MOST_LINKS:
             raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), path)
         target = os.readlink("", dir_fd=fds[-1])
+        # An absolute target starts at the root, a relative one in the link's folder.
         go_up(len(walked) if target.startswith("/") else 1)
         names_to_walk += target.split("/")[::-1]
     return "/" + "/".join(walked)
@@ -199,5 +207,9 @@ def is_foreign(file_stat: os.stat_result) -> bool:
 
 def _is_ours(link: os.stat_result, folder: os.stat_result) -> bool:
     """Return whether only root or we could have put the link there."""
-    closed = not folder.st_mode & _OTHERS_WRITE or folder.st_mode & stat.S_ISVTX
-    return bool(closed) and not is_foreign(link) and not is_foreign(folder)
+    # In a sticky folder such as /tmp, others can add entries, but can't replace ours.
+    others_can_replace = folder.st_mode & _OTHERS_WRITE and not folder.st_mode & stat.S_ISVTX
+    if others_can_replace:
+        return False
+    # The link's owner chose its target, and the folder's owner can replace any entry.
+    return not is_foreign(link) and not is_foreign(folder)

@@ -4,9 +4,18 @@ from __future__ import annotations
 
 import struct
 
-R0, R1, R2, R3, R6, R7, R8, FRAME = 0, 1, 2, 3, 6, 7, 8, 10
-"""Registers. A call takes R1 to R5 and destroys them, returns R0, and keeps R6 to R9."""
+# Registers. A call takes R1 to R5 and destroys them, returns R0, and keeps R6 to R9.
+R0 = 0
+R1 = 1
+R2 = 2
+R3 = 3
+R6 = 6
+R7 = 7
+R8 = 8
+FRAME = 10
+
 _INSTRUCTION = struct.Struct("<BBhi")
+"""The opcode, the source and destination registers (four bits each), an offset and an immediate value."""
 _MAP_DESCRIPTOR = 1
 
 
@@ -72,6 +81,7 @@ class Assembler:
     def encode(self) -> bytes:
         code = b""
         for index, (opcode, registers, offset, value) in enumerate(self._instructions):
+            # A jump's distance counts from the instruction after it.
             distance = self._labels[offset] - index - 1 if isinstance(offset, str) else offset
             code += _INSTRUCTION.pack(opcode, registers, distance, value)
         return code

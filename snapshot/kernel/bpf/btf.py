@@ -12,7 +12,9 @@ KERNEL_TYPES = Path("/sys/kernel/btf/vmlinux")
 _MAGIC = 0xEB9F
 _HEADER = struct.Struct("=HBBIIIII")
 _TYPE = struct.Struct("=III")
+"""struct btf_type: the name's offset, `info` (the kind and the number of items), and a size or type."""
 _MEMBER = struct.Struct("=III")
+"""struct btf_member: the name's offset, the type's id, and the member's offset in bits."""
 _STRUCT = 4
 _UNION = 5
 _FIXED_BYTES = {1: 4, 3: 12, 14: 4, 17: 4}
@@ -51,24 +53,26 @@ class KernelTypes:
         type_id = self._struct_ids[structure]
         bits = 0
         for name in path:
-            found = next((one for one in self._members(type_id) if one[0] == name), None)
-            if found is None:
+            for member_name, member_type, member_bits in self._members(type_id):
+                if member_name == name:
+                    type_id = member_type
+                    bits += member_bits
+                    break
+            else:
                 raise BtfError(f"this kernel's struct {structure} has no member {'.'.join(path)}")
-            _, type_id, member_bits = found
-            bits += member_bits
         return bits // 8
 
     def _members(self, type_id: int, depth: int = 8) -> Iterator[tuple[str, int, int]]:
         """Yield the name, type and bit offset of each member, also of those in anonymous members."""
         while len(self._type_positions) < type_id:
             self._read_next(f"type {type_id}")
-        if not (type_id and depth):
+        if type_id == 0 or depth == 0:  # type 0 is void
             return
         position = self._type_positions[type_id - 1]
         _, info, _ = self._unpack(_TYPE, position)
         if _kind(info) not in (_STRUCT, _UNION):
             return
-        for index in range(info & 0xFFFF):
+        for index in range(_item_count(info)):
             name_offset, member_type, bits = self._unpack(
                 _MEMBER, position + _TYPE.size + index * _MEMBER.size
             )
@@ -89,9 +93,8 @@ class KernelTypes:
         self._type_positions.append(self._next_position)
         if kind == _STRUCT and name_offset:
             self._struct_ids.setdefault(self._name(name_offset), len(self._type_positions))
-        self._next_position += (
-            _TYPE.size + _FIXED_BYTES.get(kind, 0) + _BYTES_PER_ITEM.get(kind, 0) * (info & 0xFFFF)
-        )
+        item_bytes = _BYTES_PER_ITEM.get(kind, 0) * _item_count(info)
+        self._next_position += _TYPE.size + _FIXED_BYTES.get(kind, 0) + item_bytes
 
     def _name(self, offset: int) -> str:
         start = self._names_start + offset
@@ -102,6 +105,10 @@ class KernelTypes:
             return layout.unpack_from(self._data, position)
         except struct.error as error:
             raise BtfError("the kernel's type information is cut off") from error
+
+
+def _item_count(info: int) -> int:
+    return info & 0xFFFF
 
 
 def _kind(info: int) -> int:

@@ -22,6 +22,7 @@ _ALLOCATE_ON_DEMAND = 1
 _SOCKET_ADDRESS_PROGRAM = 18
 _ALLOW_OTHER_PROGRAMS = 2
 _MOST_PROGRAMS = 64
+_INSTRUCTION_BYTES = 8
 _LICENCE = b"Dual MIT/GPL"
 """The kernel lets only a program with a GPL-compatible licence read the current task."""
 
@@ -79,8 +80,9 @@ def _map_call(
     command: _Command, fd: int, key: bytes | None, value: ctypes.Array[ctypes.c_char] | None
 ) -> None:
     key_buffer = None if key is None else _buffer(key)
-    pointers = (0 if one is None else ctypes.addressof(one) for one in (key_buffer, value))
-    _call(command, struct.pack("=I4xQQ", fd, *pointers))
+    key_address = 0 if key_buffer is None else ctypes.addressof(key_buffer)
+    value_address = 0 if value is None else ctypes.addressof(value)
+    _call(command, struct.pack("=I4xQQ", fd, key_address, value_address))
 
 
 def put(fd: int, key: bytes, value: bytes) -> None:
@@ -112,8 +114,9 @@ def attach(cgroup: int, hook: CgroupHook, name: str, code: bytes) -> None:
     instructions = _buffer(code)
     licence = _buffer(_LICENCE)
     pointers = (ctypes.addressof(instructions), ctypes.addressof(licence))
+    instruction_count = len(code) // _INSTRUCTION_BYTES
     attributes = struct.pack(
-        "=IIQQ24x16s4xI", _SOCKET_ADDRESS_PROGRAM, len(code) // 8, *pointers, name.encode(), hook
+        "=IIQQ24x16s4xI", _SOCKET_ADDRESS_PROGRAM, instruction_count, *pointers, name.encode(), hook
     )
     program = _call(_Command.PROG_LOAD, attributes)
     try:
@@ -134,6 +137,7 @@ def attached(cgroup: int, hook: CgroupHook) -> Iterator[AttachedProgram]:
     """Yield the programs that are attached to a cgroup itself."""
     ids = (ctypes.c_uint32 * _MOST_PROGRAMS)()
     _call(_Command.PROG_QUERY, struct.pack("=II8xQI", cgroup, hook, ctypes.addressof(ids), len(ids)))
+    # The entries that the kernel did not fill are 0.
     for program_id in filter(None, ids):
         with suppress(FileNotFoundError):  # its owner has just removed it
             yield _describe(program_id)
@@ -148,5 +152,6 @@ def _describe(program_id: int) -> AttachedProgram:
         _call(_Command.OBJ_GET_INFO_BY_FD, struct.pack("=IIQ", program, layout.size, ctypes.addressof(info)))
     finally:
         os.close(program)
-    name = layout.unpack_from(info)[2].rstrip(b"\0").decode(errors="replace")
+    _, _, padded_name = layout.unpack_from(info)
+    name = padded_name.rstrip(b"\0").decode(errors="replace")
     return AttachedProgram(program_id, name, first_map.value)

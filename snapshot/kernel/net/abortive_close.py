@@ -33,10 +33,10 @@ def prepare(pids: Iterable[int]) -> None:
 
 def for_each_socket(pids: Iterable[int], change: Callable[[socket.socket], None]) -> None:
     """Call `change` with a copy of each socket that these processes hold. An OSError skips that socket."""
-    done: set[str] = set()
+    changed_sockets: set[str] = set()
     for pid in pids:
         with suppress(OSError):
-            _change_sockets_of(pid, change, done)
+            _change_sockets_of(pid, change, changed_sockets)
 
 
 def descendants(pid: int) -> Iterator[int]:
@@ -58,33 +58,35 @@ def _children(pid: int) -> list[int]:
     return children
 
 
-def _change_sockets_of(pid: int, change: Callable[[socket.socket], None], done: set[str]) -> None:
-    """:param done: the sockets that have been changed. Forked workers share those of their parent."""
-    process = os.pidfd_open(pid)
+def _change_sockets_of(pid: int, change: Callable[[socket.socket], None], changed_sockets: set[str]) -> None:
+    """Call `change` with each socket of a process that is not yet in `changed_sockets`, and add it there.
+    Forked workers share the sockets of their parent.
+    """
+    pidfd = os.pidfd_open(pid)
     try:
         for fd in os.listdir(f"/proc/{pid}/fd"):
             with suppress(OSError):  # it was closed meanwhile
                 target = os.readlink(f"/proc/{pid}/fd/{fd}")
-                if target.startswith("socket:[") and target not in done:
-                    with _as_socket(pidfd_getfd(process, int(fd))) as borrowed:
+                if target.startswith("socket:[") and target not in changed_sockets:
+                    with _as_socket(pidfd_getfd(pidfd, int(fd))) as borrowed:
                         change(borrowed)
-                    done.add(target)
+                    changed_sockets.add(target)
     finally:
-        os.close(process)
+        os.close(pidfd)
 
 
-def _as_socket(copy: int) -> socket.socket:
+def _as_socket(fd: int) -> socket.socket:
     try:
         # With this flag Python leaves O_NONBLOCK alone, which the job shares. The family only decides how
         # long an address may be.
-        return socket.socket(socket.AF_INET6, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, 0, copy)
+        return socket.socket(socket.AF_INET6, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, 0, fd)
     except OSError:
-        os.close(copy)
+        os.close(fd)
         raise
 
 
 def _prepare_socket(borrowed: socket.socket) -> None:
-    """Set the option, which only TCP heeds."""
+    """Set SO_LINGER with a time of 0, which only TCP heeds."""
     # A listener may be shared with a service manager, whose later connections would inherit the option.
     if not borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
         borrowed.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)

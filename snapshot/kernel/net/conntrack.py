@@ -43,16 +43,21 @@ there is no entry of ours to find.
 # linux/netlink.h and linux/netfilter/nfnetlink_conntrack.h
 _HEADER = struct.Struct("=IHHIIB3x")
 _ERROR_CODE = struct.Struct("=16xi")
+# Types of messages.
 _ERROR = 2
+_DONE = 3
 _GET = 0x101
 _DELETE = 0x102
-_DONE = 3
+# An entry's attributes: a tuple for each direction.
 _ORIGINAL = 1
 _REPLY = 2
+# A tuple's attributes.
 _ADDRESSES = 1
 _PORTS = 2
+# Within _ADDRESSES. The destination's number is the source's plus 1.
 _V4_SOURCE = 1
 _V6_SOURCE = 3
+# Within _PORTS.
 _PROTOCOL = 1
 _SPORT = 2
 _DPORT = 3
@@ -104,9 +109,14 @@ def forget_leading_to(addresses: Collection[str], connections: Iterable[Endpoint
 
     :raises ConntrackError: one is still tracked.
     """
-    for ends in connections if _tracked_count() != 0 else ():
-        found = attributes(_exchange(_GET, socket.IPPROTO_TCP, ends))
-        if found and str(_ends(found[_REPLY])[0]) in addresses:
+    if _tracked_count() == 0:
+        return
+    for ends in connections:
+        entry = attributes(_exchange(_GET, socket.IPPROTO_TCP, ends))
+        if not entry:
+            continue
+        reply_source, *_ = _ends(entry[_REPLY])
+        if str(reply_source) in addresses:
             _exchange(_DELETE, socket.IPPROTO_TCP, ends)
 
 
@@ -125,8 +135,14 @@ def tracked_at(protocol: int, ports: Collection[tuple[str, int]]) -> list[Endpoi
 
     :raises ConntrackError: the kernel does not tell.
     """
-    found = [original for original, _ in flows(protocol)] if ports else []
-    return [e for e in found if (str(e[0]), e[1]) in ports or (str(e[2]), e[3]) in ports]
+    if not ports:
+        return []
+    matching = []
+    for original, _ in flows(protocol):
+        source, source_port, target, target_port = original
+        if (str(source), source_port) in ports or (str(target), target_port) in ports:
+            matching.append(original)
+    return matching
 
 
 def flows(protocol: int) -> list[tuple[Endpoints, Endpoints]]:
@@ -140,23 +156,28 @@ def flows(protocol: int) -> list[tuple[Endpoints, Endpoints]]:
         return [
             (_ends(entry[_ORIGINAL]), _ends(entry[_REPLY]))
             for entry in _entries()
-            if attributes(attributes(entry[_ORIGINAL])[_PORTS])[_PROTOCOL][0] == protocol
+            if _protocol_of(entry) == protocol
         ]
     except OSError as error:
         raise ConntrackError(error.strerror) from error
+
+
+def _protocol_of(entry: dict[int, bytes]) -> int:
+    original = attributes(entry[_ORIGINAL])
+    return attributes(original[_PORTS])[_PROTOCOL][0]
 
 
 def _entries() -> Iterator[dict[int, bytes]]:
     """Yield the attributes of every tracked flow."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, nft.NETLINK_NETFILTER) as sock:
         sock.send(_HEADER.pack(_HEADER.size, _GET, REQUEST_ALL, 0, 0, socket.AF_UNSPEC))
-        data = b""
-        while data := data or sock.recv(1 << 16):
-            length, kind, *_ = _HEADER.unpack_from(data)
-            if kind in (_DONE, _ERROR):
-                return
-            yield attributes(data[_HEADER.size : length])
-            data = data[length:]
+        while unparsed := sock.recv(1 << 16):
+            while unparsed:
+                length, kind, *_ = _HEADER.unpack_from(unparsed)
+                if kind in (_DONE, _ERROR):
+                    return
+                yield attributes(unparsed[_HEADER.size : length])
+                unparsed = unparsed[length:]
 
 
 def reply_endpoints(protocol: int, packets: Endpoints) -> Endpoints:
@@ -171,12 +192,14 @@ def reply_endpoints(protocol: int, packets: Endpoints) -> Endpoints:
         return reverse(packets)
     original = _ends(entry[_ORIGINAL])
     reply = _ends(entry[_REPLY])
+    # If the remote end opened the connection, our packets are the entry's replies.
     return reply if original == packets else original
 
 
 def reverse(ends: Endpoints) -> Endpoints:
     """Return the endpoints with source and destination swapped."""
-    return ends[2], ends[3], ends[0], ends[1]
+    source, source_port, target, target_port = ends
+    return target, target_port, source, source_port
 
 
 def _attribute(kind: int, *parts: bytes) -> bytes:
@@ -193,8 +216,9 @@ def _ends(tuple_attribute: bytes) -> Endpoints:
 
 def _request(verb: int, protocol: int, ends: Endpoints) -> bytes:
     source, sport, target, dport = ends
-    family, first = (socket.AF_INET, _V4_SOURCE) if source.version == 4 else (socket.AF_INET6, _V6_SOURCE)
-    addresses = _attribute(first, source.packed), _attribute(first + 1, target.packed)
+    family = socket.AF_INET if source.version == 4 else socket.AF_INET6
+    source_kind = _V4_SOURCE if source.version == 4 else _V6_SOURCE
+    addresses = _attribute(source_kind, source.packed), _attribute(source_kind + 1, target.packed)
     ports = _attribute(_SPORT, sport.to_bytes(2, "big")), _attribute(_DPORT, dport.to_bytes(2, "big"))
     # The kernel searches the tuples of both directions, whichever attribute it comes in.
     body = _attribute(
@@ -224,7 +248,11 @@ def _exchange(verb: int, protocol: int, ends: Endpoints) -> bytes:
         with _lock:
             fd = _socket(os.getpid(), nft.network_namespace())
             os.write(fd, _request(verb, protocol, ends))
-            while _HEADER.unpack_from(message := os.read(fd, 1 << 13))[1] != _ERROR:
+            while True:
+                message = os.read(fd, 1 << 13)
+                _, kind, *_ = _HEADER.unpack_from(message)
+                if kind == _ERROR:  # also the acknowledgement, whose code is 0
+                    break
                 answer = message[_HEADER.size :]
     except OSError as error:
         raise ConntrackError(error.strerror) from error

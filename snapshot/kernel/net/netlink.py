@@ -26,6 +26,7 @@ def messages(data: bytes) -> Iterator[tuple[int, bytes]]:
     while offset + _HEADER.size <= len(data):
         length, kind, *_ = _HEADER.unpack_from(data, offset)
         yield kind, data[offset + _HEADER.size : offset + length]
+        # Messages are padded to a multiple of 4 bytes. The minimum keeps a length of 0 from looping for ever.
         offset += max(length + -length % 4, _HEADER.size)
 
 

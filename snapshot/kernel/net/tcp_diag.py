@@ -28,11 +28,15 @@ from cw_snapshot.snapshot.kernel.net.netlink import (
 Address = IPv4Address | IPv6Address
 
 # linux/sock_diag.h and linux/inet_diag.h
-_BOTH_FAMILIES = 18
+_BOTH_FAMILIES = 18  # TCPDIAG_GETSOCK, the older request
 _DESTROY = 21
+_REQUEST_HEAD = struct.Struct("=BB2xI")
+"""The start of struct inet_diag_req_v2: family, protocol, and a bit mask of states."""
 _ENDS = struct.Struct("!HH16s16s4x")
+"""struct inet_diag_sockid without its cookie: local and remote port, local and remote address."""
 _ANY_COOKIE = b"\xff" * 8
 _ID = slice(4, 52)
+"""Where an answer has its inet_diag_sockid. That ends with the cookie, the kernel's number for the socket."""
 _QUEUES_AND_INODE = struct.Struct("=56xII4xI")
 _ATTRIBUTE = struct.Struct("=HH")
 _INFO = 2
@@ -86,15 +90,17 @@ def sockets(*states: TcpState, port: int = 0) -> list[TcpSocket]:
     :param port: only those with this local port.
     :raises OSError: the kernel lacks CONFIG_INET_TCP_DIAG, which criu needs too.
     """
-    # The older request walks the kernel's table once for both families.
-    wanted = _ENDS.pack(port, 0, b"", b"") + _ANY_COOKIE + struct.pack("=II", sum(1 << s for s in states), 0)
+    state_mask = sum(1 << state for state in states)
+    query = bytes(4) + _ENDS.pack(port, 0, b"", b"") + _ANY_COOKIE + struct.pack("=II", state_mask, 0)
     with sock_diag() as link:
-        return list(map(_parsed, request(link, _BOTH_FAMILIES, REQUEST_ALL, bytes(4) + wanted)))
+        # The older request walks the kernel's table once for both families.
+        return list(map(_parsed, request(link, _BOTH_FAMILIES, REQUEST_ALL, query)))
 
 
 def quiet_times() -> dict[int, tuple[int, int]]:
     """Return, by inode, the milliseconds since each connection has last sent data, and received data."""
     states = sum(1 << state for state in (*RECEIVING, TcpState.CLOSE_WAIT))
+    # The request's fourth byte, idiag_ext, asks for struct tcp_info as an attribute of each answer.
     extensions = bytes([0, 0, 0, 1 << (_INFO - 1)])
     query = extensions + bytes(_ENDS.size) + _ANY_COOKIE + struct.pack("=II", states, 0)
     times = {}
@@ -106,7 +112,7 @@ def quiet_times() -> dict[int, tuple[int, int]]:
                 size, kind = _ATTRIBUTE.unpack_from(answer, offset)
                 if kind == _INFO:
                     times[inode] = _LAST_DATA.unpack_from(answer, offset + _ATTRIBUTE.size)
-                offset += (size + 3) & ~3
+                offset += (size + 3) & ~3  # padded to a multiple of 4
     return times
 
 
@@ -118,14 +124,15 @@ def destroy_closed(connections: Iterable[tuple[Address, int, Address, int]]) -> 
     with sock_diag() as link:
         for local, local_port, remote, remote_port in connections:
             family = socket.AF_INET if local.version == 4 else socket.AF_INET6
-            head = struct.pack("=BB2xI", family, socket.IPPROTO_TCP, 0)
+            head = _REQUEST_HEAD.pack(family, socket.IPPROTO_TCP, 0)
             ends = _ENDS.pack(local_port, remote_port, local.packed, remote.packed)
             try:
                 answer = next(request(link, BY_FAMILY, REQUEST, head + ends + _ANY_COOKIE))
                 sock = _parsed(answer)
                 if sock.state in closed_states and not sock.inode:
                     # The cookie makes sure that it is still that socket.
-                    list(request(link, _DESTROY, REQUEST_WITH_ACK, head + ends + answer[_ID][-8:]))
+                    cookie = answer[_ID][-len(_ANY_COOKIE) :]
+                    list(request(link, _DESTROY, REQUEST_WITH_ACK, head + ends + cookie))
             except OSError as error:
                 if error.errno not in (errno.ENOENT, errno.ESTALE, errno.EOPNOTSUPP):
                     raise
@@ -134,22 +141,22 @@ def destroy_closed(connections: Iterable[tuple[Address, int, Address, int]]) -> 
 def can_destroy_time_wait() -> bool:
     """Return whether this kernel lets us destroy closed TCP sockets in every state, including TIME_WAIT."""
     with sock_diag() as link:
-        no_such_socket = (
-            struct.pack("=BB2xI", socket.AF_INET, socket.IPPROTO_TCP, 0) + bytes(_ENDS.size) + _ANY_COOKIE
-        )
+        head = _REQUEST_HEAD.pack(socket.AF_INET, socket.IPPROTO_TCP, 0)
+        no_such_socket = head + bytes(_ENDS.size) + _ANY_COOKIE
         try:
             list(request(link, _DESTROY, REQUEST_WITH_ACK, no_such_socket))
         except OSError as error:
+            # Only a kernel that can destroy sockets looks for this one. TIME_WAIT also needs Linux 6.0.
             return error.errno == errno.ENOENT and int(os.uname().release.partition(".")[0]) >= 6
     return False
 
 
 def _parsed(answer: bytes) -> TcpSocket:
-    local_port, remote_port, *raw = _ENDS.unpack_from(answer, _ID.start)
-    local, remote = (_address(answer[0], one) for one in raw)
-    return TcpSocket(
-        local, local_port, remote, remote_port, answer[1], *_QUEUES_AND_INODE.unpack_from(answer)
-    )
+    family, state = answer[:2]
+    local_port, remote_port, raw_local, raw_remote = _ENDS.unpack_from(answer, _ID.start)
+    local = _address(family, raw_local)
+    remote = _address(family, raw_remote)
+    return TcpSocket(local, local_port, remote, remote_port, state, *_QUEUES_AND_INODE.unpack_from(answer))
 
 
 def _address(family: int, raw: bytes) -> Address:
