@@ -47,20 +47,20 @@ class AddressMap:
         """Return the address that replaces a socket's old local address on the tree's new node. An address
         without a replacement is returned as it is.
         """
-        inner = _mapped_ipv4(address)
-        if inner is not None:
-            return _as_mapped_ipv6(self.source(inner))
+        ipv4 = _mapped_ipv4(address)
+        if ipv4 is not None:
+            return _as_mapped_ipv6(self.source(ipv4))
         return self._own.get(address, address)
 
     def target(self, address: Address, port: int) -> Address:
         """Return the address at which a connection's peer is after the restore, given its old address and
         port. An address without a replacement is returned as it is.
         """
-        inner = _mapped_ipv4(address)
-        if inner is not None:
-            return _as_mapped_ipv6(self.target(inner, port))
-        found = self._endpoints.get((address, port))
-        return found if found is not None else self._peers.get(address, address)
+        ipv4 = _mapped_ipv4(address)
+        if ipv4 is not None:
+            return _as_mapped_ipv6(self.target(ipv4, port))
+        by_endpoint = self._endpoints.get((address, port))
+        return by_endpoint if by_endpoint is not None else self._peers.get(address, address)
 
     def source_text(self, endpoint: str) -> str:
         """Return a socket's local endpoint, written as ADDRESS:PORT, with the old node's address replaced by
@@ -120,10 +120,10 @@ def from_words(words: Sequence[int]) -> Address | None:
     """Decode an IP address from the 32-bit words in criu's images; None if there is none, as for a socket
     that was never bound.
     """
-    data = b"".join(_WORD.pack(word) for word in words)
-    if len(data) == 4:
-        return IPv4Address(data)
-    return IPv6Address(data) if len(data) == 16 else None
+    packed = b"".join(_WORD.pack(word) for word in words)
+    if len(packed) == 4:
+        return IPv4Address(packed)
+    return IPv6Address(packed) if len(packed) == 16 else None
 
 
 def rewrite(folder: Path, table: AddressMap) -> int:
@@ -154,7 +154,7 @@ def pair_addresses(old: Sequence[str], new: Sequence[str]) -> dict[str, str]:
     """
     table: dict[str, str] = {}
     for is_ipv6 in (False, True):  # to parse all addresses of a large job would take seconds
-        olds = [text for text in old if (":" in text) == is_ipv6]
-        news = [text for text in new if (":" in text) == is_ipv6]
-        table |= dict(zip(olds, news, strict=False))
+        old_of_version = [text for text in old if (":" in text) == is_ipv6]
+        new_of_version = [text for text in new if (":" in text) == is_ipv6]
+        table |= dict(zip(old_of_version, new_of_version, strict=False))
     return table

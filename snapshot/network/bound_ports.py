@@ -22,17 +22,21 @@ def findings(sockets: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
     :param sockets: as :func:`cw_snapshot.snapshot.images.metadata.describe.sockets` recorded them at the
         take.
     """
-    bound = (s for s in sockets if s["kind"] == "udp" or (s["kind"] == "tcp" and s["state"] in _UNCONNECTED))
-    wanted = {(s["kind"], s["local"]) for s in bound if not s["local"].endswith(":0")}
+    bound = (
+        sock
+        for sock in sockets
+        if sock["kind"] == "udp" or (sock["kind"] == "tcp" and sock["state"] in _UNCONNECTED)
+    )
+    to_bind = {(sock["kind"], sock["local"]) for sock in bound if not sock["local"].endswith(":0")}
     # A connection is repaired onto its port whoever has that, and onto any IPv6 address (criu/sk-inet.c).
-    connections = [s for s in sockets if s["kind"] == "tcp" and s.get("remote")]
-    connected = {s["local"].rpartition(":")[0] for s in connections}
-    wanted |= {("tcp", f"{address}:0") for address in connected if ":" not in address}
-    own = {(_port(s["local"]), _port(s["remote"])) for s in connections}
-    for kind, local in sorted(wanted):
+    connections = [sock for sock in sockets if sock["kind"] == "tcp" and sock.get("remote")]
+    local_addresses = {sock["local"].rpartition(":")[0] for sock in connections}
+    to_bind |= {("tcp", f"{address}:0") for address in local_addresses if ":" not in address}
+    own_ports = {(_port(sock["local"]), _port(sock["remote"])) for sock in connections}
+    for kind, local in sorted(to_bind):
         address, _, port = local.rpartition(":")
         error = _try_bind(kind, address, int(port))
-        if error == errno.EADDRINUSE and not (kind == "tcp" and _only_lingering(int(port), own)):
+        if error == errno.EADDRINUSE and not (kind == "tcp" and _only_lingering(int(port), own_ports)):
             yield Finding(
                 "port-in-use",
                 Severity.REFUSAL,

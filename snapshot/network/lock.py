@@ -67,11 +67,11 @@ def connections(folder: Path) -> Iterator[Connection]:
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
         if not entry.HasField("isk") or entry.isk.proto != _TCP or entry.isk.state in (_CLOSE, _LISTEN):
             continue
-        isk = entry.isk
-        local = from_words(isk.src_addr)
-        remote = from_words(isk.dst_addr)
+        sock = entry.isk
+        local = from_words(sock.src_addr)
+        remote = from_words(sock.dst_addr)
         if local is not None and remote is not None:
-            yield Connection(unmapped(local), isk.src_port, unmapped(remote), isk.dst_port)
+            yield Connection(unmapped(local), sock.src_port, unmapped(remote), sock.dst_port)
 
 
 def table_name(run_id: str) -> str:
@@ -86,8 +86,8 @@ def rules(name: str, locked: Iterable[Connection]) -> str:
     `locked` TCP connections. With no connections, the commands delete the table.
     """
     lines = [f"add table inet {name}", f"delete table inet {name}"]
-    found = sorted(set(locked), key=str)
-    if not found:
+    distinct = sorted(set(locked), key=str)
+    if not distinct:
         return "\n".join(lines) + "\n"
     lines.append(f"add table inet {name}")
     for hook in ("input", "output"):
@@ -95,21 +95,21 @@ def rules(name: str, locked: Iterable[Connection]) -> str:
             f"add chain inet {name} {hook} {{ type filter hook {hook} priority 0 ; policy accept ; }}",
             f"add rule inet {name} {hook} meta mark {CRIU_MARK:#x} accept",
         ]
-    for version, word in ((4, "ip"), (6, "ip6")):
+    for version, family in ((4, "ip"), (6, "ip6")):
         ends = [
-            f"{c.local} . {c.local_port} . {c.remote} . {c.remote_port}"
-            for c in found
-            if c.local.version == version
+            f"{connection.local} . {connection.local_port} . {connection.remote} . {connection.remote_port}"
+            for connection in distinct
+            if connection.local.version == version
         ]
         if not ends:
             continue
-        kind = f"ipv{version}_addr . inet_service"
+        endpoint_type = f"ipv{version}_addr . inet_service"
         lines += [
-            f"add set inet {name} conns{version} {{ type {kind} . {kind} ; }}",
+            f"add set inet {name} conns{version} {{ type {endpoint_type} . {endpoint_type} ; }}",
             f"add element inet {name} conns{version} {{ {', '.join(ends)} }}",
-            f"add rule inet {name} output {word} saddr . tcp sport . {word} daddr . tcp dport "
+            f"add rule inet {name} output {family} saddr . tcp sport . {family} daddr . tcp dport "
             f"@conns{version} drop",
-            f"add rule inet {name} input {word} daddr . tcp dport . {word} saddr . tcp sport "
+            f"add rule inet {name} input {family} daddr . tcp dport . {family} saddr . tcp sport "
             f"@conns{version} drop",
         ]
     return "\n".join(lines) + "\n"
@@ -137,18 +137,21 @@ def lock(folder: Path, table: str = "") -> None:
         return
     # Only after locking, so that no packet gets them tracked again.
     try:
-        conntrack.forget((c.local, c.local_port, c.remote, c.remote_port) for c in locked)
+        conntrack.forget(
+            (connection.local, connection.local_port, connection.remote, connection.remote_port)
+            for connection in locked
+        )
     except conntrack.ConntrackError as error:
         raise NetworkLockFailedError(why=error) from error
 
 
 def _free_ports(folder: Path, locked: Iterable[Connection]) -> None:
     """Destroy the closed sockets that keep criu from binding the job's listeners."""
-    own = {(c.local_port, c.remote_port) for c in locked}
+    own_ports = {(connection.local_port, connection.remote_port) for connection in locked}
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
-        isk = entry.isk
-        if isk.proto == _TCP and not isk.dst_port and (bound := from_words(isk.src_addr)):
-            bound_ports.free_port(str(unmapped(bound)), isk.src_port, own)
+        sock = entry.isk
+        if sock.proto == _TCP and not sock.dst_port and (bound := from_words(sock.src_addr)):
+            bound_ports.free_port(str(unmapped(bound)), sock.src_port, own_ports)
 
 
 def _destroy_stale_sockets(locked: Iterable[Connection]) -> None:
@@ -156,7 +159,10 @@ def _destroy_stale_sockets(locked: Iterable[Connection]) -> None:
     restored. Such sockets are left by a killed job, or by one that kept running after its take or was on this
     node before. If one can't be destroyed, criu reports the clash.
     """
-    tcp_diag.destroy_closed((c.local, c.local_port, c.remote, c.remote_port) for c in locked)
+    tcp_diag.destroy_closed(
+        (connection.local, connection.local_port, connection.remote, connection.remote_port)
+        for connection in locked
+    )
 
 
 def unlock(folder: Path) -> None:
@@ -212,14 +218,14 @@ def _open_ports(folder: Path) -> Iterator[str]:
     SYNs to its TCP listeners, and datagrams to its UDP ports.
     """
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
-        isk = entry.isk
-        if not isk.src_port or (bound := from_words(isk.src_addr)) is None:
+        sock = entry.isk
+        if not sock.src_port or (bound := from_words(sock.src_addr)) is None:
             continue
-        where = addressed_to(unmapped(bound), v6only=isk.v6only)
-        if isk.proto == _UDP:
-            yield f"{where} udp dport {isk.src_port}"
-        elif isk.proto == _TCP and isk.state == _LISTEN:
-            yield f"{where} tcp dport {isk.src_port} tcp flags & (syn | ack) == syn"
+        destination_match = addressed_to(unmapped(bound), v6only=sock.v6only)
+        if sock.proto == _UDP:
+            yield f"{destination_match} udp dport {sock.src_port}"
+        elif sock.proto == _TCP and sock.state == _LISTEN:
+            yield f"{destination_match} tcp dport {sock.src_port} tcp flags & (syn | ack) == syn"
 
 
 def addressed_to(local: Address, *, v6only: bool = False) -> str:
@@ -244,9 +250,11 @@ def exempt(table: str, passing: Iterable[Connection]) -> None:
     :raises NetworkLockFailedError: nothing changed.
     """
     lines = []
-    for c in passing:
-        ends = f"{c.local} . {c.local_port} . {c.remote} . {c.remote_port}"
-        element = f"element inet {table} conns{c.local.version} {{ {ends} }}\n"
+    for connection in passing:
+        ends = (
+            f"{connection.local} . {connection.local_port} . {connection.remote} . {connection.remote_port}"
+        )
+        element = f"element inet {table} conns{connection.local.version} {{ {ends} }}\n"
         lines += [f"add {element}", f"delete {element}"]  # nft fails to delete what is not there
     apply("".join(lines))
 
@@ -260,9 +268,11 @@ def close_silently(table: str, pids: Iterable[int]) -> None:
     :raises NetworkLockFailedError: some of the sockets may remain.
     """
     command = [program("cw-guard"), "--silence", table, *map(str, pids)]
-    done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
-    if done.returncode:
-        raise NetworkLockFailedError(why=done.stderr.strip() or f"cw-guard: exit status {done.returncode}")
+    process = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
+    if process.returncode:
+        raise NetworkLockFailedError(
+            why=process.stderr.strip() or f"cw-guard: exit status {process.returncode}"
+        )
 
 
 def apply(commands: str) -> None:

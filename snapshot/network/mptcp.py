@@ -35,7 +35,7 @@ def findings(who: str, pid: int, descriptors: Sequence[OpenDescriptor]) -> Itera
 
 
 def _obstacle(pid: int, fd: int) -> str:
-    with ExitStack() as opened:
+    with ExitStack() as stack:
         try:
             # Accepted sockets inherit this name even when they are TCP: only the socket itself can tell.
             if not os.getxattr(f"/proc/{pid}/fd/{fd}", "system.sockprotoname").startswith(b"MPTCP"):
@@ -43,7 +43,7 @@ def _obstacle(pid: int, fd: int) -> str:
             copy = copy_descriptor(pid, fd)
         except OSError:
             return ""
-        opened.callback(os.close, copy)
+        stack.callback(os.close, copy)
         return _obstacle_in(copy)
 
 

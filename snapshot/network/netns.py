@@ -22,10 +22,10 @@ def network_of(pid: int) -> Iterator[None]:
     :raises ProcessGoneError: it has exited.
     """
     try:
-        space = (PROC / str(pid) / "ns/net").open("rb")
+        namespace = (PROC / str(pid) / "ns/net").open("rb")
     except (FileNotFoundError, ProcessLookupError) as error:
         raise ProcessGoneError(pid=pid) from error
-    with space, network_at(PROC / f"self/fd/{space.fileno()}"):
+    with namespace, network_at(PROC / f"self/fd/{namespace.fileno()}"):
         yield
 
 
@@ -36,11 +36,11 @@ def network_numbered(inode: int, likely: Iterable[int]) -> Iterator[bool]:
 
     :param likely: the pids to try before all others.
     """
-    with ExitStack() as held:
-        space = _open_numbered(inode, likely)
-        if space:
-            held.enter_context(network_at(PROC / f"self/fd/{held.enter_context(space).fileno()}"))
-        yield space is not None
+    with ExitStack() as stack:
+        namespace = _open_numbered(inode, likely)
+        if namespace:
+            stack.enter_context(network_at(PROC / f"self/fd/{stack.enter_context(namespace).fileno()}"))
+        yield namespace is not None
 
 
 def _open_numbered(inode: int, likely: Iterable[int]) -> BinaryIO | None:
@@ -51,10 +51,10 @@ def _open_numbered(inode: int, likely: Iterable[int]) -> BinaryIO | None:
 
     for name in candidates():
         with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
-            space = (PROC / name / "ns/net").open("rb")
-            if os.fstat(space.fileno()).st_ino == inode:
-                return space
-            space.close()
+            namespace = (PROC / name / "ns/net").open("rb")
+            if os.fstat(namespace.fileno()).st_ino == inode:
+                return namespace
+            namespace.close()
     return None
 
 
@@ -78,13 +78,15 @@ def usable_interfaces(*, ipv6: bool) -> list[str]:
     """
     return sorted(
         name
-        for name, found in _addresses("up").items()
-        if any((":" in one) == ipv6 and not one.startswith("fe80:") for one in found)
+        for name, interface_addresses in _addresses("up").items()
+        if any(
+            (":" in address) == ipv6 and not address.startswith("fe80:") for address in interface_addresses
+        )
     )
 
 
 def _addresses(*filters: str) -> dict[str, list[str]]:
-    done = subprocess.run(
+    process = subprocess.run(
         [tool("ip"), "-json", "address", "show", *filters],
         capture_output=True,
         text=True,
@@ -93,7 +95,7 @@ def _addresses(*filters: str) -> dict[str, list[str]]:
     )
     return {
         interface["ifname"]: found
-        for interface in json.loads(done.stdout or "[]")
+        for interface in json.loads(process.stdout or "[]")
         # ip filters addresses, and leaves an empty one where it left something out.
         if (found := [info["local"] for info in interface.get("addr_info", []) if "local" in info])
     }

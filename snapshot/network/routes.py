@@ -101,8 +101,8 @@ class TreeRoutes:
         if not folder:
             yield None
             return
-        with netns.network_numbered(route_records.network_of(folder), [self._top]) as found:
-            yield folder if found else None
+        with netns.network_numbered(route_records.network_of(folder), [self._top]) as entered:
+            yield folder if entered else None
 
     def fence(self, routes: RouteChanges) -> None:
         """Drop the incoming packets of this tree's connections to trees that are migrating, until
@@ -152,7 +152,11 @@ class TreeRoutes:
             # going to the address that was dialled.
             _forget(flow.to(old) for flow, old, new in before.fenced if new != flow.remote)
             if not after.redirects:
-                self._ended |= {(r.address, r.port) for r in before.redirects if r.kind == "tcp"}
+                self._ended |= {
+                    (redirect.address, redirect.port)
+                    for redirect in before.redirects
+                    if redirect.kind == "tcp"
+                }
             all_tcp = not self._switch_remembered(targets, routes)
             if routes["former"] is not None:
                 table = old_addresses.table_name(self.job)
@@ -241,7 +245,11 @@ def _misleading_replies(
 
     :param tracked: the ends of each connection before NAT, and those of its replies.
     """
-    leads_to = {(each.address, each.port): each.to for each in record.redirects if each.kind == "tcp"}
+    leads_to = {
+        (redirect.address, redirect.port): redirect.to
+        for redirect in record.redirects
+        if redirect.kind == "tcp"
+    }
     found = {}
     for ends, reply in tracked:
         flow = Flow("tcp", str(ends[0]), ends[1], str(ends[2]), ends[3])
@@ -264,13 +272,15 @@ def switched(record: RouteRecord, routes: RouteChanges) -> RouteRecord:
     """Return the record of a tree's address translations as it is after a migration's changes. No I/O, and
     idempotent.
     """
-    aliases = tuple(Redirect(*each) for each in routes["aliases"])
+    aliases = tuple(Redirect(*fields) for fields in routes["aliases"])
     flows = {flow: routes["moves"].get(wire, wire) for flow, wire in record.flows}
     if routes["connections"]:  # otherwise any fence is an aborted migration's
         flows |= {flow: new for flow, _, new in record.fenced}
     flows |= {flow: flow.remote for flow in map(Flow._make, routes["own"])}
     # A connected UDP socket that has migrated sees the real address, and aliases must leave it alone.
-    aliased = {(a.kind, address, a.port) for a in aliases for address in (a.address, a.to)}
+    aliased = {
+        (alias.kind, address, alias.port) for alias in aliases for address in (alias.address, alias.to)
+    }
     return RouteRecord(
         tuple((f, w) for f, w in flows.items() if f.remote != w or (f.kind, w, f.remote_port) in aliased),
         aliases,
@@ -291,18 +301,18 @@ def _destroy_closed_twins(wires: Iterable[Flow]) -> None:
     An earlier incarnation may have left one for the node to which the peer now migrates. It repeats its FIN,
     and the migrated peer would accept that.
     """
-    wanted = {real_addresses.conntrack_ends(wire) for wire in wires if wire.kind == "tcp"}
+    wire_ends = {real_addresses.conntrack_ends(wire) for wire in wires if wire.kind == "tcp"}
     closed = tcp_diag.sockets(*tcp_diag.DELIVERING)
-    tcp_diag.destroy_closed(sock[:4] for sock in closed if sock[:4] in wanted)
+    tcp_diag.destroy_closed(sock[:4] for sock in closed if sock[:4] in wire_ends)
 
 
 def _as_socket_sees(wire: Flow) -> Flow:
-    seen = real_addresses.across_nat(wire, incoming=True)
-    if seen.to(wire.remote) != wire:
+    flow = real_addresses.across_nat(wire, incoming=True)
+    if flow.to(wire.remote) != wire:
         raise real_addresses.UntraceableConnectionError(
             flow=wire, why="the NAT changes a port or the local address"
         )
-    return seen
+    return flow
 
 
 def _store(folder: Path, record: RouteRecord) -> None:
@@ -350,11 +360,11 @@ def _remove_if_tree_ends(folder: Path) -> Iterator[None]:
     normally removes them, does not take our lock, so a table that we made just afterwards would stay for
     ever.
     """
-    lived = route_records.tree_is_alive(folder)
+    was_alive = route_records.tree_is_alive(folder)
     try:
         yield
     finally:
-        if lived and not route_records.tree_is_alive(folder):
+        if was_alive and not route_records.tree_is_alive(folder):
             RouteHolder(folder).remove()
 
 
@@ -363,9 +373,9 @@ def abandoned() -> list[Path]:
     their cw-routes process had been killed.
     """
     return [
-        f
-        for f in route_records.folders()
-        if not route_records.tree_is_alive(f) and not RouteHolder(f).is_running()
+        folder
+        for folder in route_records.folders()
+        if not route_records.tree_is_alive(folder) and not RouteHolder(folder).is_running()
     ]
 
 
@@ -391,12 +401,12 @@ def maintain(containers: Iterable[int] = ()) -> None:
     :param containers: the pid of a process in each container whose network namespace is to be included.
     """
     _maintain_here()
-    done = {nft.network_namespace()}
+    maintained_networks = {nft.network_namespace()}
     for pid in containers:
         with suppress(procfs.ProcessGoneError):
             network = procfs.namespace(pid, "net")
-            if network not in done and route_records.folders(network):
-                done.add(network)
+            if network not in maintained_networks and route_records.folders(network):
+                maintained_networks.add(network)
                 with netns.network_of(pid):
                     _maintain_here()
 

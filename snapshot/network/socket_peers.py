@@ -41,7 +41,7 @@ class TcpConnection:
 def _address(text: str) -> tuple[str, int]:
     """Parse an endpoint such as `0100007F:1F90`. The address consists of 32-bit words in host byte order."""
     digits, port = text.split(":")
-    words = [int(digits[i : i + 8], 16) for i in range(0, len(digits), 8)]
+    words = [int(digits[start : start + 8], 16) for start in range(0, len(digits), 8)]
     address = ip_address(struct.pack(f"={len(words)}I", *words))
     mapped = getattr(address, "ipv4_mapped", None)
     return str(mapped or address), int(port, 16)
@@ -66,12 +66,12 @@ def flows() -> set[Flow]:
     """Return the protocol, addresses and ports of every TCP and UDP socket of our network namespace, in any
     state.
     """
-    found: set[Flow] = set()
+    all_flows: set[Flow] = set()
     for name in ("tcp", "tcp6", "udp", "udp6"):
         with suppress(FileNotFoundError):  # no IPv6
             rows = socket_rows("thread-self", name)
-            found.update(Flow(name[:3], *_address(words[1]), *_address(words[2])) for words in rows)
-    return found
+            all_flows.update(Flow(name[:3], *_address(words[1]), *_address(words[2])) for words in rows)
+    return all_flows
 
 
 def bound_to(kind: str, port: int) -> Iterator[int]:
@@ -86,25 +86,45 @@ def bound_to(kind: str, port: int) -> Iterator[int]:
 
 def listening_addresses(pid: int) -> list[str]:
     """Return the local address of each TCP listener that a process holds."""
-    held = {one.target for one in descriptors(pid)}
-    return [_address(w[1])[0] for w in _tcp_rows(pid) if w[3] == _LISTEN and f"socket:[{w[9]}]" in held]
+    open_targets = {descriptor.target for descriptor in descriptors(pid)}
+    return [
+        _address(w[1])[0] for w in _tcp_rows(pid) if w[3] == _LISTEN and f"socket:[{w[9]}]" in open_targets
+    ]
 
 
 def tcp_to_outside(pid: int, ours: Collection[int]) -> list[TcpConnection]:
     """Return the connections with one end among the sockets `ours` (inodes) and the other elsewhere. If the
     job has migrated, they show the real remote address.
     """
-    found = list(tcp_connections(pid))
-    wire = AddressResolver(pid)
-    if wire.translates:
-        found = [
-            replace(c, remote=(wire.remote(Flow("tcp", *c.local, *c.remote)), c.remote[1])) for c in found
+    connections = list(tcp_connections(pid))
+    resolver = AddressResolver(pid)
+    if resolver.translates:
+        connections = [
+            replace(
+                connection,
+                remote=(
+                    resolver.remote(Flow("tcp", *connection.local, *connection.remote)),
+                    connection.remote[1],
+                ),
+            )
+            for connection in connections
         ]
     # One that nobody has accepted yet has no inode.
-    inside = {(c.local, c.remote) for c in found if c.inode in ours or not c.inode}
-    outside = [c for c in found if c.inode in ours and (c.remote, c.local) not in inside]
+    inside = {
+        (connection.local, connection.remote)
+        for connection in connections
+        if connection.inode in ours or not connection.inode
+    }
+    outside = [
+        connection
+        for connection in connections
+        if connection.inode in ours and (connection.remote, connection.local) not in inside
+    ]
     streams = streaming_inodes(pid) if outside else set()
-    return [replace(c, idle=False) if c.inode in streams else c for c in outside]
+    return [
+        replace(connection, idle=False) if connection.inode in streams else connection
+        for connection in outside
+    ]
 
 
 def streaming_inodes(pid: int) -> set[int]:

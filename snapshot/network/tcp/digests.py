@@ -32,9 +32,9 @@ def digest_of(*listings: Iterable[ConnectionEnd]) -> str:
     for number, listing in enumerate(listings):
         for local, remote in listing:
             text = f"{number} {min(local, remote)} {max(local, remote)}"
-            value = int.from_bytes(blake2b(text.encode(), digest_size=8).digest())
+            connection_hash = int.from_bytes(blake2b(text.encode(), digest_size=8).digest())
             for counter in _counters_of(local, remote):
-                sums[counter] += value if local < remote else -value
+                sums[counter] += connection_hash if local < remote else -connection_hash
     return b64encode(_DIGEST.pack(*(total % _MODULUS for total in sums))).decode()
 
 

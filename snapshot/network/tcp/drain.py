@@ -45,11 +45,11 @@ class AcceptQueueDrain:
         self._table = kind and lock.operation_table(kind, name)
         self._limit = limit
         self._alone = alone
-        self._space: BinaryIO | None = None
+        self._namespace: BinaryIO | None = None
         self._announce: Callable[[str], None] = lambda _: None
         self._listeners: set[int] = set()
         """The inodes of the listening sockets whose incoming SYNs our nftables table drops."""
-        self._since = 0.0
+        self._blocked_since = 0.0
         self._receivers: set[PortPair] = set()
         self.facts: DumpedConnections = {}
         """What :meth:`check` found after the dump, as JSON for the coordinator. `unheld` lists the TCP
@@ -63,34 +63,38 @@ class AcceptQueueDrain:
 
         :param announce: gets the table's name before it exists.
         """
-        if self._space is not None or not self._table:
+        if self._namespace is not None or not self._table:
             return
         try:
-            self._space = (PROC / f"{tree.root.pid}/ns/net").open("rb")
+            self._namespace = (PROC / f"{tree.root.pid}/ns/net").open("rb")
             self._announce = announce
         except (FileNotFoundError, ProcessLookupError) as error:
             raise ProcessGoneError(pid=tree.root.pid) from error
         with self._network():
-            ports = {one.local_port for one in self._block_new_connections(set(_socket_inodes(tree)))}
+            ports = {
+                listener.local_port for listener in self._block_new_connections(set(_socket_inodes(tree)))
+            }
             if ports:
                 self._wait(ports)
 
     def _network(self) -> AbstractContextManager[None]:
-        assert self._space is not None, "begin() comes first"
-        return network_at(PROC / f"self/fd/{self._space.fileno()}")
+        assert self._namespace is not None, "begin() comes first"
+        return network_at(PROC / f"self/fd/{self._namespace.fileno()}")
 
     def _block_new_connections(self, inodes: set[int]) -> list[TcpSocket]:
-        ours = [one for one in tcp_diag.sockets(TcpState.LISTEN) if one.inode in inodes] if inodes else []
-        if ours:
+        listeners = (
+            [sock for sock in tcp_diag.sockets(TcpState.LISTEN) if sock.inode in inodes] if inodes else []
+        )
+        if listeners:
             self._announce(self._table)
-            self._listeners, self._since = {one.inode for one in ours}, time.monotonic()
-            lock.apply(rules(self._table, ours, 2 * self._limit, alone=self._alone))
-        return ours
+            self._listeners, self._blocked_since = {one.inode for one in listeners}, time.monotonic()
+            lock.apply(rules(self._table, listeners, 2 * self._limit, alone=self._alone))
+        return listeners
 
     def _wait(self, ports: set[int]) -> None:
         fewest = None
         stalled_at = 0.0
-        end = time.monotonic() + self._limit.total_seconds() / 3
+        deadline = time.monotonic() + self._limit.total_seconds() / 3
         while left := sum(
             one.local_port in ports and not one.empty and (one.within_node or not self._alone)
             for one in in_transit.find(self._listeners)
@@ -98,7 +102,7 @@ class AcceptQueueDrain:
             if fewest is None or left < fewest:
                 fewest = left
                 stalled_at = time.monotonic() + _STALL_TIMEOUT.total_seconds()
-            if time.monotonic() > min(stalled_at, end):
+            if time.monotonic() > min(stalled_at, deadline):
                 return  # it matters only if the other end is the job's, which the dump will show
             time.sleep(_POLL_INTERVAL.total_seconds())
 
@@ -114,22 +118,22 @@ class AcceptQueueDrain:
         sockets = in_transit.tcp_sockets_in_images(folder)
         if self._alone and not sockets:
             return
-        listeners = {isk.ino for isk in sockets if isk.state == TcpState.LISTEN}
+        listeners = {sock.ino for sock in sockets if sock.state == TcpState.LISTEN}
         with self._network():
-            expires = time.monotonic() - self._since > self._limit.total_seconds()
+            expires = time.monotonic() - self._blocked_since > self._limit.total_seconds()
             if not self._alone and (expires or not listeners <= self._listeners):
                 self._block_new_connections(
                     listeners
                 )  # until the other trees are locked too, they may connect
-            found = in_transit.find(listeners)
+            unheld = in_transit.find(listeners)
             self._receivers = in_transit.receiving(sockets)
-            if found:
-                found = _on_the_wire(found, folder, root_pid)
-        words = {tuple(isk.src_addr) for isk in sockets if isk.dst_port}
-        addresses = [str(unmapped(a)) for a in map(from_words, words) if a]
+            if unheld:
+                unheld = _on_the_wire(unheld, folder, root_pid)
+        encoded_addresses = {tuple(sock.src_addr) for sock in sockets if sock.dst_port}
+        addresses = [str(unmapped(address)) for address in map(from_words, encoded_addresses) if address]
         # A tree that is alone may reach itself through somebody else's NAT, so there the ports decide.
-        self.refuse_awaited(found if self._alone else in_transit.sent_to(found, addresses))
-        self.facts = {"unheld": found, "addresses": addresses}
+        self.refuse_awaited(unheld if self._alone else in_transit.sent_to(unheld, addresses))
+        self.facts = {"unheld": unheld, "addresses": addresses}
 
     def refuse_awaited(self, ends: Iterable[InTransitEnd]) -> None:
         """Abort if this tree expects data from one of these TCP connection ends, which another tree's dump
@@ -147,22 +151,22 @@ class AcceptQueueDrain:
 
     def end(self) -> None:
         """Let new connections in again. Idempotent."""
-        if self._space is not None:
-            with self._space:
+        if self._namespace is not None:
+            with self._namespace:
                 try:
                     if self._listeners:
                         with self._network():
                             lock.release(self._table)
                 finally:
-                    self._space, self._listeners = None, set()
+                    self._namespace, self._listeners = None, set()
 
 
 def rules(table: str, listeners: Iterable[TcpSocket], lifetime: timedelta, *, alone: bool) -> str:
     """Return the nft commands that create or replace the table `table`, which drops SYNs to these listeners
     for the time `lifetime`. With `alone`, it drops only those from this machine.
     """
-    places = {(one.local, one.local_port) for one in listeners}
-    ports = ", ".join(sorted({str(port) for _, port in places}))
+    endpoints = {(listener.local, listener.local_port) for listener in listeners}
+    ports = ", ".join(sorted({str(port) for _, port in endpoints}))
     timeout = f"timeout {lifetime.total_seconds():.0f}s"
     lines = [
         f"table inet {table} {{",
@@ -172,7 +176,7 @@ def rules(table: str, listeners: Iterable[TcpSocket], lifetime: timedelta, *, al
         "tcp dport @ports tcp flags & (syn | ack) == syn goto listeners",
         "}",
         "chain listeners {",
-        *sorted(f"{lock.addressed_to(address)} tcp dport {port} drop" for address, port in places),
+        *sorted(f"{lock.addressed_to(address)} tcp dport {port} drop" for address, port in endpoints),
         "}",
         "}\n",
     ]
@@ -186,10 +190,12 @@ def refuse_awaited_by(tree: Tree, ends: Collection[InTransitEnd]) -> None:
     :raises ConnectionInTransitError: it has the other end of one of these.
     """
     if ends:
-        held = set(_socket_inodes(tree))
+        inodes = set(_socket_inodes(tree))
         with network_of(tree.root.pid):
-            found = [one for one in tcp_diag.sockets(*tcp_diag.RECEIVING) if one.inode in held]
-        in_transit.refuse(in_transit.awaited(ends, {(one.local_port, one.remote_port) for one in found}))
+            receivers = [sock for sock in tcp_diag.sockets(*tcp_diag.RECEIVING) if sock.inode in inodes]
+        in_transit.refuse(
+            in_transit.awaited(ends, {(sock.local_port, sock.remote_port) for sock in receivers})
+        )
 
 
 def _socket_inodes(tree: Tree) -> Iterator[int]:
@@ -207,20 +213,26 @@ def _on_the_wire(ends: Collection[InTransitEnd], folder: Path, root_pid: int) ->
     """Give connection ends the remote address to which their packets really go. Leave out those that an
     earlier incarnation has left of a connection in the images in `folder`.
     """
-    wire = real_addresses.AddressResolver(root_pid)
+    resolver = real_addresses.AddressResolver(root_pid)
     ports = {(end.local_port, end.remote_port) for end in ends}
     same_ports = [
-        Flow("tcp", str(held.local), held.local_port, str(held.remote), held.remote_port)
-        for held in lock.connections(folder)
-        if (held.local_port, held.remote_port) in ports
+        Flow(
+            "tcp",
+            str(connection.local),
+            connection.local_port,
+            str(connection.remote),
+            connection.remote_port,
+        )
+        for connection in lock.connections(folder)
+        if (connection.local_port, connection.remote_port) in ports
     ]
     return in_transit.without_stale(
-        (end._replace(remote=_real_remote(wire, Flow("tcp", *end[:4]))) for end in ends),
-        {flow.to(_real_remote(wire, flow)) for flow in same_ports},
+        (end._replace(remote=_real_remote(resolver, Flow("tcp", *end[:4]))) for end in ends),
+        {flow.to(_real_remote(resolver, flow)) for flow in same_ports},
     )
 
 
-def _real_remote(wire: real_addresses.AddressResolver, flow: Flow) -> str:
+def _real_remote(resolver: real_addresses.AddressResolver, flow: Flow) -> str:
     with suppress(real_addresses.UntraceableConnectionError):  # it may be anybody's
-        return wire.remote(flow)
+        return resolver.remote(flow)
     return flow.remote

@@ -94,29 +94,30 @@ def find(listeners: Collection[int]) -> list[InTransitEnd]:
     namespace, since the kernel does not say which process closed them.
     """
     # In this order no connection slips through: it goes from SYN_RECV to the queue.
-    found = tcp_diag.sockets(TcpState.SYN_RECV, *DELIVERING)
-    ours = [one for one in tcp_diag.sockets(TcpState.LISTEN) if one.inode in listeners]
-    for port in {one.local_port for one in ours if one.unread}:
-        found += tcp_diag.sockets(TcpState.ESTABLISHED, TcpState.CLOSE_WAIT, port=port)
+    candidates = tcp_diag.sockets(TcpState.SYN_RECV, *DELIVERING)
+    our_listeners = [sock for sock in tcp_diag.sockets(TcpState.LISTEN) if sock.inode in listeners]
+    for port in {listener.local_port for listener in our_listeners if listener.unread}:
+        candidates += tcp_diag.sockets(TcpState.ESTABLISHED, TcpState.CLOSE_WAIT, port=port)
     return [
         _from_socket(one)
-        for one in found
-        if not one.inode and (one.state in DELIVERING or any(_belongs_to_listener(at, one) for at in ours))
+        for one in candidates
+        if not one.inode
+        and (one.state in DELIVERING or any(_belongs_to_listener(at, one) for at in our_listeners))
     ]
 
 
-def _belongs_to_listener(listener: TcpSocket, one: TcpSocket) -> bool:
+def _belongs_to_listener(listener: TcpSocket, sock: TcpSocket) -> bool:
     if listener.local.is_unspecified:
-        return listener.local_port == one.local_port and listener.local.version >= one.local.version
-    return listener[:2] == one[:2]
+        return listener.local_port == sock.local_port and listener.local.version >= sock.local.version
+    return listener[:2] == sock[:2]
 
 
-def _from_socket(one: TcpSocket) -> InTransitEnd:
-    queued = one.state not in DELIVERING
-    complete = one.state == TcpState.CLOSE_WAIT
-    empty = complete and one.unread <= 1 if queued else one.unacknowledged <= 1
+def _from_socket(sock: TcpSocket) -> InTransitEnd:
+    queued = sock.state not in DELIVERING
+    complete = sock.state == TcpState.CLOSE_WAIT
+    empty = complete and sock.unread <= 1 if queued else sock.unacknowledged <= 1
     return InTransitEnd(
-        str(one.local), one.local_port, str(one.remote), one.remote_port, queued, complete, empty
+        str(sock.local), sock.local_port, str(sock.remote), sock.remote_port, queued, complete, empty
     )
 
 
@@ -133,7 +134,7 @@ def receiving(sockets: Iterable[Any]) -> set[PortPair]:
     """Return the local and remote port of each TCP socket from criu's images that may still receive data from
     its other end.
     """
-    return {(isk.src_port, isk.dst_port) for isk in sockets if isk.state in tcp_diag.RECEIVING}
+    return {(sock.src_port, sock.dst_port) for sock in sockets if sock.state in tcp_diag.RECEIVING}
 
 
 def without_stale(unheld: Iterable[InTransitEnd], held: Collection[Flow]) -> list[InTransitEnd]:
@@ -157,7 +158,7 @@ def awaited(unheld: Iterable[InTransitEnd], receivers: Collection[PortPair]) -> 
     data from them. `receivers` has the local and remote port of each of the tree's sockets that can still
     receive.
     """
-    return (one for one in unheld if one.other_end in receivers)
+    return (end for end in unheld if end.other_end in receivers)
 
 
 def refuse(unheld: Iterable[InTransitEnd]) -> None:

@@ -26,17 +26,17 @@ def reset(table: str, pids: Iterable[int], ends: Iterable[Sequence[Any]]) -> Non
     :param table: the nftables table that drops the tree's packets.
     :param ends: the local address and port, and the remote address and port, of each connection.
     """
-    wanted = {_connection(*four) for four in ends}
+    to_reset = {_connection(*fields) for fields in ends}
     # In both directions. A peer that lacks our last bytes answers a reset with an ACK, and accepts only the
     # reset that answers this (RFC 5961).
-    lock.exempt(table, wanted)
+    lock.exempt(table, to_reset)
 
     def abort(borrowed: socket.socket) -> None:
         is_tcp = borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_PROTOCOL) == socket.IPPROTO_TCP
         is_ip = borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_DOMAIN) in (socket.AF_INET, socket.AF_INET6)
         if not (is_tcp and is_ip):
             return
-        if _connection(*borrowed.getsockname()[:2], *borrowed.getpeername()[:2]) in wanted:
+        if _connection(*borrowed.getsockname()[:2], *borrowed.getpeername()[:2]) in to_reset:
             LIBC.connect(borrowed.fileno(), _NO_ADDRESS, len(_NO_ADDRESS))
 
     abortive_close.for_each_socket(pids, abort)

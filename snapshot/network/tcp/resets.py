@@ -31,7 +31,9 @@ def external_connections(trees: Sequence[Iterable[Mapping[str, Any]]]) -> list[l
 
     :param trees: their sockets, as :func:`cw_snapshot.snapshot.images.metadata.describe.sockets` writes them.
     """
-    flows = [[flow_of(s) for s in sockets if s["kind"] == "tcp" and s["remote"]] for sockets in trees]
+    flows = [
+        [flow_of(sock) for sock in sockets if sock["kind"] == "tcp" and sock["remote"]] for sockets in trees
+    ]
     inside = {(flow.remote_port, flow.local_port) for tree in flows for flow in tree}
     return [sorted({(flow.local_port, flow.remote_port) for flow in tree} - inside) for tree in flows]
 
@@ -46,21 +48,26 @@ def reset(folder: Path, connections: Collection[PortPair]) -> Iterator[str]:
     # Late: a coordinator needs only `external_connections`, and starts sooner without this.
     from cw_snapshot.snapshot.network import lock
 
-    for isk in in_transit.tcp_sockets_in_images(folder) if connections else ():
-        local = from_words(isk.src_addr)
-        remote = from_words(isk.dst_addr)
-        if not (local and remote and isk.state in RECEIVING and (isk.src_port, isk.dst_port) in connections):
+    for sock in in_transit.tcp_sockets_in_images(folder) if connections else ():
+        local = from_words(sock.src_addr)
+        remote = from_words(sock.dst_addr)
+        if not (
+            local and remote and sock.state in RECEIVING and (sock.src_port, sock.dst_port) in connections
+        ):
             continue
-        stream = images.head(folder / f"tcp-stream-{isk.ino:x}.img", "tcp_stream", "tcp_stream_entry")
-        ours = unmapped(local)
-        theirs = unmapped(remote)
+        stream = images.head(folder / f"tcp-stream-{sock.ino:x}.img", "tcp_stream", "tcp_stream_entry")
+        job_address = unmapped(local)
+        peer_address = unmapped(remote)
         try:
-            family = socket.AF_INET if ours.version == 4 else socket.AF_INET6
+            family = socket.AF_INET if job_address.version == 4 else socket.AF_INET6
             with socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW) as raw:
                 raw.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, lock.CRIU_MARK)
-                raw.sendto(_packet(theirs, isk.dst_port, ours, isk.src_port, stream.inq_seq), (str(ours), 0))
+                raw.sendto(
+                    _packet(peer_address, sock.dst_port, job_address, sock.src_port, stream.inq_seq),
+                    (str(job_address), 0),
+                )
         except OSError as error:
-            yield f"the connection to {theirs}:{isk.dst_port} is lost, but could not be reset: {error}"
+            yield f"the connection to {peer_address}:{sock.dst_port} is lost, but could not be reset: {error}"
 
 
 def _packet(source: Address, sport: int, target: Address, dport: int, sequence: int) -> bytes:

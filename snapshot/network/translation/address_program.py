@@ -74,7 +74,7 @@ def assemble(hook: CgroupHook, table: int, offsets: KernelOffsets) -> bytes:
     connects = hook in (CgroupHook.CONNECT4, CgroupHook.CONNECT6)
     is_ipv6 = hook in (CgroupHook.BIND6, CgroupHook.CONNECT6)
     # Each word of the address: its offset in the call's context, and in the table's 16 bytes.
-    words = [(_CALL_IPV6 + at, at) for at in range(0, 16, 4)] if is_ipv6 else [(_CALL_IPV4, 12)]
+    words = [(_CALL_IPV6 + offset, offset) for offset in range(0, 16, 4)] if is_ipv6 else [(_CALL_IPV4, 12)]
     call = R6
     namespace = R7
     code = Assembler()
@@ -100,8 +100,8 @@ def assemble(hook: CgroupHook, table: int, offsets: KernelOffsets) -> bytes:
     if connects:  # answers to UDP would come from an address that the job has not asked
         code.load32(R0, call, _CALL_TYPE)
         code.jump_unless_equal(R0, socket.SOCK_STREAM, "unchanged")
-    for at, word in enumerate(struct.unpack("=3i", _IPV4_PREFIX)):
-        code.store32_value(FRAME, _ADDRESS + 4 * at, word)
+    for index, word in enumerate(struct.unpack("=3i", _IPV4_PREFIX)):
+        code.store32_value(FRAME, _ADDRESS + 4 * index, word)
     for in_call, in_table in words:
         code.load32(R0, call, in_call)
         code.store32(FRAME, _ADDRESS + in_table, R0)

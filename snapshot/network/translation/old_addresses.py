@@ -67,11 +67,11 @@ def view_rules(ip: str, dialled: Iterable[str]) -> dict[str, str]:
 
 
 def _view_rules(ip: str, nft_set: str) -> dict[str, str]:
-    ours = f"meta l4proto tcp ct status dnat ct original {ip} daddr {nft_set} ct direction"
+    redirected = f"meta l4proto tcp ct status dnat ct original {ip} daddr {nft_set} ct direction"
     return {
-        "as_dialled": f"{ours} original {ip} daddr set ct original {ip} daddr",
-        "as_sent": f"{ours} original {ip} daddr set ct reply {ip} saddr",
-        "as_answered": f"{ours} reply {ip} saddr set ct original {ip} daddr",
+        "as_dialled": f"{redirected} original {ip} daddr set ct original {ip} daddr",
+        "as_sent": f"{redirected} original {ip} daddr set ct reply {ip} saddr",
+        "as_answered": f"{redirected} reply {ip} saddr set ct original {ip} daddr",
     }
 
 
@@ -108,17 +108,17 @@ def rules(
         table = f"{ip} {name}"
         wanted = _whole_addresses(targets, version)
         before = _whole_addresses(present or {}, version)
-        single = [port for port in ports if port.port and (":" in port.address) == (version == 6)]
+        port_redirects = [port for port in ports if port.port and (":" in port.address) == (version == 6)]
         if before and wanted:
             lines += [f"flush chain {table} {chain}" for chain in _CHAINS]
             lines += _element_changes(table, before, wanted)
         else:
             lines += [f"add table {table}", f"delete table {table}"]
-            if not wanted and not single:
+            if not wanted and not port_redirects:
                 continue
             lines += _empty_table(table, f"ipv{version}_addr")
             lines += _additions(table, wanted)
-        lines += [f"add rule {table} {rule}" for rule in _chain_rules(ip, single, all_tcp=all_tcp)]
+        lines += [f"add rule {table} {rule}" for rule in _chain_rules(ip, port_redirects, all_tcp=all_tcp)]
     return "\n".join(lines) + "\n"
 
 
@@ -135,17 +135,17 @@ def _empty_table(table: str, address_type: str) -> list[str]:
     ]
 
 
-def _chain_rules(ip: str, single: Sequence[Redirect], *, all_tcp: bool) -> Iterator[str]:
+def _chain_rules(ip: str, port_redirects: Sequence[Redirect], *, all_tcp: bool) -> Iterator[str]:
     """Yield each rule of the table, after the name of its chain."""
     yield f"output meta l4proto udp meta mark {EXEMPT} return"
     yield "output tcp flags & (syn | ack) != syn return"
-    yield from (f"output {port_rule(ip, port)}" for port in single)
+    yield from (f"output {port_rule(ip, port)}" for port in port_redirects)
     if not all_tcp:
         yield "output meta l4proto tcp return"
     yield f"output dnat to {ip} daddr map @former"
     yield from map(" ".join, _view_rules(ip, "@dialled").items())
-    if single:
-        yield from map(" ".join, view_rules(ip, sorted({port.address for port in single})).items())
+    if port_redirects:
+        yield from map(" ".join, view_rules(ip, sorted({port.address for port in port_redirects})).items())
 
 
 def _element_changes(table: str, before: Mapping[str, str], wanted: Mapping[str, str]) -> list[str]:
@@ -187,17 +187,17 @@ def jobs_with_tables() -> list[str]:
     namespace.
     """
     names = {name for _, name in nft.tables() if name.startswith(_PREFIX)}
-    found = []
+    jobs = []
     for name in sorted(names):
         with suppress(ValueError):
-            found.append(bytes.fromhex(name.removeprefix(_PREFIX)).decode())
-    return found
+            jobs.append(bytes.fromhex(name.removeprefix(_PREFIX)).decode())
+    return jobs
 
 
 def read_map(name: str) -> dict[str, str]:
     """Return the addresses that a table redirects as a whole; none if an older release has made it."""
-    listed = "".join(nft.map_listing(family, name, "former") for family in ("ip", "ip6"))
-    return dict(_ELEMENT.findall(listed))
+    listing = "".join(nft.map_listing(family, name, "former") for family in ("ip", "ip6"))
+    return dict(_ELEMENT.findall(listing))
 
 
 def update(name: str, present: Mapping[str, str], former: Mapping[str, str], *, all_tcp: bool) -> None:
@@ -228,8 +228,8 @@ def reset(name: str, targets: Mapping[str, str], *, all_tcp: bool = True) -> Non
     The kernel tracks a connection to a dead node for minutes or days. A new one that happened to get the same
     source port would inherit its NAT, and go to that node.
     """
-    listed = "".join(nft.chain_rules(family, name, "output") for family in ("ip", "ip6"))
-    before = {*_REDIRECTION.findall(listed), *read_map(name).items()} if listed else set()
+    listing = "".join(nft.chain_rules(family, name, "output") for family in ("ip", "ip6"))
+    before = {*_REDIRECTION.findall(listing), *read_map(name).items()} if listing else set()
     install(name, targets, all_tcp=all_tcp)
     if before:
         with suppress(conntrack.ConntrackError):  # only a rare connection is at stake

@@ -57,12 +57,12 @@ def across_nat(flow: Flow, *, incoming: bool = False) -> Flow:
     """
     try:
         if incoming:
-            found = conntrack.reply_endpoints(_PROTOCOLS[flow.kind], conntrack.reverse(conntrack_ends(flow)))
+            ends = conntrack.reply_endpoints(_PROTOCOLS[flow.kind], conntrack.reverse(conntrack_ends(flow)))
         else:
-            found = conntrack.reverse(conntrack.reply_endpoints(_PROTOCOLS[flow.kind], conntrack_ends(flow)))
+            ends = conntrack.reverse(conntrack.reply_endpoints(_PROTOCOLS[flow.kind], conntrack_ends(flow)))
     except conntrack.ConntrackError as error:
         raise UntraceableConnectionError(flow=flow, why=error) from error
-    return Flow(flow.kind, str(found[0]), found[1], str(found[2]), found[3])
+    return Flow(flow.kind, str(ends[0]), ends[1], str(ends[2]), ends[3])
 
 
 class AddressResolver:
@@ -89,12 +89,12 @@ class AddressResolver:
         """
         if flow in self._flows:
             return self._flows[flow]
-        with netns.network_numbered(self._network, [self._pid]) as found:
-            if not found:
+        with netns.network_numbered(self._network, [self._pid]) as entered:
+            if not entered:
                 raise UntraceableConnectionError(flow=flow, why="its container has ended")
-            beyond = across_nat(flow)
+            on_wire = across_nat(flow)
         # NAT that changes more than the remote address is not ours.
-        remote = beyond.remote if beyond.to(flow.remote) == flow else flow.remote
+        remote = on_wire.remote if on_wire.to(flow.remote) == flow else flow.remote
         return self._aliases.get((flow.kind, remote, flow.remote_port), remote)
 
 
@@ -113,11 +113,11 @@ def resolved(sockets: Iterable[Mapping[str, Any]], root_pid: int) -> list[dict[s
     migration or restore.
     """
     resolver = AddressResolver(root_pid)
-    found = [dict(summary) for summary in sockets]
-    for summary in found:
+    summaries = [dict(summary) for summary in sockets]
+    for summary in summaries:
         if summary["kind"] in _PROTOCOLS and (flow := flow_of(summary)).remote_port:
             summary["remote"] = f"{resolver.remote(flow)}:{flow.remote_port}"
-    return found
+    return summaries
 
 
 def original_images(folder: Path) -> Path:
@@ -137,31 +137,33 @@ def rewrite_to_real(folder: Path, root_pid: int) -> list[dict[str, Any]]:
     :raises UntraceableConnectionError: nothing changed.
     """
     resolver = AddressResolver(root_pid)
-    found = []
+    summaries = []
     changed = False
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    for isk in (entry.isk for entry in entries if entry.HasField("isk")):
-        local = from_words(isk.src_addr)
-        seen = from_words(isk.dst_addr)
-        if local is None or (kind := _KINDS.get(isk.proto)) is None:
+    for sock in (entry.isk for entry in entries if entry.HasField("isk")):
+        local = from_words(sock.src_addr)
+        remote = from_words(sock.dst_addr)
+        if local is None or (kind := _KINDS.get(sock.proto)) is None:
             continue
-        state = _TCP_STATES.get(isk.state, str(isk.state)) if kind == "tcp" else ""
+        state = _TCP_STATES.get(sock.state, str(sock.state)) if kind == "tcp" else ""
         summary: dict[str, Any] = {"kind": kind, "state": state, "remote": ""}
-        summary["local"] = f"{unmapped(local)}:{isk.src_port}"
-        summary["idle"] = _queued_bytes(folder, isk.ino) < queues.TRANSFER_BYTES
-        if seen is not None and isk.dst_port:
-            flow = Flow(kind, str(unmapped(local)), isk.src_port, str(unmapped(seen)), isk.dst_port)
-            real = resolver.remote(flow)
-            summary["remote"] = f"{real}:{isk.dst_port}"
-            if real != flow.remote:
-                isk.dst_addr[:] = to_words(ip_address(real if unmapped(seen) == seen else f"::ffff:{real}"))
+        summary["local"] = f"{unmapped(local)}:{sock.src_port}"
+        summary["idle"] = _queued_bytes(folder, sock.ino) < queues.TRANSFER_BYTES
+        if remote is not None and sock.dst_port:
+            flow = Flow(kind, str(unmapped(local)), sock.src_port, str(unmapped(remote)), sock.dst_port)
+            real_remote = resolver.remote(flow)
+            summary["remote"] = f"{real_remote}:{sock.dst_port}"
+            if real_remote != flow.remote:
+                sock.dst_addr[:] = to_words(
+                    ip_address(real_remote if unmapped(remote) == remote else f"::ffff:{real_remote}")
+                )
                 changed = True
-        found.append(summary)
+        summaries.append(summary)
     if changed:
         original_images(folder).mkdir(mode=0o700, exist_ok=True)
         shutil.copy(folder / "files.img", original_images(folder))
         images.store(folder / "files.img", entries)
-    return found
+    return summaries
 
 
 def _queued_bytes(folder: Path, inode: int) -> int:

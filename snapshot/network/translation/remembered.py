@@ -46,15 +46,15 @@ def usable_targets(targets: Mapping[str, str], arrived_at: Collection[str]) -> d
     :param arrived_at: addresses that trees have just got. Commands of 56b7c01c keep their entries for port 0.
     """
     stale = {f"tcp {address} 0" for address in arrived_at}
-    found = {target: new for target, new in targets.items() if target not in stale}
+    usable = {target: new for target, new in targets.items() if target not in stale}
     ports: dict[str, list[str]] = {}
-    for kind, address, port in (target.split() for target in found if " " in target):
+    for kind, address, port in (target.split() for target in usable if " " in target):
         if kind == "tcp" and port != "0":
             ports.setdefault(address, []).append(port)
-    for old, new in _whole_addresses(found).items():
+    for old, new in _whole_addresses(usable).items():
         for port in ports.get(new, ()):
-            found.setdefault(f"tcp {old} {port}", new)
-    return found
+            usable.setdefault(f"tcp {old} {port}", new)
+    return usable
 
 
 def _whole_addresses(targets: Mapping[str, str]) -> dict[str, str]:
@@ -70,19 +70,23 @@ def entries_for(targets: Mapping[str, str], own: Mapping[str, str], here: Collec
     :param own: the new address for each of the tree's own last ones.
     :param here: the addresses that the tree has now.
     """
-    whole = _whole_addresses(targets)
+    whole_addresses = _whole_addresses(targets)
     ports = list[tuple[str, int]]()
-    earlier = dict[str, str]()
+    by_port_targets = dict[str, str]()
     for target, new in targets.items():
         if target.startswith("tcp ") and not target.endswith(" 0"):
             _, old, port = target.split()
             ports.append((old, int(port)))
-            earlier[old] = new
-    found = {(packed(old), 0, CONNECT): packed(new) for old, new in whole.items() if old not in here}
+            by_port_targets[old] = new
+    entries = {
+        (packed(old), 0, CONNECT): packed(new) for old, new in whole_addresses.items() if old not in here
+    }
     # nftables redirects such a port, and maybe to another tree than the rest of its address.
-    found |= {(packed(old), port, CONNECT): packed(old) for old, port in ports if old in whole}
-    bound = {old: new for one in (earlier, whole, own) for old, new in one.items() if new in here}
-    return found | {(packed(old), 0, BIND): packed(new) for old, new in bound.items() if old not in here}
+    entries |= {(packed(old), port, CONNECT): packed(old) for old, port in ports if old in whole_addresses}
+    bound = {
+        old: new for one in (by_port_targets, whole_addresses, own) for old, new in one.items() if new in here
+    }
+    return entries | {(packed(old), 0, BIND): packed(new) for old, new in bound.items() if old not in here}
 
 
 class TreeAddresses:
@@ -100,8 +104,8 @@ class TreeAddresses:
             _check_own_clock()
             self._init = init
             self._identity = (procfs.namespace(init, "pid"), procfs.read_stat(init).starttime & _TICKS_MASK)
-            with _locked_root() as root, ExitStack() as held:
-                table = _attach(root, held)
+            with _locked_root() as root, ExitStack() as stack:
+                table = _attach(root, stack)
                 self._entries: _Entries = {}
                 for key, value in _remove_ended(table):
                     inode, ticks, address, port, kind = KEY.unpack(key)
@@ -116,8 +120,8 @@ class TreeAddresses:
         """
         if keep_bound:
             entries = entries | {key: to for key, to in self._entries.items() if key[2] == BIND}
-        with _as_unavailable(), _locked_root() as root, ExitStack() as held:
-            table = _open_table(root, held)
+        with _as_unavailable(), _locked_root() as root, ExitStack() as stack:
+            table = _open_table(root, stack)
             if table is None:
                 raise UnavailableError("somebody has removed cw-snapshot's BPF programs")
             for key, address in entries.items() - self._entries.items():
@@ -145,8 +149,8 @@ def remove_ended() -> None:
     """Remove the entries of trees that have ended, and our programs if no entry is left."""
     if not _LOCK.exists():  # nothing was attached since the boot
         return
-    with suppress(UnavailableError), _as_unavailable(), _locked_root() as root, ExitStack() as held:
-        table = _open_table(root, held)
+    with suppress(UnavailableError), _as_unavailable(), _locked_root() as root, ExitStack() as stack:
+        table = _open_table(root, stack)
         if table is not None and not _remove_ended(table):
             for hook, program in _our_programs(root).items():
                 calls.detach(root, hook, program.id)
@@ -154,21 +158,23 @@ def remove_ended() -> None:
 
 def _remove_ended(table: int) -> list[tuple[bytes, bytes]]:
     """Delete the entries of trees that have ended, and return the others."""
-    found = list(calls.entries(table, KEY.size, VALUE.size))
+    entries = list(calls.entries(table, KEY.size, VALUE.size))
     own_namespace = procfs.own_pid_namespace()
-    lives = dict[tuple[int, int, int], bool]()
-    kept = []
-    for key, value in found:
+    is_alive_by_tree = dict[tuple[int, int, int], bool]()
+    live_entries = []
+    for key, value in entries:
         ticks = KEY.unpack(key)[1]
         (_, init, namespace) = VALUE.unpack(value)
         tree = (namespace, init, ticks)
-        if tree not in lives:
-            lives[tree] = _is_alive(init, ticks) if namespace == own_namespace else _may_be_alive(ticks)
-        if lives[tree]:
-            kept.append((key, value))
+        if tree not in is_alive_by_tree:
+            is_alive_by_tree[tree] = (
+                _is_alive(init, ticks) if namespace == own_namespace else _may_be_alive(ticks)
+            )
+        if is_alive_by_tree[tree]:
+            live_entries.append((key, value))
         else:
             calls.delete(table, key)
-    return kept
+    return live_entries
 
 
 def _may_be_alive(ticks: int) -> bool:
@@ -200,19 +206,19 @@ def _our_programs(root: int) -> dict[CgroupHook, calls.AttachedProgram]:
     return {hook: one for hook in CgroupHook for one in calls.attached(root, hook) if one.name == NAME}
 
 
-def _open_table(root: int, held: ExitStack) -> int | None:
+def _open_table(root: int, stack: ExitStack) -> int | None:
     programs = _our_programs(root)
     if not programs:
         return None
-    held.callback(os.close, table := calls.open_map(next(iter(programs.values())).first_map))
+    stack.callback(os.close, table := calls.open_map(next(iter(programs.values())).first_map))
     return table
 
 
-def _attach(root: int, held: ExitStack) -> int:
+def _attach(root: int, stack: ExitStack) -> int:
     """Return the table, and attach the programs that are missing. Somebody may have been killed halfway."""
-    table = _open_table(root, held)
+    table = _open_table(root, stack)
     if table is None:
-        held.callback(os.close, table := calls.create_map(NAME, KEY.size, VALUE.size, _MOST_ENTRIES))
+        stack.callback(os.close, table := calls.create_map(NAME, KEY.size, VALUE.size, _MOST_ENTRIES))
     missing = set(CgroupHook) - _our_programs(root).keys()
     if missing:
         offsets = address_program.KernelOffsets.of(KernelTypes(KERNEL_TYPES.read_bytes()))
@@ -224,10 +230,10 @@ def _attach(root: int, held: ExitStack) -> int:
 @contextmanager
 def _locked_root() -> Iterator[int]:
     """Yield a descriptor of the node's root cgroup, while no other process changes our programs or table."""
-    with ExitStack() as held:
-        held.callback(os.close, lock := os.open(_LOCK, os.O_RDWR | os.O_CREAT, 0o600))
+    with ExitStack() as stack:
+        stack.callback(os.close, lock := os.open(_LOCK, os.O_RDWR | os.O_CREAT, 0o600))
         fcntl.flock(lock, fcntl.LOCK_EX)
-        held.callback(os.close, root := os.open(_root_cgroup(), os.O_RDONLY | os.O_DIRECTORY))
+        stack.callback(os.close, root := os.open(_root_cgroup(), os.O_RDONLY | os.O_DIRECTORY))
         yield root
 
 

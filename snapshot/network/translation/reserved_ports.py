@@ -64,9 +64,9 @@ def release_unused() -> None:
         by_table, added = _read()
         # A tree's owned table has this suffix, and outlives the plain one in a flush.
         installed = {name.removesuffix("-held") for _, name in nft.list_tables()}
-        kept = {table: ports for table, ports in by_table.items() if table in installed}
-        if kept != by_table or not kept:
-            _change(kept, added)
+        remaining_tables = {table: ports for table, ports in by_table.items() if table in installed}
+        if remaining_tables != by_table or not remaining_tables:
+            _change(remaining_tables, added)
 
 
 def _change(by_table: dict[str, list[int]], added: set[int]) -> None:
@@ -74,16 +74,16 @@ def _change(by_table: dict[str, list[int]], added: set[int]) -> None:
 
     :param added: the ports that we have reserved until now.
     """
-    needed = {table: ports for table, ports in by_table.items() if ports}
-    wanted = {port for ports in needed.values() for port in ports}
+    tables_with_ports = {table: ports for table, ports in by_table.items() if ports}
+    our_ports = {port for ports in tables_with_ports.values() for port in ports}
     reserved = set(parse_id_list(_SETTING.read_text()))
-    of_others = reserved - added
-    if wanted | of_others != reserved:
+    others_ports = reserved - added
+    if our_ports | others_ports != reserved:
         # If we are killed after the next two lines, the record must name every port that we have added.
-        _store(needed, (reserved | wanted) - of_others)
-        _write_setting(_format(wanted | of_others))
-    if needed:
-        _store(needed, wanted - of_others)
+        _store(tables_with_ports, (reserved | our_ports) - others_ports)
+        _write_setting(_format(our_ports | others_ports))
+    if tables_with_ports:
+        _store(tables_with_ports, our_ports - others_ports)
     else:
         _record_path().unlink(missing_ok=True)
 
@@ -94,9 +94,11 @@ def _write_setting(text: str) -> None:
         return
     # An agent's container has /proc/sys read-only, but may mount a /proc of its own.
     command = [tool("unshare"), "--mount-proc", "--", "tee", str(_SETTING)]
-    done = subprocess.run(command, input=text, capture_output=True, text=True, errors="replace", check=False)
-    if done.returncode:
-        raise OSError(f"{_SETTING} is read-only here: {done.stderr.strip()}")
+    process = subprocess.run(
+        command, input=text, capture_output=True, text=True, errors="replace", check=False
+    )
+    if process.returncode:
+        raise OSError(f"{_SETTING} is read-only here: {process.stderr.strip()}")
 
 
 def _record_path() -> Path:

@@ -51,20 +51,20 @@ class RouteHolder:
         if self.is_running():
             return
         self._socket.unlink(missing_ok=True)
-        with socket.socket(socket.AF_UNIX) as listener, ExitStack() as opened:
+        with socket.socket(socket.AF_UNIX) as listener, ExitStack() as stack:
             listener.bind(str(self._socket))
             listener.listen()
             fds = [listener.fileno()]
             for pid in (route_records.top_of(self._folder), os.getpid()):
                 fds.append(os.pidfd_open(pid))
-                opened.callback(os.close, fds[-1])
+                stack.callback(os.close, fds[-1])
             command = [program("cw-routes"), self.table, str(self._folder), *map(str, fds)]
             command = with_library("libnftables.so.1", command)
-            done = subprocess.run(
+            process = subprocess.run(
                 command, pass_fds=fds, env={}, capture_output=True, text=True, errors="replace", check=False
             )
-        if done.returncode:
-            raise OSError(done.stderr.strip() or f"cw-routes: exit status {done.returncode}")
+        if process.returncode:
+            raise OSError(process.stderr.strip() or f"cw-routes: exit status {process.returncode}")
 
     def _send(self, commands: str) -> bool:
         """Send nft commands to cw-routes, the process that owns the tree's table, and return whether it has

@@ -95,8 +95,8 @@ class RouteRecord:
     def from_json(cls, document: dict[str, Any]) -> RouteRecord:
         return cls(
             tuple((Flow(*flow), wire) for flow, wire in document["flows"]),
-            tuple(Redirect(*each) for each in document["aliases"]),
-            tuple(Redirect(*each) for each in document["redirects"]),
+            tuple(Redirect(*alias) for alias in document["aliases"]),
+            tuple(Redirect(*redirect) for redirect in document["redirects"]),
             tuple(document["retired"]),
             tuple(document["here"]),
             tuple((Flow(*flow), old, new) for flow, old, new in document["fenced"]),

@@ -58,9 +58,9 @@ def rules(name: str, record: RouteRecord, *, owned: bool = False) -> str:
     chains: dict[str, list[str]] = defaultdict(list)
     for version in (4, 6):
         lines += _FamilyRules(version, record, chains).sets
-    for chain, found in chains.items():
-        hook, first = _CHAINS[chain]
-        lines += [f"chain {chain} {{ type {hook}", first, *found, "}"]
+    for chain, chain_rules in chains.items():
+        hook, first_rule = _CHAINS[chain]
+        lines += [f"chain {chain} {{ type {hook}", first_rule, *chain_rules, "}"]
     return removal(name, owned=owned) + "\n".join([f"table inet {name} {{", *lines, "}\n"])
 
 
@@ -92,18 +92,22 @@ class _FamilyRules:
             if self._in_family(address)
         ]
         if fenced:
-            listed = self._declare("fenced", {flow[1:]: "" for flow in fenced})
-            chains["fence"].append(f"{self._incoming('tcp')} {listed} drop")
+            reference = self._declare("fenced", {flow[1:]: "" for flow in fenced})
+            chains["fence"].append(f"{self._incoming('tcp')} {reference} drop")
         self._connections("tcp", "conns")  # native/criu_cow/base/connections.h knows this name
         self._connections("udp", "datagrams")
         self._redirects()
         aliases = [alias for alias in record.aliases if self._in_family(alias.to)]
         if aliases:
             self._translate_outgoing(
-                "aliases", f"{ip} daddr . udp dport", {(a.address, a.port): a.to for a in aliases}
+                "aliases",
+                f"{ip} daddr . udp dport",
+                {(alias.address, alias.port): alias.to for alias in aliases},
             )
             self._translate_incoming(
-                "aliases", f"{ip} saddr . udp sport", (((a.to, a.port), a.address) for a in aliases)
+                "aliases",
+                f"{ip} saddr . udp sport",
+                (((alias.to, alias.port), alias.address) for alias in aliases),
             )
 
     def _in_family(self, address: str) -> bool:
@@ -127,55 +131,77 @@ class _FamilyRules:
         return f"@{name}"
 
     def _connections(self, kind: str, name: str) -> None:
-        flows = [(f, wire) for f, wire in self._record.flows if f.kind == kind and self._in_family(wire)]
+        flows = [
+            (flow, wire) for flow, wire in self._record.flows if flow.kind == kind and self._in_family(wire)
+        ]
         if flows:
             key = f"{self._ip} saddr . {kind} sport . {self._ip} daddr . {kind} dport"
-            listed = self._declare(name, {flow[1:]: "" for flow, _ in flows})
-            self._chains["untrack"].append(f"{key} {listed} notrack")
+            reference = self._declare(name, {flow[1:]: "" for flow, _ in flows})
+            self._chains["untrack"].append(f"{key} {reference} notrack")
             self._translate_outgoing(name, key, {flow[1:]: wire for flow, wire in flows})
             self._translate_incoming(
-                name, self._incoming(kind), ((f.to(w)[1:], f.remote) for f, w in flows), "notrack"
+                name,
+                self._incoming(kind),
+                ((flow.to(wire)[1:], flow.remote) for flow, wire in flows),
+                "notrack",
             )
 
     def _translate_outgoing(self, name: str, key: str, wires: Mapping[_Key, str]) -> None:
-        listed = self._declare(f"{name}_out", wires)
-        self._chains["leave"].append(f"{self._ip} daddr set {key} map {listed} {_CLEAR} | {_DONE} accept")
+        reference = self._declare(f"{name}_out", wires)
+        self._chains["leave"].append(f"{self._ip} daddr set {key} map {reference} {_CLEAR} | {_DONE} accept")
         self._chains.setdefault("left", [])
 
     def _translate_incoming(
-        self, name: str, key: str, seen: Iterable[tuple[_Key, str]], also: str = ""
+        self, name: str, key: str, socket_addresses: Iterable[tuple[_Key, str]], extra_statement: str = ""
     ) -> None:
-        early = dict(seen)
+        early = dict(socket_addresses)
         # Routing drops a packet whose source is one of our own addresses, so those get theirs afterwards.
         late = {wire: early.pop(wire) for wire in list(early) if early[wire] in self._record.here}
         rewrite = f"{self._ip} saddr set {key} map"
         if early:
-            listed = self._declare(f"{name}_in", early)
-            self._chains["arrive"].append(f"{rewrite} {listed} {also} {_CLEAR} | {_DONE} accept")
+            reference = self._declare(f"{name}_in", early)
+            self._chains["arrive"].append(
+                f"{rewrite} {reference} {extra_statement} {_CLEAR} | {_DONE} accept"
+            )
             self._chains.setdefault("arrived", [])
         if late:
             # Conntrack would cache a checksum that nft then gets wrong for IPv6, and UDP trusts the cache
             # (net/ipv6/ip6_checksum.c, udp6_csum_init).
-            also = "notrack" if self._version == 6 else also
-            listed = self._declare(f"{name}_ours", dict.fromkeys(late, ""))
-            self._chains["arrive"].append(f"{key} {listed} {also} {_CLEAR} | {_LATE} accept")
-            listed = self._declare(f"{name}_late", late)
-            self._chains["late"].append(f"{_MARK_IS} {_LATE} {rewrite} {listed} {_CLEAR}")
+            extra_statement = "notrack" if self._version == 6 else extra_statement
+            reference = self._declare(f"{name}_ours", dict.fromkeys(late, ""))
+            self._chains["arrive"].append(f"{key} {reference} {extra_statement} {_CLEAR} | {_LATE} accept")
+            reference = self._declare(f"{name}_late", late)
+            self._chains["late"].append(f"{_MARK_IS} {_LATE} {rewrite} {reference} {_CLEAR}")
 
     def _redirects(self) -> None:
         record = self._record
-        redirects = [each for each in record.redirects if self._in_family(each.to)]
+        redirects = [redirect for redirect in record.redirects if self._in_family(redirect.to)]
         # On loopback a packet is tracked only as it leaves, so NAT can't be undone on top of an alias.
-        local = {alias[:3]: alias.to for alias in record.aliases if alias.to in record.here}
-        direct = ", ".join(sorted({r.address for r in redirects if (r.kind, r.to, r.port) in local}))
+        local_aliases = {alias[:3]: alias.to for alias in record.aliases if alias.to in record.here}
+        direct = ", ".join(
+            sorted(
+                {
+                    redirect.address
+                    for redirect in redirects
+                    if (redirect.kind, redirect.to, redirect.port) in local_aliases
+                }
+            )
+        )
         if direct:
-            redirects = [r._replace(to=local.get((r.kind, r.to, r.port), r.to)) for r in redirects]
+            redirects = [
+                redirect._replace(
+                    to=local_aliases.get((redirect.kind, redirect.to, redirect.port), redirect.to)
+                )
+                for redirect in redirects
+            ]
             self._chains["arrive"].append(f'iifname "lo" ct original {self._ip} daddr {{ {direct} }} accept')
         # Aliases need connection tracking too: it reassembles fragments, which have no ports.
-        old = {each.address for each in (*redirects, *record.aliases)} | set(record.retired)
-        dialled = sorted(filter(self._in_family, old))
+        former_addresses = {redirect.address for redirect in (*redirects, *record.aliases)} | set(
+            record.retired
+        )
+        dialled = sorted(filter(self._in_family, former_addresses))
         if dialled:
             # Even an empty chain keeps the kernel translating connections that were redirected earlier.
-            self._chains["dial"] += [old_addresses.port_rule(self._ip, each) for each in redirects]
+            self._chains["dial"] += [old_addresses.port_rule(self._ip, redirect) for redirect in redirects]
             for chain, rule in old_addresses.view_rules(self._ip, dialled).items():
                 self._chains[chain].append(rule)

@@ -94,12 +94,12 @@ def stop(
             if blocked:
                 # Without the job's other processes, the queue of even a saturated server runs empty. Its
                 # clients may have inherited the listener, so each of the holders gets its turn.
-                servers = {b.holders[turn % len(b.holders)] for b in blocked}
+                servers = {queue.holders[turn % len(queue.holders)] for queue in blocked}
                 trees.resume(_with_watched_children(tree, servers), tree.stopped_before)
                 _wait_for_accept(tree, blocked)
                 with suppress(trees.StopTimeoutError):  # as in vfork(2) of a child that is stopped
-                    again = trees.stop(tree, limits.stop, on_orphan=on_orphan)
-                    tree = replace(again, stopped_before=tree.stopped_before)
+                    stopped_again = trees.stop(tree, limits.stop, on_orphan=on_orphan)
+                    tree = replace(stopped_again, stopped_before=tree.stopped_before)
                     blocked = _blocked(tree)
             if not blocked:
                 return tree
@@ -108,7 +108,9 @@ def stop(
             raise
         trees.resume(tree.members, tree.stopped_before)  # a server may be waiting for one of the others
         if time.monotonic() > deadline:
-            names = [f"{diag.name_text(b.listener.name)} of pid {b.holders[0].pid}" for b in blocked]
+            names = [
+                f"{diag.name_text(queue.listener.name)} of pid {queue.holders[0].pid}" for queue in blocked
+            ]
             raise NotAcceptedError(evidence=names)
         time.sleep(_TURN.total_seconds())
         turn += 1
@@ -119,15 +121,15 @@ def _with_watched_children(tree: Tree, servers: Collection[TreeProcess]) -> list
     the `servers`, which hold the listeners, and the children of any resumed process that would notice a
     stopped child, by SIGCHLD or wait(2).
     """
-    found = []
+    to_resume = []
     watched = set[int]()
     for member in tree.living:
         if member in servers or member.pid in watched:
-            found.append(member)
+            to_resume.append(member)
             handles = int(procfs.status(member.pid)["SigCgt"], 16) >> (signal.SIGCHLD - 1) & 1
             if handles or any(call[0] in _WAITS for _, call in procfs.blocked_calls(member.pid)):
                 watched.update(procfs.children(member.pid))
-    return found
+    return to_resume
 
 
 def _listeners(tree: Tree) -> dict[int, diag.UnixSocket]:
@@ -140,14 +142,14 @@ def _blocked(tree: Tree) -> list[_BlockedListener]:
     lose. A connection whose client has closed it always counts, since that client may have been a process of
     the job.
     """
-    busy = [one for one in _listeners(tree).values() if one.waiting]
+    busy = [listener for listener in _listeners(tree).values() if listener.waiting]
     if not busy:
         return []
     holders: dict[int, list[TreeProcess]] = {}
     for member in tree.living:
-        for d in procfs.descriptors(member.pid):
-            if d.target.startswith("socket:["):
-                holders.setdefault(int(d.target[8:-1]), []).append(member)
+        for descriptor in procfs.descriptors(member.pid):
+            if descriptor.target.startswith("socket:["):
+                holders.setdefault(int(descriptor.target[8:-1]), []).append(member)
     with network_of(tree.root.pid):
         lost = {0, *(one.inode for one in diag.list_sockets(only=holders).values() if one.unsent)}
     return [
@@ -163,6 +165,8 @@ def _wait_for_accept(tree: Tree, blocked: Sequence[_BlockedListener]) -> None:
         time.sleep(_POLL.total_seconds())
         now = _listeners(tree)
         if all(
-            b.clients.isdisjoint(now[b.listener.inode].waiting) for b in blocked if b.listener.inode in now
+            queue.clients.isdisjoint(now[queue.listener.inode].waiting)
+            for queue in blocked
+            if queue.listener.inode in now
         ):
             return

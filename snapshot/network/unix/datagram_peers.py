@@ -36,7 +36,11 @@ their high words.
 def paths(folder: Path) -> list[str]:
     """Return the absolute paths of the outside sockets to which the job's datagram sockets are connected."""
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    return [diag.path_of(e.usk.name) for e in entries if e.usk.uflags & EXTERNAL and e.usk.name[:1] == b"/"]
+    return [
+        diag.path_of(entry.usk.name)
+        for entry in entries
+        if entry.usk.uflags & EXTERNAL and entry.usk.name[:1] == b"/"
+    ]
 
 
 def disconnect(folder: Path) -> dict[int, bytes]:
@@ -45,13 +49,13 @@ def disconnect(folder: Path) -> dict[int, bytes]:
     files.img.
     """
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    outside = {e.usk.ino: bytes(e.usk.name) for e in entries if e.usk.uflags & EXTERNAL}
+    outside = {entry.usk.ino: bytes(entry.usk.name) for entry in entries if entry.usk.uflags & EXTERNAL}
     names = {}
     for entry in entries:
         if entry.HasField("usk") and entry.usk.peer in outside:
             names[entry.id], entry.usk.peer = outside[entry.usk.peer], 0
     if outside:
-        images.store(folder / "files.img", [e for e in entries if not e.usk.uflags & EXTERNAL])
+        images.store(folder / "files.img", [entry for entry in entries if not entry.usk.uflags & EXTERNAL])
     return names
 
 
@@ -65,10 +69,10 @@ def reconnect(
     :param pids: each process's pid in this process's pid namespace, by its pid in the images.
     :param owner: the job's owner. Groups that the owner has left since the take are not used for connecting.
     """
-    left = dict(names)
+    unconnected = dict(names)
     notes = []
-    for ns_pid, fd, file_id in _descriptors(folder, pids) if left else ():
-        name = left.pop(file_id, None)
+    for ns_pid, fd, file_id in _descriptors(folder, pids) if unconnected else ():
+        name = unconnected.pop(file_id, None)
         if name is not None:
             # The tasks are still root's: criu gives them their credentials last (criu/cr-restore.c).
             (core,) = images.load(folder / f"core-{ns_pid}.img", "core", "core_entry")
@@ -91,7 +95,9 @@ def reconnect(
 def _descriptors(folder: Path, pids: Iterable[int]) -> Iterator[tuple[int, int, int]]:
     for ns_pid in pids:
         if images.has_memory(folder, ns_pid):
-            yield from ((ns_pid, one.fd, one.id) for one in images.descriptors(folder, ns_pid))
+            yield from (
+                (ns_pid, descriptor.fd, descriptor.id) for descriptor in images.descriptors(folder, ns_pid)
+            )
 
 
 def _connect(end: socket.socket, name: bytes, creds: Any, root: Root) -> None:
@@ -106,8 +112,8 @@ def _connect(end: socket.socket, name: bytes, creds: Any, root: Root) -> None:
         raise OSError(0, "the socket's path is relative to an unknown folder")
     roots.act_as(creds.fsuid, creds.fsgid, creds.groups)
     _limit_capabilities(creds.cap_eff)
-    with open_path(resolve(path, root), root) as collector:
-        end.connect(str(collector.path))
+    with open_path(resolve(path, root), root) as receiver:
+        end.connect(str(receiver.path))
 
 
 def _limit_capabilities(allowed: Sequence[int]) -> None:

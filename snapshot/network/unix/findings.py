@@ -53,21 +53,21 @@ class ExternalConnection:
     descriptors_in_flight: bool = False
 
 
-def finding_for(one: ExternalConnection) -> Finding | None:
+def finding_for(connection: ExternalConnection) -> Finding | None:
     """Return the refusal or warning for a unix connection that leaves the job; None if it is harmless."""
-    end = one.end
-    name = diag.name_text(one.peer_name)
+    end = connection.end
+    name = diag.name_text(connection.peer_name)
     client = f"a client of {diag.name_text(end.name)}" if end.name else ""
-    peer = " ".join(filter(None, (name or client, one.program and f"({one.program})")))
+    peer = " ".join(filter(None, (name or client, connection.program and f"({connection.program})")))
     target = f"socket:[{end.inode}]"
-    evidence = f"{one.holder} -> {peer or 'its other end'}, {target}"
+    evidence = f"{connection.holder} -> {peer or 'its other end'}, {target}"
 
     def refuse(why: str, fix: str) -> Finding:
         return Finding(REFUSED, Severity.REFUSAL, f"{_NOT_DUMPABLE}: {why}", evidence, fix, target=target)
 
     if end.type == socket.SOCK_DGRAM and name:
         return None
-    if one.stdio:
+    if connection.stdio:
         return refuse(
             "the connection is stdin, stdout or stderr",
             "start the job with `cw-snapshot run`, or redirect the job's stdin, "
@@ -78,7 +78,7 @@ def finding_for(one: ExternalConnection) -> Finding | None:
             "the socket is one end of a socket pair, which the job could not open again",
             "have the job close the socket before the take, or start the other process as part of the job",
         )
-    if one.descriptors_in_flight:
+    if connection.descriptors_in_flight:
         return refuse(
             "passed file descriptors wait in the socket",
             "let the job receive the descriptors before the take",
@@ -101,18 +101,18 @@ def findings(viewer: int, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
     """
     holders: dict[int, list[tuple[ProcessInfo, int]]] = {}
     for process in facts:
-        for d in process.descriptors:
-            if d.target.startswith("socket:["):
-                holders.setdefault(int(d.target[8:-1]), []).append((process, d.fd))
+        for descriptor in process.descriptors:
+            if descriptor.target.startswith("socket:["):
+                holders.setdefault(int(descriptor.target[8:-1]), []).append((process, descriptor.fd))
     try:
         with network_of(viewer):
-            ours = diag.list_sockets(only=holders)
+            job_sockets = diag.list_sockets(only=holders)
     except PermissionError:  # criu has no more rights than we
         return
-    for inode in holders.keys() - ours.keys():
+    for inode in holders.keys() - job_sockets.keys():
         yield from _check_unlisted(inode, *holders[inode][0])
-    waiting = {client for one in ours.values() for client in one.waiting}
-    for end in ours.values():
+    waiting = {client for listener in job_sockets.values() for client in listener.waiting}
+    for end in job_sockets.values():
         stream = end.type != socket.SOCK_DGRAM and end.state == diag.ESTABLISHED
         unaccepted_outside = stream and end.shutdown != _BOTH_WAYS and end.inode not in waiting
         if (end.peer not in holders) if end.peer else unaccepted_outside:
@@ -143,9 +143,11 @@ def _check_unlisted(inode: int, process: ProcessInfo, fd: int) -> Iterator[Findi
 
 def _inspect(end: UnixSocket, process: ProcessInfo, fd: int) -> ExternalConnection:
     pid = process.member.pid
-    with borrow(pid, fd) as held:
-        name = os.fsencode(held.getpeername())
-        peer = _CREDENTIALS.unpack(held.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
+    with borrow(pid, fd) as borrowed:
+        name = os.fsencode(borrowed.getpeername())
+        peer = _CREDENTIALS.unpack(
+            borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+        )
     program = ""
     with suppress(procfs.ProcessGoneError):
         program = f"{procfs.read_stat(peer[0]).comm}, pid {peer[0]}" if peer[0] else ""

@@ -44,72 +44,74 @@ def patch_images(folder: Path) -> list[Finding]:
     :raises NotAcceptedError: data waits in a connection that is not accepted, where criu can't read it. The
         job must have been continued by another process between our stop and the dump.
     """
-    notes = folder / _PEERS_FILE
-    if not notes.exists():
+    peers_file = folder / _PEERS_FILE
+    if not peers_file.exists():
         return []
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    ours = {entry.usk.ino: entry for entry in entries if entry.HasField("usk")}
-    if not ours:
+    socket_entries = {entry.usk.ino: entry for entry in entries if entry.HasField("usk")}
+    if not socket_entries:
         return []
-    data = notes.read_bytes()
-    real = diag.parse(_diag_answers(data), ours)
-    names = _peer_names(data)
-    listeners = {client: one for one in real.values() for client in one.waiting}
+    recorded = peers_file.read_bytes()
+    real_sockets = diag.parse(_diag_answers(recorded), socket_entries)
+    names = _peer_names(recorded)
+    listeners = {client: sock for sock in real_sockets.values() for client in sock.waiting}
     next_id = max(entry.id for entry in entries) + 1
-    found = []
-    for inode, end in real.items():
-        usk = ours[inode].usk
+    warnings = []
+    for inode, end in real_sockets.items():
+        image = socket_entries[inode].usk
         name = names.get(inode, b"")
         listener = listeners.get(inode)
         if listener:
             if end.unsent:
                 raise NotAcceptedError(evidence=[diag.name_text(listener.name)])
-            usk.peer = listener.inode
-            usk.shutdown = end.shutdown
-        elif end.peer in real and (name or real[end.peer].peer == inode):
-            usk.peer = end.peer
-            usk.shutdown = end.shutdown
+            image.peer = listener.inode
+            image.shutdown = end.shutdown
+        elif end.peer in real_sockets and (name or real_sockets[end.peer].peer == inode):
+            image.peer = end.peer
+            image.shutdown = end.shutdown
         elif end.type == socket.SOCK_DGRAM and end.peer and name:
-            usk.peer = end.peer
-            if end.peer not in ours:
-                ours[end.peer] = _external(ours[inode], next_id + len(ours), end.peer, name)
+            image.peer = end.peer
+            if end.peer not in socket_entries:
+                socket_entries[end.peer] = _external(
+                    socket_entries[inode], next_id + len(socket_entries), end.peer, name
+                )
         else:
-            found += _leave_unconnected(usk, end, name)
+            warnings += _leave_unconnected(image, end, name)
     others = [entry for entry in entries if not entry.HasField("usk")]
-    images.store(folder / "files.img", others + _peers_first(ours))
-    return found
+    images.store(folder / "files.img", others + _peers_first(socket_entries))
+    return warnings
 
 
-def _peer_names(data: bytes) -> dict[int, bytes]:
+def _peer_names(recorded: bytes) -> dict[int, bytes]:
     size = _INODE_AND_FAMILY.size
-    bodies = (body for kind, body in netlink.messages(data) if kind == _PEER_NAME and len(body) >= size)
+    bodies = (body for kind, body in netlink.messages(recorded) if kind == _PEER_NAME and len(body) >= size)
     return {_INODE_AND_FAMILY.unpack_from(body)[0]: body[size:] for body in bodies}
 
 
-def _clear_name(usk: Any) -> None:
+def _clear_name(image: Any) -> None:
     """Clear the path of a unix socket in its entry in criu's images. An accepted socket has its listener's
     path, which may belong to a daemon outside the job. On restore criu would unlink that path
     (criu/sk-unix.c, unlink_sk), although it never binds such a socket.
     """
-    usk.name = b""
+    image.name = b""
     for field in ("file_perms", "name_dir", "deleted"):
-        usk.ClearField(field)
+        image.ClearField(field)
 
 
-def _external(like: Any, file_id: int, inode: int, name: bytes) -> Any:
+def _external(template: Any, file_id: int, inode: int, name: bytes) -> Any:
     """Build the entry that criu itself would write for a datagram peer outside the job (criu/sk-unix.c,
     fix_external_unix_sockets).
     """
-    entry = type(like)()
-    entry.CopyFrom(like)
-    usk = entry.usk
-    _clear_name(usk)
-    entry.id = usk.id = file_id
-    usk.ino = inode
-    usk.name = name
-    usk.state = diag.LISTEN
-    usk.uflags = EXTERNAL
-    usk.peer = 0
+    entry = type(template)()
+    entry.CopyFrom(template)
+    image = entry.usk
+    _clear_name(image)
+    entry.id = image.id = file_id
+    image.ino = inode
+    image.name = name
+    image.state = diag.LISTEN
+    image.uflags = EXTERNAL
+    image.peer = 0
     return entry
 
 
@@ -117,30 +119,30 @@ def _peers_first(sockets: Mapping[int, Any]) -> list[Any]:
     """Order the unix socket entries of criu's images so that each socket follows its peer, since criu looks
     for the peer among the earlier ones (criu/sk-unix.c, try_resolve_unix_peer).
     """
-    left = dict(sockets)
+    unplaced = dict(sockets)
     ordered = list[Any]()
     for first in sockets:
         chain = []
         inode = first
-        while inode in left:
-            chain.append(left.pop(inode))
+        while inode in unplaced:
+            chain.append(unplaced.pop(inode))
             inode = chain[-1].usk.peer
         ordered += reversed(chain)
     return ordered
 
 
-def _leave_unconnected(usk: Any, end: diag.UnixSocket, peer_name: bytes) -> list[Finding]:
+def _leave_unconnected(image: Any, end: diag.UnixSocket, peer_name: bytes) -> list[Finding]:
     """Prepare the image of a socket that comes back without a peer, and warn if the job will notice."""
-    found = []
+    warnings = []
     if end.peer and not (peer_name or end.name):
         what = (
             "one end of a socket pair is outside the job: after a restore the job finds the connection closed"
         )
-        found.append(Finding(CLOSED, Severity.WARNING, what, f"socket:[{end.inode}]"))
+        warnings.append(Finding(CLOSED, Severity.WARNING, what, f"socket:[{end.inode}]"))
     if end.type != socket.SOCK_DGRAM and end.state == diag.ESTABLISHED:
-        _clear_name(usk)
-    return found
+        _clear_name(image)
+    return warnings
 
 
-def _diag_answers(data: bytes) -> list[bytes]:
-    return [body for kind, body in netlink.messages(data) if kind == netlink.BY_FAMILY]
+def _diag_answers(recorded: bytes) -> list[bytes]:
+    return [body for kind, body in netlink.messages(recorded) if kind == netlink.BY_FAMILY]
