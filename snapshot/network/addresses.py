@@ -37,11 +37,11 @@ class AddressMap:
     ) -> None:
         self._own = _parsed(own)
         self._peers = self._own if peers is None else _parsed(peers)
-        self._endpoints = {
-            (ipaddress.ip_address(host), int(port)): ipaddress.ip_address(new)
-            for old, new in (endpoints or {}).items()
-            for host, _, port in [old.rpartition(":")]
-        }
+        self._endpoints: dict[tuple[Address, int], Address] = {}
+        for old_endpoint, new_address in (endpoints or {}).items():
+            host, _, port = old_endpoint.rpartition(":")
+            key = (ipaddress.ip_address(host), int(port))
+            self._endpoints[key] = ipaddress.ip_address(new_address)
 
     def source(self, address: Address) -> Address:
         """Return the address that replaces a socket's old local address on the tree's new node. An address
@@ -134,7 +134,7 @@ def rewrite(folder: Path, table: AddressMap) -> int:
     entries = images.load(path, "fdinfo", "file_entry")
     changed = 0
     for entry in entries:
-        if entry.HasField("isk"):
+        if entry.HasField("isk"):  # an IPv4 or IPv6 socket
             before = entry.isk.SerializeToString()
             source = from_words(entry.isk.src_addr)
             target = from_words(entry.isk.dst_addr)
@@ -142,7 +142,8 @@ def rewrite(folder: Path, table: AddressMap) -> int:
                 entry.isk.src_addr[:] = to_words(table.source(source))
             if target is not None:
                 entry.isk.dst_addr[:] = to_words(table.target(target, entry.isk.dst_port))
-            changed += entry.isk.SerializeToString() != before
+            if entry.isk.SerializeToString() != before:
+                changed += 1
     if changed:
         images.store(path, entries)
     return changed
@@ -153,7 +154,8 @@ def pair_addresses(old: Sequence[str], new: Sequence[str]) -> dict[str, str]:
     are paired in order within each IP version, and those left over are omitted.
     """
     table: dict[str, str] = {}
-    for is_ipv6 in (False, True):  # to parse all addresses of a large job would take seconds
+    # A colon tells the version: parsing all addresses of a large job would take seconds.
+    for is_ipv6 in (False, True):
         old_of_version = [text for text in old if (":" in text) == is_ipv6]
         new_of_version = [text for text in new if (":" in text) == is_ipv6]
         table |= dict(zip(old_of_version, new_of_version, strict=False))

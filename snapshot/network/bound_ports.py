@@ -22,21 +22,21 @@ def findings(sockets: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
     :param sockets: as :func:`cw_snapshot.snapshot.images.metadata.describe.sockets` recorded them at the
         take.
     """
-    bound = (
-        sock
-        for sock in sockets
-        if sock["kind"] == "udp" or (sock["kind"] == "tcp" and sock["state"] in _UNCONNECTED)
-    )
+    bound = filter(_needs_free_port, sockets)
     to_bind = {(sock["kind"], sock["local"]) for sock in bound if not sock["local"].endswith(":0")}
-    # A connection is repaired onto its port whoever has that, and onto any IPv6 address (criu/sk-inet.c).
+    # criu restores a connection even if its port is in use, or if this machine lacks its IPv6 address
+    # (criu/sk-inet.c). So only its IPv4 address is checked, by binding port 0.
     connections = [sock for sock in sockets if sock["kind"] == "tcp" and sock.get("remote")]
     local_addresses = {sock["local"].rpartition(":")[0] for sock in connections}
     to_bind |= {("tcp", f"{address}:0") for address in local_addresses if ":" not in address}
     own_ports = {(_port(sock["local"]), _port(sock["remote"])) for sock in connections}
+
     for kind, local in sorted(to_bind):
         address, _, port = local.rpartition(":")
         error = _try_bind(kind, address, int(port))
-        if error == errno.EADDRINUSE and not (kind == "tcp" and _only_lingering(int(port), own_ports)):
+        if error == errno.EADDRINUSE:
+            if kind == "tcp" and _only_lingering(int(port), own_ports):
+                continue  # the restore destroys those sockets (free_port)
             yield Finding(
                 "port-in-use",
                 Severity.REFUSAL,
@@ -54,6 +54,12 @@ def findings(sockets: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
             )
 
 
+def _needs_free_port(sock: Mapping[str, Any]) -> bool:
+    if sock["kind"] == "udp":
+        return True
+    return sock["kind"] == "tcp" and sock["state"] in _UNCONNECTED
+
+
 def _port(endpoint: str) -> int:
     return int(endpoint.rpartition(":")[2])
 
@@ -65,7 +71,10 @@ def free_port(address: str, port: int, own: Collection[tuple[int, int]]) -> None
     :param own: the local and the remote port of each connection of the job.
     """
     if _try_bind("tcp", address, port) == errno.EADDRINUSE:
-        tcp_diag.destroy_closed(one[:4] for one in _only_lingering(port, own))
+        lingering = _only_lingering(port, own)
+        tcp_diag.destroy_closed(
+            (sock.local, sock.local_port, sock.remote, sock.remote_port) for sock in lingering
+        )
 
 
 def _only_lingering(port: int, own: Collection[tuple[int, int]]) -> list[tcp_diag.TcpSocket]:
@@ -75,12 +84,14 @@ def _only_lingering(port: int, own: Collection[tuple[int, int]]) -> list[tcp_dia
     A socket must have delivered everything, unless it is the job's `own`. A killed job's sockets never finish
     if their peer's node is dead, and the restore replaces them.
     """
-    found = tcp_diag.sockets(*tcp_diag.TcpState, port=port) if port else []
-    delivering = (one for one in found if one.state not in _FINISHED)
-    needless = not any(one.inode for one in found) and all(
-        one.state in tcp_diag.DELIVERING and (port, one.remote_port) in own for one in delivering
-    )
-    return found if needless and tcp_diag.can_destroy_time_wait() else []
+    sockets = tcp_diag.sockets(*tcp_diag.TcpState, port=port) if port else []
+    for sock in sockets:
+        if sock.inode:  # a process still has it open
+            return []
+        left_by_job = sock.state in tcp_diag.DELIVERING and (port, sock.remote_port) in own
+        if sock.state not in _FINISHED and not left_by_job:
+            return []
+    return sockets if tcp_diag.can_destroy_time_wait() else []
 
 
 def _try_bind(kind: str, address: str, port: int) -> int:
@@ -103,5 +114,5 @@ def _try_bind(kind: str, address: str, port: int) -> int:
 
 def _holder(kind: str, port: int) -> str:
     """Describe the process that has a port, as far as we can see it."""
-    wanted = {f"socket:[{inode}]" for inode in bound_to(kind, port)}
-    return holders.describe_first(holders.find(wanted.__contains__))
+    targets = {f"socket:[{inode}]" for inode in bound_to(kind, port)}
+    return holders.describe_first(holders.find(lambda target: target in targets))

@@ -30,8 +30,9 @@ from cw_snapshot.snapshot.network.translation import real_addresses
 
 _TCP = 6
 _UDP = 17
-_CLOSE, _LISTEN = 7, 10
-"""The kernel's numbers for the TCP states CLOSE and LISTEN (include/net/tcp_states.h)."""
+# TCP states (include/net/tcp_states.h).
+_CLOSE = 7
+_LISTEN = 10
 CRIU_MARK = 0xC114
 """The SO_MARK of the packets that criu sends itself when it rebuilds a half-closed connection
 (soccr/soccr.h). The nftables rules that drop a job's packets during a restore let these pass.
@@ -65,9 +66,11 @@ class Connection:
 def connections(folder: Path) -> Iterator[Connection]:
     """Yield the TCP connections in criu's images in `folder`."""
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
-        if not entry.HasField("isk") or entry.isk.proto != _TCP or entry.isk.state in (_CLOSE, _LISTEN):
+        if not entry.HasField("isk"):  # not an IPv4 or IPv6 socket
             continue
         sock = entry.isk
+        if sock.proto != _TCP or sock.state in (_CLOSE, _LISTEN):
+            continue
         local = from_words(sock.src_addr)
         remote = from_words(sock.dst_addr)
         if local is not None and remote is not None:
@@ -81,10 +84,20 @@ def table_name(run_id: str) -> str:
     return f"CRIU-{run_id[:_NAME_LENGTH]}"
 
 
+def _endpoints_of(connection: Connection) -> conntrack.Endpoints:
+    return connection.local, connection.local_port, connection.remote, connection.remote_port
+
+
+def _set_element(connection: Connection) -> str:
+    """Return a connection as an element of the table's set `conns4` or `conns6`."""
+    return f"{connection.local} . {connection.local_port} . {connection.remote} . {connection.remote_port}"
+
+
 def rules(name: str, locked: Iterable[Connection]) -> str:
     """Return the nft commands that create or replace the table `name`, which drops all packets of the
     `locked` TCP connections. With no connections, the commands delete the table.
     """
+    # nft fails to delete a table that is not there, so it is added first.
     lines = [f"add table inet {name}", f"delete table inet {name}"]
     distinct = sorted(set(locked), key=str)
     if not distinct:
@@ -96,11 +109,7 @@ def rules(name: str, locked: Iterable[Connection]) -> str:
             f"add rule inet {name} {hook} meta mark {CRIU_MARK:#x} accept",
         ]
     for version, family in ((4, "ip"), (6, "ip6")):
-        ends = [
-            f"{connection.local} . {connection.local_port} . {connection.remote} . {connection.remote_port}"
-            for connection in distinct
-            if connection.local.version == version
-        ]
+        ends = [_set_element(connection) for connection in distinct if connection.local.version == version]
         if not ends:
             continue
         endpoint_type = f"ipv{version}_addr . inet_service"
@@ -137,10 +146,7 @@ def lock(folder: Path, table: str = "") -> None:
         return
     # Only after locking, so that no packet gets them tracked again.
     try:
-        conntrack.forget(
-            (connection.local, connection.local_port, connection.remote, connection.remote_port)
-            for connection in locked
-        )
+        conntrack.forget(map(_endpoints_of, locked))
     except conntrack.ConntrackError as error:
         raise NetworkLockFailedError(why=error) from error
 
@@ -150,7 +156,10 @@ def _free_ports(folder: Path, locked: Iterable[Connection]) -> None:
     own_ports = {(connection.local_port, connection.remote_port) for connection in locked}
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
         sock = entry.isk
-        if sock.proto == _TCP and not sock.dst_port and (bound := from_words(sock.src_addr)):
+        if sock.proto != _TCP or sock.dst_port:
+            continue
+        bound = from_words(sock.src_addr)
+        if bound:
             bound_ports.free_port(str(unmapped(bound)), sock.src_port, own_ports)
 
 
@@ -159,10 +168,7 @@ def _destroy_stale_sockets(locked: Iterable[Connection]) -> None:
     restored. Such sockets are left by a killed job, or by one that kept running after its take or was on this
     node before. If one can't be destroyed, criu reports the clash.
     """
-    tcp_diag.destroy_closed(
-        (connection.local, connection.local_port, connection.remote, connection.remote_port)
-        for connection in locked
-    )
+    tcp_diag.destroy_closed(map(_endpoints_of, locked))
 
 
 def unlock(folder: Path) -> None:
@@ -219,7 +225,10 @@ def _open_ports(folder: Path) -> Iterator[str]:
     """
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
         sock = entry.isk
-        if not sock.src_port or (bound := from_words(sock.src_addr)) is None:
+        if not sock.src_port:
+            continue
+        bound = from_words(sock.src_addr)
+        if bound is None:
             continue
         destination_match = addressed_to(unmapped(bound), v6only=sock.v6only)
         if sock.proto == _UDP:
@@ -232,6 +241,7 @@ def addressed_to(local: Address, *, v6only: bool = False) -> str:
     """Return the nft expression for packets that reach a socket which is bound to this address."""
     if not local.is_unspecified:
         return f"{'ip' if local.version == 4 else 'ip6'} daddr {local}"
+    # A dual-stack socket that is bound to :: gets packets of both versions.
     return f"meta nfproto ipv{local.version}" if local.version == 4 or v6only else ""
 
 
@@ -251,9 +261,7 @@ def exempt(table: str, passing: Iterable[Connection]) -> None:
     """
     lines = []
     for connection in passing:
-        ends = (
-            f"{connection.local} . {connection.local_port} . {connection.remote} . {connection.remote_port}"
-        )
+        ends = _set_element(connection)
         element = f"element inet {table} conns{connection.local.version} {{ {ends} }}\n"
         lines += [f"add {element}", f"delete {element}"]  # nft fails to delete what is not there
     apply("".join(lines))

@@ -23,7 +23,10 @@ def findings(who: str, pid: int, descriptors: Sequence[OpenDescriptor]) -> Itera
     meanwhile.
     """
     for descriptor in descriptors:
-        if descriptor.target.startswith("socket:[") and (why := _obstacle(pid, descriptor.fd)):
+        if not descriptor.target.startswith("socket:["):
+            continue
+        why = _obstacle(pid, descriptor.fd)
+        if why:
             yield Finding(
                 "mptcp",
                 Severity.REFUSAL,
@@ -35,6 +38,7 @@ def findings(who: str, pid: int, descriptors: Sequence[OpenDescriptor]) -> Itera
 
 
 def _obstacle(pid: int, fd: int) -> str:
+    """Return why a socket can't be dumped; empty if it can, or is no Multipath TCP socket."""
     with ExitStack() as stack:
         try:
             # Accepted sockets inherit this name even when they are TCP: only the socket itself can tell.
@@ -51,6 +55,7 @@ def _obstacle_in(fd: int) -> str:
     if _option(fd, socket.SOL_SOCKET, socket.SO_PROTOCOL) != _MPTCP:
         return ""
     listens = _option(fd, socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
+    # The first byte of struct tcp_info is the state.
     if not listens and _option(fd, socket.SOL_TCP, socket.TCP_INFO, size=1) != _TCP_CLOSE:
         return "criu can't dump a Multipath TCP connection"
     ipv6 = _option(fd, socket.SOL_SOCKET, socket.SO_DOMAIN) == socket.AF_INET6

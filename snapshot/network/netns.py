@@ -39,7 +39,8 @@ def network_numbered(inode: int, likely: Iterable[int]) -> Iterator[bool]:
     with ExitStack() as stack:
         namespace = _open_numbered(inode, likely)
         if namespace:
-            stack.enter_context(network_at(PROC / f"self/fd/{stack.enter_context(namespace).fileno()}"))
+            stack.enter_context(namespace)
+            stack.enter_context(network_at(PROC / f"self/fd/{namespace.fileno()}"))
         yield namespace is not None
 
 
@@ -93,12 +94,13 @@ def _addresses(*filters: str) -> dict[str, list[str]]:
         errors="replace",
         check=True,
     )
-    return {
-        interface["ifname"]: found
-        for interface in json.loads(process.stdout or "[]")
-        # ip filters addresses, and leaves an empty one where it left something out.
-        if (found := [info["local"] for info in interface.get("addr_info", []) if "local" in info])
-    }
+    by_interface = {}
+    for interface in json.loads(process.stdout or "[]"):
+        # ip prints an empty object for each address that its filters have left out.
+        local_addresses = [info["local"] for info in interface.get("addr_info", []) if "local" in info]
+        if local_addresses:
+            by_interface[interface["ifname"]] = local_addresses
+    return by_interface
 
 
 def matches_ifname(choice: str, name: str) -> bool:
@@ -106,6 +108,9 @@ def matches_ifname(choice: str, name: str) -> bool:
 
     :param choice: in the syntax of NCCL_SOCKET_IFNAME: `eth,ib`, `^docker`, `=eth0,eth1`.
     """
+    is_negated = choice.startswith("^")
     rest = choice.removeprefix("^")
-    words = tuple(filter(None, rest.removeprefix("=").split(",")))
-    return (name in words if rest.startswith("=") else name.startswith(words)) != choice.startswith("^")
+    is_exact = rest.startswith("=")
+    patterns = tuple(filter(None, rest.removeprefix("=").split(",")))
+    is_listed = name in patterns if is_exact else name.startswith(patterns)
+    return not is_listed if is_negated else is_listed

@@ -1,4 +1,9 @@
-"""Keeps a tree's connections working when their other ends migrate (docs/internals/routes.md)."""
+"""Keeps a tree's connections working when their other ends migrate (docs/internals/routes.md).
+
+An open socket keeps its peer's old address, and nftables translates it. So a connection has two forms: a
+`flow` has the addresses that the socket sees, and a `wire` has those in the packets on the network. To fence
+a connection is to drop its incoming packets while its peer migrates.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +94,7 @@ class TreeRoutes:
                 with _locked(folder):
                     RouteHolder(folder).start()
                     nft.apply(route_rules.probe_rules(f"{RouteHolder(folder).table}-trial"))
-                with suppress(UnavailableError):  # the switch says so
+                with suppress(UnavailableError):  # switch() tries again, and reports the failure
                     self._remembered = TreeAddresses(self._top)
 
     @contextmanager
@@ -117,11 +122,13 @@ class TreeRoutes:
                 return
             with _locked(folder):
                 record = route_records.read(folder)
-                known = {flow.to(wire): flow for flow, wire in record.flows}
-                wires = [Flow(*each) for each in routes["connections"]]
-                fenced = (
-                    (known.get(w) or _as_socket_sees(w), w.remote, routes["moves"][w.remote]) for w in wires
-                )
+                flows_by_wire = {flow.to(wire): flow for flow, wire in record.flows}
+                wires = [Flow(*fields) for fields in routes["connections"]]
+                fenced = []
+                for wire in wires:
+                    flow = flows_by_wire.get(wire) or _as_socket_sees(wire)
+                    new_address = routes["moves"][wire.remote]
+                    fenced.append((flow, wire.remote, new_address))
                 _store(folder, replace(record, fenced=tuple(fenced)))
                 _destroy_closed_twins(wire.to(routes["moves"][wire.remote]) for wire in wires)
 
@@ -143,6 +150,7 @@ class TreeRoutes:
             # fence would clash with a stale NAT entry. So its entry goes first.
             direct = [flow.to(old) for flow, old, new in before.fenced if new == flow.remote]
             _forget([*map(Flow._make, routes["own"]), *direct])
+
             targets = _targets(routes)
             redirects = [list(redirect) for redirect in old_addresses.single_ports(targets)]
             after = switched(before, routes | {"redirects": redirects})
@@ -157,18 +165,20 @@ class TreeRoutes:
                     for redirect in before.redirects
                     if redirect.kind == "tcp"
                 }
+
             all_tcp = not self._switch_remembered(targets, routes)
             if routes["former"] is not None:
                 table = old_addresses.table_name(self.job)
                 old_addresses.update(table, self._former, routes["former"], all_tcp=all_tcp)
-            # NAT is decided at a connection's first SYN, which the source has dropped. One that has been
-            # repeated just now leads to the target already, and must stay tracked.
+
+            # NAT is decided at a connection's first SYN, which the source node has dropped. So the entries
+            # that lead there must go. A SYN that was repeated just now leads to the target node already, and
+            # must stay tracked.
             ports = {port for _, _, port, _ in (*before.redirects, *routes["redirects"])}
             if ports:
                 dialling = tcp_diag.sockets(tcp_diag.TcpState.SYN_SENT)
-                conntrack.forget_leading_to(
-                    routes["moves"], (s[:4] for s in dialling if s.remote_port in ports)
-                )
+                redirected = (_ends_of(sock) for sock in dialling if sock.remote_port in ports)
+                conntrack.forget_leading_to(routes["moves"], redirected)
 
     def _reserve_ports(self, folder: Path, record: RouteRecord) -> None:
         try:
@@ -183,7 +193,9 @@ class TreeRoutes:
         _log.warning("warning: job %s: %s", self.job, note)
 
     def _switch_remembered(self, targets: Mapping[str, str], routes: RouteChanges) -> bool:
-        """Lead the tree's own calls for earlier addresses to the present ones. Return whether that works."""
+        """Make the tree's `bind` and `connect` calls for earlier addresses use the present ones. Return
+        whether this node can do that.
+        """
         entries = entries_for(targets, routes["moves"], set(routes["here"]))
         try:
             self._remembered = self._remembered or TreeAddresses(self._top)
@@ -231,6 +243,10 @@ class TreeRoutes:
                     _store(folder, replace(route_records.read(folder), fenced=()))
 
 
+def _ends_of(sock: tcp_diag.TcpSocket) -> conntrack.Endpoints:
+    return sock.local, sock.local_port, sock.remote, sock.remote_port
+
+
 def _targets(routes: RouteChanges) -> dict[str, str]:
     """Return all of a job's redirections after a migration, in the form of `old_addresses.rules`."""
     ports = {f"{kind} {address} {port}": to for kind, address, port, to in routes["redirects"]}
@@ -250,21 +266,23 @@ def _misleading_replies(
         for redirect in record.redirects
         if redirect.kind == "tcp"
     }
-    found = {}
-    for ends, reply in tracked:
-        flow = Flow("tcp", str(ends[0]), ends[1], str(ends[2]), ends[3])
-        right = leads_to.get((flow.remote, flow.remote_port))
-        if flow.local in record.here and right not in (None, str(reply[0])):
-            found[flow] = reply
+    replies = {}
+    for (local, local_port, remote, remote_port), reply in tracked:
+        flow = Flow("tcp", str(local), local_port, str(remote), remote_port)
+        tracked_target, *_ = reply
+        present_target = leads_to.get((flow.remote, flow.remote_port))
+        if flow.local in record.here and present_target not in (None, str(tracked_target)):
+            replies[flow] = reply
     # An open connection may be another job's, and would break without its entry.
-    return [found[flow] for flow in _closed(found)]
+    return [replies[flow] for flow in _closed(replies)]
 
 
 def _closed(flows: Iterable[Flow]) -> set[Flow]:
     """Return those of the flows that no socket of our network namespace has."""
     closed = set(flows)
     for _ in range(3):  # a listing may skip a socket when others come and go
-        closed = closed and closed - socket_peers.flows()
+        if closed:
+            closed = closed - socket_peers.flows()
     return closed
 
 
@@ -281,10 +299,16 @@ def switched(record: RouteRecord, routes: RouteChanges) -> RouteRecord:
     aliased = {
         (alias.kind, address, alias.port) for alias in aliases for address in (alias.address, alias.to)
     }
+    needed_flows = tuple(
+        (flow, wire)
+        for flow, wire in flows.items()
+        if flow.remote != wire or (flow.kind, wire, flow.remote_port) in aliased
+    )
+    redirects = tuple(redirect for redirect in map(Redirect._make, routes["redirects"]) if redirect.port)
     return RouteRecord(
-        tuple((f, w) for f, w in flows.items() if f.remote != w or (f.kind, w, f.remote_port) in aliased),
+        needed_flows,
         aliases,
-        tuple(one for one in map(Redirect._make, routes["redirects"]) if one.port),
+        redirects,
         tuple(sorted({*record.retired, *routes["retired"]})),
         tuple(routes["here"]),
     )
@@ -303,7 +327,7 @@ def _destroy_closed_twins(wires: Iterable[Flow]) -> None:
     """
     wire_ends = {real_addresses.conntrack_ends(wire) for wire in wires if wire.kind == "tcp"}
     closed = tcp_diag.sockets(*tcp_diag.DELIVERING)
-    tcp_diag.destroy_closed(sock[:4] for sock in closed if sock[:4] in wire_ends)
+    tcp_diag.destroy_closed(ends for ends in map(_ends_of, closed) if ends in wire_ends)
 
 
 def _as_socket_sees(wire: Flow) -> Flow:
@@ -348,9 +372,8 @@ def _locked(folder: Path, how: int = fcntl.LOCK_EX) -> Iterator[None]:
                 os.close(fd)
     except (OSError, nft.NftError, conntrack.ConntrackError) as error:
         # When a tree ends, its holder removes the folder while we use it.
-        if not isinstance(error, ProcessLookupError | FileNotFoundError) or route_records.tree_is_alive(
-            folder
-        ):
+        is_missing = isinstance(error, ProcessLookupError | FileNotFoundError)
+        if not is_missing or route_records.tree_is_alive(folder):
             raise RoutesFailedError(why=error) from error
 
 
@@ -417,6 +440,7 @@ def _maintain_here() -> None:
             with _locked(folder, fcntl.LOCK_EX | fcntl.LOCK_NB):
                 _maintain_one(folder)
         except RoutesFailedError as error:
+            # A folder that another process has locked is just skipped.
             if not isinstance(error.__cause__, BlockingIOError):
                 _log.warning("warning: %s: %s", folder, error.message)
     reserved_ports.release_unused()
@@ -426,7 +450,11 @@ def _maintain_one(folder: Path) -> None:
     holder = RouteHolder(folder)
     record = route_records.read(folder)
     if record.empty or not route_records.tree_is_alive(folder):
-        if not holder.is_running() or (record.empty and (folder / "record").exists()):
+        if not holder.is_running():
+            holder.remove()
+            return
+        # A holder without a record file has been started ahead of a migration, and must stay.
+        if record.empty and (folder / "record").exists():
             holder.remove()
         return
     if _paused(route_records.top_of(folder)):
@@ -435,8 +463,9 @@ def _maintain_one(folder: Path) -> None:
         return
     holder.repair(record)
     closed = _closed(flow for flow, _ in record.flows)
-    # A tree that runs has no migration to wait for: its guard resumed it.
-    needed = replace(record, flows=tuple(each for each in record.flows if each[0] not in closed), fenced=())
+    open_flows = tuple((flow, wire) for flow, wire in record.flows if flow not in closed)
+    # A tree that runs has no migration to wait for: its guard resumed it. So any fence can go.
+    needed = replace(record, flows=open_flows, fenced=())
     if needed != record:
         _store(folder, needed)
 

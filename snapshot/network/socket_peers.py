@@ -23,6 +23,12 @@ _ESTABLISHED = {"01", "04", "05", "08"}
 
 _LISTEN = "0A"
 
+# The columns of /proc/net/tcp and /proc/net/udp.
+_LOCAL = 1
+_REMOTE = 2
+_STATE = 3
+_INODE = 9
+
 
 @dataclass(frozen=True, slots=True)
 class TcpConnection:
@@ -56,9 +62,12 @@ def _tcp_rows(pid: int) -> Iterator[list[str]]:
 def tcp_connections(pid: int) -> Iterator[TcpConnection]:
     """Yield the live TCP connections of a process's network namespace."""
     for words in _tcp_rows(pid):
-        if words[3] in _ESTABLISHED:
+        if words[_STATE] in _ESTABLISHED:
             yield TcpConnection(
-                _address(words[1]), _address(words[2]), int(words[9]), queues.is_idle_row(words)
+                _address(words[_LOCAL]),
+                _address(words[_REMOTE]),
+                int(words[_INODE]),
+                queues.is_idle_row(words),
             )
 
 
@@ -70,7 +79,10 @@ def flows() -> set[Flow]:
     for name in ("tcp", "tcp6", "udp", "udp6"):
         with suppress(FileNotFoundError):  # no IPv6
             rows = socket_rows("thread-self", name)
-            all_flows.update(Flow(name[:3], *_address(words[1]), *_address(words[2])) for words in rows)
+            kind = name.removesuffix("6")
+            all_flows.update(
+                Flow(kind, *_address(words[_LOCAL]), *_address(words[_REMOTE])) for words in rows
+            )
     return all_flows
 
 
@@ -81,15 +93,27 @@ def bound_to(kind: str, port: int) -> Iterator[int]:
     for name in (kind, f"{kind}6"):
         with suppress(FileNotFoundError):  # no IPv6
             rows = socket_rows("thread-self", name)
-            yield from (int(words[9]) for words in rows if _address(words[1])[1] == port)
+            for words in rows:
+                _, local_port = _address(words[_LOCAL])
+                if local_port == port:
+                    yield int(words[_INODE])
 
 
 def listening_addresses(pid: int) -> list[str]:
     """Return the local address of each TCP listener that a process holds."""
     open_targets = {descriptor.target for descriptor in descriptors(pid)}
-    return [
-        _address(w[1])[0] for w in _tcp_rows(pid) if w[3] == _LISTEN and f"socket:[{w[9]}]" in open_targets
-    ]
+    addresses = []
+    for words in _tcp_rows(pid):
+        if words[_STATE] == _LISTEN and f"socket:[{words[_INODE]}]" in open_targets:
+            address, _ = _address(words[_LOCAL])
+            addresses.append(address)
+    return addresses
+
+
+def _with_real_remote(connection: TcpConnection, resolver: AddressResolver) -> TcpConnection:
+    real_address = resolver.remote(Flow("tcp", *connection.local, *connection.remote))
+    _, remote_port = connection.remote
+    return replace(connection, remote=(real_address, remote_port))
 
 
 def tcp_to_outside(pid: int, ours: Collection[int]) -> list[TcpConnection]:
@@ -99,17 +123,8 @@ def tcp_to_outside(pid: int, ours: Collection[int]) -> list[TcpConnection]:
     connections = list(tcp_connections(pid))
     resolver = AddressResolver(pid)
     if resolver.translates:
-        connections = [
-            replace(
-                connection,
-                remote=(
-                    resolver.remote(Flow("tcp", *connection.local, *connection.remote)),
-                    connection.remote[1],
-                ),
-            )
-            for connection in connections
-        ]
-    # One that nobody has accepted yet has no inode.
+        connections = [_with_real_remote(connection, resolver) for connection in connections]
+    # A connection that nobody has accepted yet has no inode.
     inside = {
         (connection.local, connection.remote)
         for connection in connections
@@ -141,5 +156,6 @@ _ACCEPTS = 0x10000
 def unix_listeners(pid: int) -> set[str]:
     """Return the names at which unix sockets listen in a process's network namespace."""
     lines = os.fsdecode((PROC / str(pid) / "net" / "unix").read_bytes()).split("\n")[1:]
+    # The columns are Num, RefCount, Protocol, Flags, Type, St, Inode and, for a bound socket, Path.
     rows = (line.split(maxsplit=7) for line in lines)
     return {words[7] for words in rows if len(words) == 8 and int(words[3], 16) & _ACCEPTS}

@@ -59,4 +59,5 @@ def _counters_of(local: str, remote: str) -> tuple[int, ...]:
     if local_host == remote_host or local_host.startswith("127."):
         return ()
     port = min(int(local_port), int(remote_port))
+    # Each hexadecimal digit of the port selects one counter from its own group of 16.
     return port & 15, 16 + (port >> 4 & 15), 32 + (port >> 8 & 15), 48 + (port >> 12)

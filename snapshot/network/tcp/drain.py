@@ -42,7 +42,7 @@ class AcceptQueueDrain:
     """
 
     def __init__(self, kind: str, name: str, limit: timedelta, *, alone: bool) -> None:
-        self._table = kind and lock.operation_table(kind, name)
+        self._table = lock.operation_table(kind, name) if kind else ""
         self._limit = limit
         self._alone = alone
         self._namespace: BinaryIO | None = None
@@ -87,20 +87,32 @@ class AcceptQueueDrain:
         )
         if listeners:
             self._announce(self._table)
-            self._listeners, self._blocked_since = {one.inode for one in listeners}, time.monotonic()
+            self._listeners = {listener.inode for listener in listeners}
+            self._blocked_since = time.monotonic()
             lock.apply(rules(self._table, listeners, 2 * self._limit, alone=self._alone))
         return listeners
+
+    def _count_waiting(self, ports: set[int]) -> int:
+        """Count the connections at these ports that no descriptor holds, and that a dump might lose."""
+        count = 0
+        for end in in_transit.find(self._listeners):
+            if end.local_port not in ports or end.empty:
+                continue
+            # If the tree is the whole job, a client on another machine is not the job's.
+            if end.within_node or not self._alone:
+                count += 1
+        return count
 
     def _wait(self, ports: set[int]) -> None:
         fewest = None
         stalled_at = 0.0
         deadline = time.monotonic() + self._limit.total_seconds() / 3
-        while left := sum(
-            one.local_port in ports and not one.empty and (one.within_node or not self._alone)
-            for one in in_transit.find(self._listeners)
-        ):
-            if fewest is None or left < fewest:
-                fewest = left
+        while True:
+            waiting = self._count_waiting(ports)
+            if not waiting:
+                return
+            if fewest is None or waiting < fewest:
+                fewest = waiting
                 stalled_at = time.monotonic() + _STALL_TIMEOUT.total_seconds()
             if time.monotonic() > min(stalled_at, deadline):
                 return  # it matters only if the other end is the job's, which the dump will show
@@ -120,11 +132,12 @@ class AcceptQueueDrain:
             return
         listeners = {sock.ino for sock in sockets if sock.state == TcpState.LISTEN}
         with self._network():
-            expires = time.monotonic() - self._blocked_since > self._limit.total_seconds()
-            if not self._alone and (expires or not listeners <= self._listeners):
-                self._block_new_connections(
-                    listeners
-                )  # until the other trees are locked too, they may connect
+            # Until the other trees are locked too, they may connect. So the table must last, and must cover
+            # the listeners that were opened since it was made.
+            expires_soon = time.monotonic() - self._blocked_since > self._limit.total_seconds()
+            needs_renewal = expires_soon or not listeners <= self._listeners
+            if needs_renewal and not self._alone:
+                self._block_new_connections(listeners)
             unheld = in_transit.find(listeners)
             self._receivers = in_transit.receiving(sockets)
             if unheld:
@@ -158,7 +171,8 @@ class AcceptQueueDrain:
                         with self._network():
                             lock.release(self._table)
                 finally:
-                    self._namespace, self._listeners = None, set()
+                    self._namespace = None
+                    self._listeners = set()
 
 
 def rules(table: str, listeners: Iterable[TcpSocket], lifetime: timedelta, *, alone: bool) -> str:
@@ -206,7 +220,7 @@ def _socket_inodes(tree: Tree) -> Iterator[int]:
                 with suppress(FileNotFoundError):
                     target = os.readlink(f"{folder}/{fd}")
                     if target.startswith("socket:["):
-                        yield int(target[8:-1])
+                        yield int(target.removeprefix("socket:[").removesuffix("]"))
 
 
 def _on_the_wire(ends: Collection[InTransitEnd], folder: Path, root_pid: int) -> list[InTransitEnd]:
@@ -226,10 +240,12 @@ def _on_the_wire(ends: Collection[InTransitEnd], folder: Path, root_pid: int) ->
         for connection in lock.connections(folder)
         if (connection.local_port, connection.remote_port) in ports
     ]
-    return in_transit.without_stale(
-        (end._replace(remote=_real_remote(resolver, Flow("tcp", *end[:4]))) for end in ends),
-        {flow.to(_real_remote(resolver, flow)) for flow in same_ports},
-    )
+    held_flows = {flow.to(_real_remote(resolver, flow)) for flow in same_ports}
+    real_ends = []
+    for end in ends:
+        flow = Flow("tcp", end.local, end.local_port, end.remote, end.remote_port)
+        real_ends.append(end._replace(remote=_real_remote(resolver, flow)))
+    return in_transit.without_stale(real_ends, held_flows)
 
 
 def _real_remote(resolver: real_addresses.AddressResolver, flow: Flow) -> str:

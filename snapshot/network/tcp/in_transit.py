@@ -96,26 +96,35 @@ def find(listeners: Collection[int]) -> list[InTransitEnd]:
     # In this order no connection slips through: it goes from SYN_RECV to the queue.
     candidates = tcp_diag.sockets(TcpState.SYN_RECV, *DELIVERING)
     our_listeners = [sock for sock in tcp_diag.sockets(TcpState.LISTEN) if sock.inode in listeners]
+    # A listener's `unread` is the length of its accept queue.
     for port in {listener.local_port for listener in our_listeners if listener.unread}:
         candidates += tcp_diag.sockets(TcpState.ESTABLISHED, TcpState.CLOSE_WAIT, port=port)
-    return [
-        _from_socket(one)
-        for one in candidates
-        if not one.inode
-        and (one.state in DELIVERING or any(_belongs_to_listener(at, one) for at in our_listeners))
-    ]
+
+    ends = []
+    for sock in candidates:
+        if sock.inode:  # a descriptor holds it
+            continue
+        if sock.state in DELIVERING or any(
+            _belongs_to_listener(listener, sock) for listener in our_listeners
+        ):
+            ends.append(_from_socket(sock))
+    return ends
 
 
 def _belongs_to_listener(listener: TcpSocket, sock: TcpSocket) -> bool:
     if listener.local.is_unspecified:
+        # A listener on :: may accept IPv4 connections too.
         return listener.local_port == sock.local_port and listener.local.version >= sock.local.version
-    return listener[:2] == sock[:2]
+    return listener.local == sock.local and listener.local_port == sock.local_port
 
 
 def _from_socket(sock: TcpSocket) -> InTransitEnd:
     queued = sock.state not in DELIVERING
     complete = sock.state == TcpState.CLOSE_WAIT
-    empty = complete and sock.unread <= 1 if queued else sock.unacknowledged <= 1
+    # A FIN counts as one byte.
+    only_fin_to_read = complete and sock.unread <= 1
+    only_fin_to_deliver = sock.unacknowledged <= 1
+    empty = only_fin_to_read if queued else only_fin_to_deliver
     return InTransitEnd(
         str(sock.local), sock.local_port, str(sock.remote), sock.remote_port, queued, complete, empty
     )
@@ -143,7 +152,11 @@ def without_stale(unheld: Iterable[InTransitEnd], held: Collection[Flow]) -> lis
 
     Both arguments have the remote addresses to which packets really go.
     """
-    return [end for end in unheld if end.queued or Flow("tcp", *end[:4]) not in held]
+    return [
+        end
+        for end in unheld
+        if end.queued or Flow("tcp", end.local, end.local_port, end.remote, end.remote_port) not in held
+    ]
 
 
 def sent_to(unheld: Iterable[InTransitEnd], addresses: Collection[str]) -> list[InTransitEnd]:

@@ -27,8 +27,8 @@ def reset(table: str, pids: Iterable[int], ends: Iterable[Sequence[Any]]) -> Non
     :param ends: the local address and port, and the remote address and port, of each connection.
     """
     to_reset = {_connection(*fields) for fields in ends}
-    # In both directions. A peer that lacks our last bytes answers a reset with an ACK, and accepts only the
-    # reset that answers this (RFC 5961).
+    # Packets must pass in both directions. A peer that lacks our last bytes answers a reset with an ACK, and
+    # accepts only the reset that answers this ACK (RFC 5961).
     lock.exempt(table, to_reset)
 
     def abort(borrowed: socket.socket) -> None:
@@ -36,7 +36,9 @@ def reset(table: str, pids: Iterable[int], ends: Iterable[Sequence[Any]]) -> Non
         is_ip = borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_DOMAIN) in (socket.AF_INET, socket.AF_INET6)
         if not (is_tcp and is_ip):
             return
-        if _connection(*borrowed.getsockname()[:2], *borrowed.getpeername()[:2]) in to_reset:
+        local, local_port, *_ = borrowed.getsockname()
+        remote, remote_port, *_ = borrowed.getpeername()
+        if _connection(local, local_port, remote, remote_port) in to_reset:
             LIBC.connect(borrowed.fileno(), _NO_ADDRESS, len(_NO_ADDRESS))
 
     abortive_close.for_each_socket(pids, abort)

@@ -22,6 +22,7 @@ from cw_snapshot.snapshot.network.tcp.in_transit import PortPair
 from cw_snapshot.snapshot.network.translation.real_addresses import flow_of
 
 _TCP_HEADER = struct.Struct("!HHIIBBHHH")
+"""Source port, target port, sequence, acknowledgement, length, flags, window, checksum and urgent pointer."""
 _RST = 0x04
 _HOPS = 64
 
@@ -48,12 +49,14 @@ def reset(folder: Path, connections: Collection[PortPair]) -> Iterator[str]:
     # Late: a coordinator needs only `external_connections`, and starts sooner without this.
     from cw_snapshot.snapshot.network import lock
 
-    for sock in in_transit.tcp_sockets_in_images(folder) if connections else ():
+    if not connections:
+        return
+    for sock in in_transit.tcp_sockets_in_images(folder):
         local = from_words(sock.src_addr)
         remote = from_words(sock.dst_addr)
-        if not (
-            local and remote and sock.state in RECEIVING and (sock.src_port, sock.dst_port) in connections
-        ):
+        if not (local and remote):
+            continue
+        if sock.state not in RECEIVING or (sock.src_port, sock.dst_port) not in connections:
             continue
         stream = images.head(folder / f"tcp-stream-{sock.ino:x}.img", "tcp_stream", "tcp_stream_entry")
         job_address = unmapped(local)
@@ -61,11 +64,10 @@ def reset(folder: Path, connections: Collection[PortPair]) -> Iterator[str]:
         try:
             family = socket.AF_INET if job_address.version == 4 else socket.AF_INET6
             with socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW) as raw:
+                # With this mark the packet passes the table that drops the connection's other packets.
                 raw.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, lock.CRIU_MARK)
-                raw.sendto(
-                    _packet(peer_address, sock.dst_port, job_address, sock.src_port, stream.inq_seq),
-                    (str(job_address), 0),
-                )
+                packet = _packet(peer_address, sock.dst_port, job_address, sock.src_port, stream.inq_seq)
+                raw.sendto(packet, (str(job_address), 0))
         except OSError as error:
             yield f"the connection to {peer_address}:{sock.dst_port} is lost, but could not be reset: {error}"
 
@@ -79,12 +81,15 @@ def _packet(source: Address, sport: int, target: Address, dport: int, sequence: 
     tcp = socket.IPPROTO_TCP
 
     def segment(checksum: int) -> bytes:
+        # The header's length is in 32-bit words, in the upper half of its byte.
         return _TCP_HEADER.pack(sport, dport, sequence, 0, size // 4 << 4, _RST, 0, checksum, 0)
 
     # 2^16 is 1 modulo 0xffff, so this is the ones' complement sum of the 16-bit words.
     checksum = -(int.from_bytes(addresses + segment(0), "big") + tcp + size) % 0xFFFF
     if source.version == 4:
+        # Version 4 with a header of 20 bytes, the total length, the time to live, the protocol.
         header = struct.pack("!BxH4xBB2x", 0x45, 20 + size, _HOPS, tcp)
     else:
+        # Version 6, the payload's length, the next header, the hop limit.
         header = struct.pack("!B3xHBB", 0x60, size, tcp, _HOPS)
     return header + addresses + segment(checksum)

@@ -31,12 +31,26 @@ _IPV4_PREFIX = bytes(10) + b"\xff\xff"
 _NESTED_NAMESPACES = 4
 """How many pid namespaces are tried from the caller's upwards, since a job may start sandboxes."""
 _NANOSECONDS_PER_TICK = 10_000_000
-_LOOK_UP, _CURRENT_TASK, _READ_KERNEL = 1, 35, 113
-"""The numbers of the helpers bpf_map_lookup_elem, bpf_get_current_task and bpf_probe_read_kernel."""
-_CALL_IPV4, _CALL_IPV6, _CALL_PORT, _CALL_TYPE = 4, 8, 24, 32
-"""Offsets in `struct bpf_sock_addr`."""
-_INODE, _TICKS, _ADDRESS, _PORT, _KIND, _SCRATCH = -32, -28, -24, -8, -4, -40
-"""Offsets on the program's stack: the fields of KEY, and room for one pointer."""
+
+# The numbers of the helpers bpf_map_lookup_elem, bpf_get_current_task and bpf_probe_read_kernel.
+_LOOK_UP = 1
+_CURRENT_TASK = 35
+_READ_KERNEL = 113
+
+# Offsets in `struct bpf_sock_addr`.
+_CALL_IPV4 = 4
+_CALL_IPV6 = 8
+_CALL_PORT = 24
+_CALL_TYPE = 32
+
+# Offsets on the program's stack: the fields of KEY, and room for one pointer.
+_INODE = -32
+_TICKS = -28
+_ADDRESS = -24
+_PORT = -8
+_KIND = -4
+_SCRATCH = -40
+
 _ALLOW = 1
 
 
@@ -87,6 +101,7 @@ def assemble(hook: CgroupHook, table: int, offsets: KernelOffsets) -> bytes:
         code.call(_READ_KERNEL)
 
     def follow(to: int, base: int, offset: int) -> None:
+        """Load 8 bytes of kernel memory, usually a pointer, into a register."""
         read(_SCRATCH, 8, base, offset)
         code.load64(to, FRAME, _SCRATCH)
 
@@ -100,12 +115,16 @@ def assemble(hook: CgroupHook, table: int, offsets: KernelOffsets) -> bytes:
     if connects:  # answers to UDP would come from an address that the job has not asked
         code.load32(R0, call, _CALL_TYPE)
         code.jump_unless_equal(R0, socket.SOCK_STREAM, "unchanged")
+
+    # Fill in the key's address and kind. An IPv6 address overwrites the prefix.
     for index, word in enumerate(struct.unpack("=3i", _IPV4_PREFIX)):
         code.store32_value(FRAME, _ADDRESS + 4 * index, word)
     for in_call, in_table in words:
         code.load32(R0, call, in_call)
         code.store32(FRAME, _ADDRESS + in_table, R0)
     code.store32_value(FRAME, _KIND, CONNECT if connects else BIND)
+
+    # Look the key up for the caller's pid namespace, and then for those above it.
     code.call(_CURRENT_TASK)
     follow(namespace, R0, offsets.task_namespaces)
     follow(namespace, namespace, offsets.pid_namespace)
@@ -116,6 +135,7 @@ def assemble(hook: CgroupHook, table: int, offsets: KernelOffsets) -> bytes:
         follow(R8, R8, offsets.start_time)
         code.divide(R8, _NANOSECONDS_PER_TICK)
         code.store32(FRAME, _TICKS, R8)
+        # An entry for this very port comes before the one for any port.
         if connects:
             code.load32(R0, call, _CALL_PORT)
             code.store32(FRAME, _PORT, R0)
@@ -124,6 +144,8 @@ def assemble(hook: CgroupHook, table: int, offsets: KernelOffsets) -> bytes:
         look_up()
         follow(namespace, namespace, offsets.parent)
     code.jump("unchanged")
+
+    # R0 points to the entry's value. Copy its address into the call.
     code.label("found")
     for in_call, in_table in words:
         code.load32(R1, R0, in_table)

@@ -109,6 +109,7 @@ def rules(
         wanted = _whole_addresses(targets, version)
         before = _whole_addresses(present or {}, version)
         port_redirects = [port for port in ports if port.port and (":" in port.address) == (version == 6)]
+        # Update the existing table if it has a map and keeps one. Otherwise start anew.
         if before and wanted:
             lines += [f"flush chain {table} {chain}" for chain in _CHAINS]
             lines += _element_changes(table, before, wanted)
@@ -152,6 +153,7 @@ def _element_changes(table: str, before: Mapping[str, str], wanted: Mapping[str,
     """Return the commands that turn one map into another. Each tree of a node applies them, so they also
     work on their own result.
     """
+    # nft fails to delete an element that is not there, so those that are to go are added first.
     lines = _additions(table, {old: new for old, new in before.items() if old not in wanted})
     stale = ", ".join(old for old, new in before.items() if wanted.get(old) != new)
     if stale:
@@ -216,7 +218,8 @@ def install(name: str, targets: Mapping[str, str], *, all_tcp: bool = True) -> N
     """
     try:
         nft.apply(rules(name, targets, all_tcp=all_tcp))
-        conntrack.forget_datagrams({(w[1], int(w[2])) for w in map(str.split, targets) if w[0] == "udp"})
+        udp_targets = (words for words in map(str.split, targets) if words[0] == "udp")
+        conntrack.forget_datagrams({(address, int(port)) for _, address, port in udp_targets})
     except (nft.NftError, conntrack.ConntrackError) as error:
         raise TranslationFailedError(why=error) from error
 
@@ -233,12 +236,25 @@ def reset(name: str, targets: Mapping[str, str], *, all_tcp: bool = True) -> Non
     install(name, targets, all_tcp=all_tcp)
     if before:
         with suppress(conntrack.ConntrackError):  # only a rare connection is at stake
-            conntrack.forget(
-                ends
-                for ends, (real, *_) in conntrack.flows(socket.IPPROTO_TCP)
-                if (dialled := str(ends[2]), str(real)) in before
-                and targets.get(f"tcp {dialled} {ends[3]}", targets.get(dialled)) != str(real)
-            )
+            conntrack.forget(_no_longer_redirected(conntrack.flows(socket.IPPROTO_TCP), before, targets))
+
+
+def _no_longer_redirected(
+    tracked: Iterable[tuple[conntrack.Endpoints, conntrack.Endpoints]],
+    before: set[tuple[str, str]],
+    targets: Mapping[str, str],
+) -> Iterator[conntrack.Endpoints]:
+    """Yield the connections that the old table has led to another address than `targets` would.
+
+    :param before: each address that the old table redirected, and where to.
+    """
+    for ends, (reply_source, *_) in tracked:
+        _, _, remote, port = ends
+        dialled = str(remote)
+        reached = str(reply_source)
+        new_target = targets.get(f"tcp {dialled} {port}", targets.get(dialled))
+        if (dialled, reached) in before and new_target != reached:
+            yield ends
 
 
 def remove(name: str) -> None:

@@ -62,7 +62,8 @@ def across_nat(flow: Flow, *, incoming: bool = False) -> Flow:
             ends = conntrack.reverse(conntrack.reply_endpoints(_PROTOCOLS[flow.kind], conntrack_ends(flow)))
     except conntrack.ConntrackError as error:
         raise UntraceableConnectionError(flow=flow, why=error) from error
-    return Flow(flow.kind, str(ends[0]), ends[1], str(ends[2]), ends[3])
+    local, local_port, remote, remote_port = ends
+    return Flow(flow.kind, str(local), local_port, str(remote), remote_port)
 
 
 class AddressResolver:
@@ -81,7 +82,7 @@ class AddressResolver:
         packets.
         """
         self._flows = dict(record.flows)
-        self._aliases = {alias[:3]: alias.to for alias in record.aliases}
+        self._aliases = {(alias.kind, alias.address, alias.port): alias.to for alias in record.aliases}
 
     def remote(self, flow: Flow) -> str:
         """Return the address to which a socket's packets really go, after the nftables rules that redirect a
@@ -115,7 +116,10 @@ def resolved(sockets: Iterable[Mapping[str, Any]], root_pid: int) -> list[dict[s
     resolver = AddressResolver(root_pid)
     summaries = [dict(summary) for summary in sockets]
     for summary in summaries:
-        if summary["kind"] in _PROTOCOLS and (flow := flow_of(summary)).remote_port:
+        if summary["kind"] not in _PROTOCOLS:
+            continue
+        flow = flow_of(summary)
+        if flow.remote_port:
             summary["remote"] = f"{resolver.remote(flow)}:{flow.remote_port}"
     return summaries
 
@@ -143,7 +147,8 @@ def rewrite_to_real(folder: Path, root_pid: int) -> list[dict[str, Any]]:
     for sock in (entry.isk for entry in entries if entry.HasField("isk")):
         local = from_words(sock.src_addr)
         remote = from_words(sock.dst_addr)
-        if local is None or (kind := _KINDS.get(sock.proto)) is None:
+        kind = _KINDS.get(sock.proto)
+        if local is None or kind is None:
             continue
         state = _TCP_STATES.get(sock.state, str(sock.state)) if kind == "tcp" else ""
         summary: dict[str, Any] = {"kind": kind, "state": state, "remote": ""}
@@ -154,9 +159,9 @@ def rewrite_to_real(folder: Path, root_pid: int) -> list[dict[str, Any]]:
             real_remote = resolver.remote(flow)
             summary["remote"] = f"{real_remote}:{sock.dst_port}"
             if real_remote != flow.remote:
-                sock.dst_addr[:] = to_words(
-                    ip_address(real_remote if unmapped(remote) == remote else f"::ffff:{real_remote}")
-                )
+                is_ipv4_mapped = unmapped(remote) != remote
+                new_remote = ip_address(f"::ffff:{real_remote}" if is_ipv4_mapped else real_remote)
+                sock.dst_addr[:] = to_words(new_remote)
                 changed = True
         summaries.append(summary)
     if changed:

@@ -64,7 +64,7 @@ def _whole_addresses(targets: Mapping[str, str]) -> dict[str, str]:
 
 
 def entries_for(targets: Mapping[str, str], own: Mapping[str, str], here: Collection[str]) -> _Entries:
-    """Return what a tree's calls need. Pure.
+    """Return the entries of the BPF table for one tree's `connect` and `bind` calls. Pure.
 
     :param targets: the new address for each `ADDRESS`, or `KIND ADDRESS PORT`. Port 0 is any other.
     :param own: the new address for each of the tree's own last ones.
@@ -78,15 +78,19 @@ def entries_for(targets: Mapping[str, str], own: Mapping[str, str], here: Collec
             _, old, port = target.split()
             ports.append((old, int(port)))
             by_port_targets[old] = new
+
     entries = {
         (packed(old), 0, CONNECT): packed(new) for old, new in whole_addresses.items() if old not in here
     }
-    # nftables redirects such a port, and maybe to another tree than the rest of its address.
+    # nftables redirects such a port, and maybe to another tree than the rest of its address. So the program
+    # must leave it alone, and its entry maps the address to itself.
     entries |= {(packed(old), port, CONNECT): packed(old) for old, port in ports if old in whole_addresses}
-    bound = {
-        old: new for one in (by_port_targets, whole_addresses, own) for old, new in one.items() if new in here
-    }
-    return entries | {(packed(old), 0, BIND): packed(new) for old, new in bound.items() if old not in here}
+
+    # The tree may bind an old address that now leads to its own node. Later mappings take precedence.
+    bindable: dict[str, str] = {}
+    for mapping in (by_port_targets, whole_addresses, own):
+        bindable |= {old: new for old, new in mapping.items() if new in here}
+    return entries | {(packed(old), 0, BIND): packed(new) for old, new in bindable.items() if old not in here}
 
 
 class TreeAddresses:
@@ -110,7 +114,8 @@ class TreeAddresses:
                 for key, value in _remove_ended(table):
                     inode, ticks, address, port, kind = KEY.unpack(key)
                     if (inode, ticks) == self._identity and kind != _PRESENT:
-                        self._entries[address, int.from_bytes(port), kind] = VALUE.unpack(value)[0]
+                        new_address, _, _ = VALUE.unpack(value)
+                        self._entries[address, int.from_bytes(port), kind] = new_address
                 self._put(table, (bytes(16), 0, _PRESENT), bytes(16))
 
     def update(self, entries: _Entries, *, keep_bound: bool = False) -> None:
@@ -119,7 +124,9 @@ class TreeAddresses:
         :param keep_bound: the tree has not moved, so the addresses that it may bind stay.
         """
         if keep_bound:
-            entries = entries | {key: to for key, to in self._entries.items() if key[2] == BIND}
+            entries = entries | {
+                (old, port, kind): new for (old, port, kind), new in self._entries.items() if kind == BIND
+            }
         with _as_unavailable(), _locked_root() as root, ExitStack() as stack:
             table = _open_table(root, stack)
             if table is None:
@@ -163,8 +170,8 @@ def _remove_ended(table: int) -> list[tuple[bytes, bytes]]:
     is_alive_by_tree = dict[tuple[int, int, int], bool]()
     live_entries = []
     for key, value in entries:
-        ticks = KEY.unpack(key)[1]
-        (_, init, namespace) = VALUE.unpack(value)
+        _, ticks, *_ = KEY.unpack(key)
+        _, init, namespace = VALUE.unpack(value)
         tree = (namespace, init, ticks)
         if tree not in is_alive_by_tree:
             is_alive_by_tree[tree] = (
@@ -195,7 +202,9 @@ def _is_alive(pid: int, ticks: int) -> bool:
 
 
 def _check_own_clock() -> None:
-    """/proc shifts start times by the reader's time namespace, and the program would then match nothing."""
+    """Refuse to work in a time namespace. /proc shifts start times by the reader's time offset, so the BPF
+    program would match none of our entries.
+    """
     with suppress(FileNotFoundError):
         words = (procfs.PROC / "self/timens_offsets").read_text().split()
         if any(word.lstrip("-").isdigit() and int(word) for word in words):
@@ -203,14 +212,21 @@ def _check_own_clock() -> None:
 
 
 def _our_programs(root: int) -> dict[CgroupHook, calls.AttachedProgram]:
-    return {hook: one for hook in CgroupHook for one in calls.attached(root, hook) if one.name == NAME}
+    programs = {}
+    for hook in CgroupHook:
+        for program in calls.attached(root, hook):
+            if program.name == NAME:
+                programs[hook] = program
+    return programs
 
 
 def _open_table(root: int, stack: ExitStack) -> int | None:
     programs = _our_programs(root)
     if not programs:
         return None
-    stack.callback(os.close, table := calls.open_map(next(iter(programs.values())).first_map))
+    any_program = next(iter(programs.values()))  # they all share one table
+    table = calls.open_map(any_program.first_map)
+    stack.callback(os.close, table)
     return table
 
 
@@ -218,7 +234,8 @@ def _attach(root: int, stack: ExitStack) -> int:
     """Return the table, and attach the programs that are missing. Somebody may have been killed halfway."""
     table = _open_table(root, stack)
     if table is None:
-        stack.callback(os.close, table := calls.create_map(NAME, KEY.size, VALUE.size, _MOST_ENTRIES))
+        table = calls.create_map(NAME, KEY.size, VALUE.size, _MOST_ENTRIES)
+        stack.callback(os.close, table)
     missing = set(CgroupHook) - _our_programs(root).keys()
     if missing:
         offsets = address_program.KernelOffsets.of(KernelTypes(KERNEL_TYPES.read_bytes()))
@@ -231,9 +248,11 @@ def _attach(root: int, stack: ExitStack) -> int:
 def _locked_root() -> Iterator[int]:
     """Yield a descriptor of the node's root cgroup, while no other process changes our programs or table."""
     with ExitStack() as stack:
-        stack.callback(os.close, lock := os.open(_LOCK, os.O_RDWR | os.O_CREAT, 0o600))
+        lock = os.open(_LOCK, os.O_RDWR | os.O_CREAT, 0o600)
+        stack.callback(os.close, lock)
         fcntl.flock(lock, fcntl.LOCK_EX)
-        stack.callback(os.close, root := os.open(_root_cgroup(), os.O_RDONLY | os.O_DIRECTORY))
+        root = os.open(_root_cgroup(), os.O_RDONLY | os.O_DIRECTORY)
+        stack.callback(os.close, root)
         yield root
 
 
@@ -241,7 +260,9 @@ def _root_cgroup() -> Path:
     """Return the root of cgroup version 2. It may be mounted only for pid 1, as on a lab's node."""
     for pid in ("self", "1"):
         mounted = cgroups.hierarchies(os.fsdecode((procfs.PROC / pid / "mountinfo").read_bytes()))
-        for hierarchy in (one for one in mounted if one.version == 2):
+        for hierarchy in mounted:
+            if hierarchy.version != 2:
+                continue
             folder = procfs.PROC / pid / "root" / hierarchy.mount.relative_to("/")
             # Every cgroup but the root has a type, also one that a cgroup namespace shows as its root.
             if (folder / "cgroup.procs").exists() and not (folder / "cgroup.type").exists():

@@ -40,7 +40,7 @@ class RouteHolder:
         with socket.socket(socket.AF_UNIX) as client:
             client.setblocking(False)
             try:
-                with suppress(BlockingIOError):
+                with suppress(BlockingIOError):  # its queue is full, so it listens
                     client.connect(str(self._socket))
             except (FileNotFoundError, ConnectionError):
                 return False
@@ -85,8 +85,9 @@ class RouteHolder:
         # One at a time: a packet can slip between the old and new chains of a table that is replaced.
         if not self._send(route_rules.rules(self._owned, record, owned=True)):
             self._send(f"delete table inet {self._owned}\n")
-        if not self._send(plain := route_rules.rules(self.table, record)):
-            nft.apply(plain)
+        plain_rules = route_rules.rules(self.table, record)
+        if not self._send(plain_rules):
+            nft.apply(plain_rules)
 
     def repair(self, record: RouteRecord) -> None:
         """Restart cw-routes, the process that owns one of the tree's two equal nftables tables, if it was
@@ -104,5 +105,5 @@ class RouteHolder:
         """
         self.install(RouteRecord())
         reserved_ports.release_unused()
-        self._send("")
+        self._send("")  # an empty request ends cw-routes
         shutil.rmtree(self._folder, ignore_errors=True)

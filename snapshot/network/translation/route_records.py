@@ -86,7 +86,7 @@ class RouteRecord:
     @property
     def empty(self) -> bool:
         """Whether the tree has nothing to translate or block, and so needs no nftables table."""
-        return not (self.flows or self.aliases or self.redirects or self.retired or self.fenced)
+        return not any((self.flows, self.aliases, self.redirects, self.retired, self.fenced))
 
     def to_json(self) -> dict[str, Any]:
         return {"version": 1, **{part.name: getattr(self, part.name) for part in fields(self)}}

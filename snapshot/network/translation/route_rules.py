@@ -17,10 +17,13 @@ from collections.abc import Iterable, Mapping
 from cw_snapshot.snapshot.network.translation import old_addresses
 from cw_snapshot.snapshot.network.translation.route_records import Flow, Redirect, RouteRecord
 
+# We use the upper 12 bits of a packet's mark.
 _DONE = "0xc7600000"
+"""The mark of a packet that has been translated."""
 _LATE = "0xc7700000"
+"""The mark of a packet whose source address is to be translated after routing."""
 _MARK_IS = "meta mark & 0xfff00000 =="
-_SKIP_MARKED = f"meta mark & 0xffe00000 == {_DONE} accept"
+_SKIP_MARKED = f"meta mark & 0xffe00000 == {_DONE} accept"  # this mask matches _LATE too
 _CLEAR = "meta mark set meta mark & 0x000fffff"
 _CHAINS = {
     "untrack": ("filter hook output priority -310", ""),
@@ -39,6 +42,10 @@ and the rule that it begins with ("" if none).
 
 _Key = tuple[str | int, ...]
 """The key of an nft set or map: addresses and ports, alternating."""
+
+
+def _key_of(flow: Flow) -> _Key:
+    return flow.local, flow.local_port, flow.remote, flow.remote_port
 
 
 def removal(name: str, *, owned: bool = False) -> str:
@@ -68,7 +75,9 @@ def probe_rules(name: str) -> str:
     """Return nft commands that create a sample address translation table and delete it again. They load the
     kernel modules that a real table needs, or fail if those are missing.
     """
-    old, new = "192.0.2.1", "192.0.2.2"  # RFC 5737
+    # These addresses are reserved for examples (RFC 5737).
+    old = "192.0.2.1"
+    new = "192.0.2.2"
     record = RouteRecord(((Flow("tcp", old, 1, old, 1), new),), redirects=(Redirect("tcp", old, 1, new),))
     return rules(name, record) + f"delete table inet {name}\n"
 
@@ -92,7 +101,7 @@ class _FamilyRules:
             if self._in_family(address)
         ]
         if fenced:
-            reference = self._declare("fenced", {flow[1:]: "" for flow in fenced})
+            reference = self._declare("fenced", {_key_of(flow): "" for flow in fenced})
             chains["fence"].append(f"{self._incoming('tcp')} {reference} drop")
         self._connections("tcp", "conns")  # native/criu_cow/base/connections.h knows this name
         self._connections("udp", "datagrams")
@@ -120,14 +129,19 @@ class _FamilyRules:
         """Declare an nft map with these elements, or an nft set if their values are empty. Returns the
         `@name` by which rules refer to it.
         """
-        address = f"ipv{self._version}_addr"
-        key, value = next(iter(elements.items()))
-        form = " . ".join([address, "inet_service"] * (len(key) // 2)) + (value and f" : {address}")
-        listed = ", ".join(" . ".join(map(str, k)) + (v and f" : {v}") for k, v in elements.items())
+        address_type = f"ipv{self._version}_addr"
+        first_key, first_value = next(iter(elements.items()))
+        key_type = " . ".join([address_type, "inet_service"] * (len(first_key) // 2))
+        kind = "map" if first_value else "set"
+        element_type = f"{key_type} : {address_type}" if first_value else key_type
+
+        texts = []
+        for key, address in elements.items():
+            key_text = " . ".join(map(str, key))
+            texts.append(f"{key_text} : {address}" if address else key_text)
+
         name += str(self._version)
-        self.sets.append(
-            f"{'map' if value else 'set'} {name} {{ type {form} ; elements = {{ {listed} }} ; }}"
-        )
+        self.sets.append(f"{kind} {name} {{ type {element_type} ; elements = {{ {', '.join(texts)} }} ; }}")
         return f"@{name}"
 
     def _connections(self, kind: str, name: str) -> None:
@@ -136,15 +150,11 @@ class _FamilyRules:
         ]
         if flows:
             key = f"{self._ip} saddr . {kind} sport . {self._ip} daddr . {kind} dport"
-            reference = self._declare(name, {flow[1:]: "" for flow, _ in flows})
+            reference = self._declare(name, {_key_of(flow): "" for flow, _ in flows})
             self._chains["untrack"].append(f"{key} {reference} notrack")
-            self._translate_outgoing(name, key, {flow[1:]: wire for flow, wire in flows})
-            self._translate_incoming(
-                name,
-                self._incoming(kind),
-                ((flow.to(wire)[1:], flow.remote) for flow, wire in flows),
-                "notrack",
-            )
+            self._translate_outgoing(name, key, {_key_of(flow): wire for flow, wire in flows})
+            socket_addresses = ((_key_of(flow.to(wire)), flow.remote) for flow, wire in flows)
+            self._translate_incoming(name, self._incoming(kind), socket_addresses, "notrack")
 
     def _translate_outgoing(self, name: str, key: str, wires: Mapping[_Key, str]) -> None:
         reference = self._declare(f"{name}_out", wires)
@@ -154,9 +164,14 @@ class _FamilyRules:
     def _translate_incoming(
         self, name: str, key: str, socket_addresses: Iterable[tuple[_Key, str]], extra_statement: str = ""
     ) -> None:
-        early = dict(socket_addresses)
+        """Add the rules that give incoming packets the source address which their socket expects.
+
+        :param socket_addresses: that address, for each value that `key` has on the wire.
+        """
+        sources = dict(socket_addresses)
         # Routing drops a packet whose source is one of our own addresses, so those get theirs afterwards.
-        late = {wire: early.pop(wire) for wire in list(early) if early[wire] in self._record.here}
+        late = {wire: source for wire, source in sources.items() if source in self._record.here}
+        early = {wire: source for wire, source in sources.items() if wire not in late}
         rewrite = f"{self._ip} saddr set {key} map"
         if early:
             reference = self._declare(f"{name}_in", early)
@@ -177,23 +192,20 @@ class _FamilyRules:
         record = self._record
         redirects = [redirect for redirect in record.redirects if self._in_family(redirect.to)]
         # On loopback a packet is tracked only as it leaves, so NAT can't be undone on top of an alias.
-        local_aliases = {alias[:3]: alias.to for alias in record.aliases if alias.to in record.here}
-        direct = ", ".join(
-            sorted(
-                {
-                    redirect.address
-                    for redirect in redirects
-                    if (redirect.kind, redirect.to, redirect.port) in local_aliases
-                }
-            )
-        )
+        local_aliases = {
+            (alias.kind, alias.address, alias.port): alias.to
+            for alias in record.aliases
+            if alias.to in record.here
+        }
+        # So a redirection to such an alias goes directly to the alias's target.
+        direct_addresses = set()
+        for index, redirect in enumerate(redirects):
+            target = (redirect.kind, redirect.to, redirect.port)
+            if target in local_aliases:
+                direct_addresses.add(redirect.address)
+                redirects[index] = redirect._replace(to=local_aliases[target])
+        direct = ", ".join(sorted(direct_addresses))
         if direct:
-            redirects = [
-                redirect._replace(
-                    to=local_aliases.get((redirect.kind, redirect.to, redirect.port), redirect.to)
-                )
-                for redirect in redirects
-            ]
             self._chains["arrive"].append(f'iifname "lo" ct original {self._ip} daddr {{ {direct} }} accept')
         # Aliases need connection tracking too: it reassembles fragments, which have no ports.
         former_addresses = {redirect.address for redirect in (*redirects, *record.aliases)} | set(

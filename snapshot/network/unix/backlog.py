@@ -83,9 +83,10 @@ def stop(
         four attempts use half of it.
     """
     timeout = limits.pause / 8 if limits.pause else _ACCEPT_TIMEOUT
-    deadline = (
-        time.monotonic() + (timeout if alone else min(timeout, _MULTI_TREE_ACCEPT_TIMEOUT)).total_seconds()
-    )
+    if not alone:
+        timeout = min(timeout, _MULTI_TREE_ACCEPT_TIMEOUT)
+    deadline = time.monotonic() + timeout.total_seconds()
+
     turn = 0
     while True:
         tree = stop_all(tree)
@@ -126,8 +127,11 @@ def _with_watched_children(tree: Tree, servers: Collection[TreeProcess]) -> list
     for member in tree.living:
         if member in servers or member.pid in watched:
             to_resume.append(member)
-            handles = int(procfs.status(member.pid)["SigCgt"], 16) >> (signal.SIGCHLD - 1) & 1
-            if handles or any(call[0] in _WAITS for _, call in procfs.blocked_calls(member.pid)):
+            caught_signals = int(procfs.status(member.pid)["SigCgt"], 16)
+            catches_sigchld = caught_signals & (1 << (signal.SIGCHLD - 1))
+            if catches_sigchld or any(
+                number in _WAITS for _, (number, *_) in procfs.blocked_calls(member.pid)
+            ):
                 watched.update(procfs.children(member.pid))
     return to_resume
 
@@ -149,24 +153,25 @@ def _blocked(tree: Tree) -> list[_BlockedListener]:
     for member in tree.living:
         for descriptor in procfs.descriptors(member.pid):
             if descriptor.target.startswith("socket:["):
-                holders.setdefault(int(descriptor.target[8:-1]), []).append(member)
+                inode = int(descriptor.target.removeprefix("socket:[").removesuffix("]"))
+                holders.setdefault(inode, []).append(member)
     with network_of(tree.root.pid):
-        lost = {0, *(one.inode for one in diag.list_sockets(only=holders).values() if one.unsent)}
-    return [
-        _BlockedListener(one, clients, holders[one.inode])
-        for one in busy
-        if one.inode in holders and (clients := frozenset(lost.intersection(one.waiting)))
-    ]
+        clients_with_data = {sock.inode for sock in diag.list_sockets(only=holders).values() if sock.unsent}
+    clients_with_data.add(0)  # a closed client has the inode 0
+
+    blocked = []
+    for listener in busy:
+        clients = frozenset(clients_with_data.intersection(listener.waiting))
+        if listener.inode in holders and clients:
+            blocked.append(_BlockedListener(listener, clients, holders[listener.inode]))
+    return blocked
 
 
 def _wait_for_accept(tree: Tree, blocked: Sequence[_BlockedListener]) -> None:
     deadline = time.monotonic() + _TURN.total_seconds()
     while time.monotonic() < deadline:
         time.sleep(_POLL.total_seconds())
-        now = _listeners(tree)
-        if all(
-            queue.clients.isdisjoint(now[queue.listener.inode].waiting)
-            for queue in blocked
-            if queue.listener.inode in now
-        ):
+        listeners = _listeners(tree)
+        still_open = (queue for queue in blocked if queue.listener.inode in listeners)
+        if all(queue.clients.isdisjoint(listeners[queue.listener.inode].waiting) for queue in still_open):
             return

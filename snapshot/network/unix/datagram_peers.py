@@ -53,7 +53,8 @@ def disconnect(folder: Path) -> dict[int, bytes]:
     names = {}
     for entry in entries:
         if entry.HasField("usk") and entry.usk.peer in outside:
-            names[entry.id], entry.usk.peer = outside[entry.usk.peer], 0
+            names[entry.id] = outside[entry.usk.peer]
+            entry.usk.peer = 0
     if outside:
         images.store(folder / "files.img", [entry for entry in entries if not entry.usk.uflags & EXTERNAL])
     return names
@@ -69,18 +70,19 @@ def reconnect(
     :param pids: each process's pid in this process's pid namespace, by its pid in the images.
     :param owner: the job's owner. Groups that the owner has left since the take are not used for connecting.
     """
+    if not names:
+        return []
     unconnected = dict(names)
     notes = []
-    for ns_pid, fd, file_id in _descriptors(folder, pids) if unconnected else ():
+    for ns_pid, fd, file_id in _descriptors(folder, pids):
+        # Several descriptors may share a socket, which is connected only once.
         name = unconnected.pop(file_id, None)
         if name is not None:
             # The tasks are still root's: criu gives them their credentials last (criu/cr-restore.c).
             (core,) = images.load(folder / f"core-{ns_pid}.img", "core", "core_entry")
             creds = core.thread_core.creds
-            if owner and creds.fsuid == owner.uid and owner.uid:
-                now = {owner.gid, *owner.groups}
-                creds.groups[:] = now.intersection(creds.groups)
-                creds.fsgid = creds.fsgid if creds.fsgid in now else owner.gid
+            if owner:
+                _drop_former_groups(creds, owner)
             try:
                 with borrow(pids[ns_pid], fd) as end, ThreadPoolExecutor(1) as thread:
                     thread.submit(_connect, end, name, creds, root).result()
@@ -90,6 +92,16 @@ def reconnect(
                     "that socket fails until the job connects again"
                 )
     return sorted(set(notes))
+
+
+def _drop_former_groups(creds: Any, owner: Credentials) -> None:
+    """Remove from a process's saved credentials the groups that the job's owner has left since the take."""
+    if owner.uid == 0 or creds.fsuid != owner.uid:
+        return
+    present_groups = {owner.gid, *owner.groups}
+    creds.groups[:] = present_groups.intersection(creds.groups)
+    if creds.fsgid not in present_groups:
+        creds.fsgid = owner.gid
 
 
 def _descriptors(folder: Path, pids: Iterable[int]) -> Iterator[tuple[int, int, int]]:
@@ -124,7 +136,7 @@ def _limit_capabilities(allowed: Sequence[int]) -> None:
     sets = ctypes.create_string_buffer(_CAPABILITIES.size)
     check(LIBC.capget(header, sets))
     words = list(_CAPABILITIES.unpack(sets.raw))
-    low, high, *_ = (*allowed, 0, 0)
+    low, high = [*allowed, 0, 0][:2]  # a missing word allows nothing
     words[0] &= low
     words[3] &= high
     check(LIBC.capset(header, _CAPABILITIES.pack(*words)))

@@ -11,23 +11,25 @@ from dataclasses import dataclass
 
 from cw_snapshot.snapshot.kernel.net import netlink
 
-ESTABLISHED, LISTEN = 1, 10
-"""The kernel's numbers for a connected and a listening socket, which unix sockets share with TCP
-(include/net/tcp_states.h).
-"""
+# Unix sockets share these states with TCP (include/net/tcp_states.h).
+ESTABLISHED = 1
+LISTEN = 10
 ANY_STATE = 0xFFFFFFFF
 
 _SHOW = 0x01 | 0x04 | 0x08 | 0x10
 """The flags that ask sock_diag for a unix socket's name, peer, unaccepted connections and queue lengths:
 UDIAG_SHOW_NAME, _PEER, _ICONS and _RQLEN.
 """
+# The attributes of an answer (linux/unix_diag.h).
 _NAME = 0
 _PEER = 2
 _ICONS = 3
 _RQLEN = 4
 _SHUTDOWN = 6
 _REQUEST = struct.Struct("=BBHIIIII")
+"""struct unix_diag_req: family, protocol, padding, states, inode, what to show, and a cookie of two words."""
 _MESSAGE = struct.Struct("=xBBxI8x")
+"""The type, state and inode in struct unix_diag_msg."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,18 +69,26 @@ def parse(answers: Iterable[bytes], only: Container[int] | None = None) -> dict[
 
     :param only: the inodes of interest.
     """
-    found = {}
-    for body in (body for body in answers if len(body) >= _MESSAGE.size):
+    sockets = {}
+    for body in answers:
+        if len(body) < _MESSAGE.size:
+            continue
         type_, state, inode = _MESSAGE.unpack_from(body)
-        if only is None or inode in only:
-            has = netlink.attributes(body[_MESSAGE.size :])
-            unread, unsent, *_ = (*_words(has.get(_RQLEN, b"")), 0, 0)
-            peer, *_ = (*_words(has.get(_PEER, b"")), 0)
-            shutdown = sum(has.get(_SHUTDOWN, b"")[:1])
-            name = has.get(_NAME, b"")
-            waiting = _words(has.get(_ICONS, b""))
-            found[inode] = UnixSocket(inode, type_, state, name, peer, waiting, unread, unsent, shutdown)
-    return found
+        if only is not None and inode not in only:
+            continue
+
+        # Numbers that an answer lacks count as 0.
+        attributes = netlink.attributes(body[_MESSAGE.size :])
+        queue_lengths = _words(attributes.get(_RQLEN, b""))
+        unread, unsent = [*queue_lengths, 0, 0][:2]
+        peer_words = _words(attributes.get(_PEER, b""))
+        peer = peer_words[0] if peer_words else 0
+        shutdown_bytes = attributes.get(_SHUTDOWN, b"")
+        shutdown = shutdown_bytes[0] if shutdown_bytes else 0
+        name = attributes.get(_NAME, b"")
+        waiting = _words(attributes.get(_ICONS, b""))
+        sockets[inode] = UnixSocket(inode, type_, state, name, peer, waiting, unread, unsent, shutdown)
+    return sockets
 
 
 def list_sockets(states: int = ANY_STATE, only: Container[int] | None = None) -> dict[int, UnixSocket]:

@@ -18,10 +18,10 @@ from cw_snapshot.snapshot.network.unix import diag
 from cw_snapshot.snapshot.network.unix.borrowed import borrow
 from cw_snapshot.snapshot.network.unix.diag import UnixSocket
 
-REFUSED, CLOSED = "unix-outside", "unix-closed"
-"""The finding codes for a unix connection that leaves the job: one that refuses the take, and one that a
-restored job will find closed.
-"""
+REFUSED = "unix-outside"
+"""The finding code for a unix connection that leaves the job, and refuses the take."""
+CLOSED = "unix-closed"
+"""The finding code for a unix connection that a restored job will find closed."""
 
 _RECONNECTING = re.compile(
     r"/var/lib/sss/pipes/nss|/dev/log|/var/lib/samba/winbindd_privileged/pipe|/tmp/\.winbindd/pipe"
@@ -32,8 +32,8 @@ _RECONNECTING = re.compile(
 themselves. An idle connection to one needs no warning, although a restored job finds it closed.
 """
 _NOT_DUMPABLE = "a unix connection to a process outside the job can't be dumped"
-_BOTH_WAYS = 3
-_CREDENTIALS = struct.Struct("=iII")
+_BOTH_WAYS = 3  # RCV_SHUTDOWN | SEND_SHUTDOWN
+_CREDENTIALS = struct.Struct("=iII")  # struct ucred: pid, uid, gid
 _IN_FLIGHT = re.compile(r"^scm_fds:\s*[1-9]", re.MULTILINE)
 
 
@@ -58,13 +58,15 @@ def finding_for(connection: ExternalConnection) -> Finding | None:
     end = connection.end
     name = diag.name_text(connection.peer_name)
     client = f"a client of {diag.name_text(end.name)}" if end.name else ""
-    peer = " ".join(filter(None, (name or client, connection.program and f"({connection.program})")))
+    program = f"({connection.program})" if connection.program else ""
+    peer = " ".join(filter(None, (name or client, program)))
     target = f"socket:[{end.inode}]"
     evidence = f"{connection.holder} -> {peer or 'its other end'}, {target}"
 
     def refuse(why: str, fix: str) -> Finding:
         return Finding(REFUSED, Severity.REFUSAL, f"{_NOT_DUMPABLE}: {why}", evidence, fix, target=target)
 
+    # A restore connects such a socket again (datagram_peers.py).
     if end.type == socket.SOCK_DGRAM and name:
         return None
     if connection.stdio:
@@ -83,7 +85,8 @@ def finding_for(connection: ExternalConnection) -> Finding | None:
             "passed file descriptors wait in the socket",
             "let the job receive the descriptors before the take",
         )
-    if _RECONNECTING.fullmatch(name) and not (end.unread or end.unsent):
+    is_idle = not (end.unread or end.unsent)
+    if is_idle and _RECONNECTING.fullmatch(name):
         return None
     what = (
         "the job has a unix connection to a process outside the job: "
@@ -103,7 +106,8 @@ def findings(viewer: int, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
     for process in facts:
         for descriptor in process.descriptors:
             if descriptor.target.startswith("socket:["):
-                holders.setdefault(int(descriptor.target[8:-1]), []).append((process, descriptor.fd))
+                inode = int(descriptor.target.removeprefix("socket:[").removesuffix("]"))
+                holders.setdefault(inode, []).append((process, descriptor.fd))
     try:
         with network_of(viewer):
             job_sockets = diag.list_sockets(only=holders)
@@ -113,14 +117,23 @@ def findings(viewer: int, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
         yield from _check_unlisted(inode, *holders[inode][0])
     waiting = {client for listener in job_sockets.values() for client in listener.waiting}
     for end in job_sockets.values():
-        stream = end.type != socket.SOCK_DGRAM and end.state == diag.ESTABLISHED
-        unaccepted_outside = stream and end.shutdown != _BOTH_WAYS and end.inode not in waiting
-        if (end.peer not in holders) if end.peer else unaccepted_outside:
+        leads_outside = end.peer not in holders if end.peer else _waits_at_outside_listener(end, waiting)
+        if leads_outside:
+            # Use the lowest descriptor, which shows whether the socket is stdin, stdout or stderr.
             process, fd = min(holders[end.inode], key=lambda holder: holder[1])
             with suppress(OSError):  # closed meanwhile
                 finding = finding_for(_inspect(end, process, fd))
                 if finding:
                     yield finding
+
+
+def _waits_at_outside_listener(end: UnixSocket, waiting_in_job: set[int]) -> bool:
+    """Return whether a socket without a peer is a client that a process outside the job has yet to accept."""
+    if end.type == socket.SOCK_DGRAM or end.state != diag.ESTABLISHED:
+        return False
+    if end.shutdown == _BOTH_WAYS:  # as when the other end has closed
+        return False
+    return end.inode not in waiting_in_job
 
 
 def _check_unlisted(inode: int, process: ProcessInfo, fd: int) -> Iterator[Finding]:
@@ -145,11 +158,12 @@ def _inspect(end: UnixSocket, process: ProcessInfo, fd: int) -> ExternalConnecti
     pid = process.member.pid
     with borrow(pid, fd) as borrowed:
         name = os.fsencode(borrowed.getpeername())
-        peer = _CREDENTIALS.unpack(
-            borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-        )
+        peer_credentials = borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    peer_pid, _, _ = _CREDENTIALS.unpack(peer_credentials)
     program = ""
-    with suppress(procfs.ProcessGoneError):
-        program = f"{procfs.read_stat(peer[0]).comm}, pid {peer[0]}" if peer[0] else ""
+    if peer_pid:
+        with suppress(procfs.ProcessGoneError):
+            program = f"{procfs.read_stat(peer_pid).comm}, pid {peer_pid}"
     in_flight = _IN_FLIGHT.search(procfs.fdinfo(pid, fd)) is not None
-    return ExternalConnection(end, f"{process.who} fd {fd}", fd <= 2, name, program, in_flight)
+    is_stdio = fd <= 2
+    return ExternalConnection(end, f"{process.who} fd {fd}", is_stdio, name, program, in_flight)

@@ -46,16 +46,20 @@ def order_pairs(folder: Path) -> list[Finding]:
             continue  # the sender fills this queue itself
         if sender.id in receivers:
             _require_one_process(folder, sender.id, receiver.id)
-        elif (earlier := order.index(sender.id)) < order.index(receiver.id):
+            continue
+        sender_index = order.index(sender.id)
+        if sender_index < order.index(receiver.id):
             order.remove(receiver.id)
-            order.insert(earlier, receiver.id)
+            order.insert(sender_index, receiver.id)
     by_id = {entry.id: entry for entry in entries}
     images.store(folder / "files.img", [by_id[file] for file in order])
     return []
 
 
 def _require_one_process(folder: Path, *ends: int) -> None:
-    """criu opens a file in the process with the lowest pid that holds it."""
+    """Raise DescriptorsCrossError unless criu would open all these sockets in one process. It opens a file in
+    the process with the lowest pid that holds it.
+    """
     openers: dict[int, int] = {}
     for pid in sorted(task.ns_pid for task in images.tasks(folder) if images.has_memory(folder, task.ns_pid)):
         for descriptor in images.descriptors(folder, pid):

@@ -27,6 +27,7 @@ outside the job.
 
 _PEERS_FILE = "unix-peers"
 _PEER_NAME = 0x7000
+"""The type of our own netlink message in that file: a socket's inode, and its peer's address."""
 _INODE_AND_FAMILY = struct.Struct("=I2x")
 
 
@@ -51,25 +52,29 @@ def patch_images(folder: Path) -> list[Finding]:
     socket_entries = {entry.usk.ino: entry for entry in entries if entry.HasField("usk")}
     if not socket_entries:
         return []
+
     recorded = peers_file.read_bytes()
     real_sockets = diag.parse(_diag_answers(recorded), socket_entries)
     names = _peer_names(recorded)
     listeners = {client: sock for sock in real_sockets.values() for client in sock.waiting}
     next_id = max(entry.id for entry in entries) + 1
+
     warnings = []
     for inode, end in real_sockets.items():
         image = socket_entries[inode].usk
         name = names.get(inode, b"")
         listener = listeners.get(inode)
-        if listener:
+        peer_is_in_job = end.peer in real_sockets and (name or real_sockets[end.peer].peer == inode)
+        sends_datagrams_to_name = end.type == socket.SOCK_DGRAM and end.peer and name
+        if listener:  # the socket waits for a listener of the job to accept it
             if end.unsent:
                 raise NotAcceptedError(evidence=[diag.name_text(listener.name)])
             image.peer = listener.inode
             image.shutdown = end.shutdown
-        elif end.peer in real_sockets and (name or real_sockets[end.peer].peer == inode):
+        elif peer_is_in_job:
             image.peer = end.peer
             image.shutdown = end.shutdown
-        elif end.type == socket.SOCK_DGRAM and end.peer and name:
+        elif sends_datagrams_to_name:
             image.peer = end.peer
             if end.peer not in socket_entries:
                 socket_entries[end.peer] = _external(
@@ -77,6 +82,7 @@ def patch_images(folder: Path) -> list[Finding]:
                 )
         else:
             warnings += _leave_unconnected(image, end, name)
+
     others = [entry for entry in entries if not entry.HasField("usk")]
     images.store(folder / "files.img", others + _peers_first(socket_entries))
     return warnings
@@ -134,7 +140,8 @@ def _peers_first(sockets: Mapping[int, Any]) -> list[Any]:
 def _leave_unconnected(image: Any, end: diag.UnixSocket, peer_name: bytes) -> list[Finding]:
     """Prepare the image of a socket that comes back without a peer, and warn if the job will notice."""
     warnings = []
-    if end.peer and not (peer_name or end.name):
+    is_socket_pair = end.peer and not (peer_name or end.name)
+    if is_socket_pair:
         what = (
             "one end of a socket pair is outside the job: after a restore the job finds the connection closed"
         )
