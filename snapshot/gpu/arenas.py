@@ -48,11 +48,11 @@ def expected_sizes(
     :param gpus: the job's GPUs, as :func:`inventory.attribute_to_job` returns them.
     """
     if all(gpu.pids is not None for gpu in gpus):
-        return {(one.pid, one.uuid): one.used or 0 for one in running if one.pid in pids}
-    used = [gpu for gpu in gpus if gpu.used] or gpus
-    if len(pids) > 1 and len(used) > 1:  # every process would need a context and room on every GPU
+        return {(context.pid, context.uuid): context.used or 0 for context in running if context.pid in pids}
+    used_gpus = [gpu for gpu in gpus if gpu.used] or gpus
+    if len(pids) > 1 and len(used_gpus) > 1:  # every process would need a context and room on every GPU
         return None
-    return {(pid, gpu.uuid): gpu.used // len(pids) for pid in pids for gpu in used}
+    return {(pid, gpu.uuid): gpu.used // len(pids) for pid in pids for gpu in used_gpus}
 
 
 def create(pid: int, uuid: str, room: int) -> Arena:
@@ -105,9 +105,9 @@ class RecordedArenas:
         self.arenas: list[Arena] = []
         for pid in pids:
             with suppress(procfs.ProcessGoneError, FileNotFoundError):
-                found = json.loads((FOLDER / record_name(pid)).read_text())
-                self._guards.add(guard := (found["guard"], found["starttime"]))
-                self.arenas += [Arena(pid, uuid, _reopen(*guard, fd)) for uuid, fd in found["fds"].items()]
+                holder = json.loads((FOLDER / record_name(pid)).read_text())
+                self._guards.add(guard := (holder["guard"], holder["starttime"]))
+                self.arenas += [Arena(pid, uuid, _reopen(*guard, fd)) for uuid, fd in holder["fds"].items()]
 
     def release(self) -> None:
         """End the guard, which frees the arenas. Call it once the processes have their GPU memory back."""

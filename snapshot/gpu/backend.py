@@ -129,7 +129,11 @@ class GpuBackend(ABC):
     @classmethod
     def find(cls, facts: Sequence[ProcessInfo]) -> list[int]:
         """Return the pids of the processes that have a GPU open."""
-        return [one.member.pid for one in facts if any(path.startswith(cls.devices) for path in one.files)]
+        return [
+            process.member.pid
+            for process in facts
+            if any(path.startswith(cls.devices) for path in process.files)
+        ]
 
     @classmethod
     @abstractmethod

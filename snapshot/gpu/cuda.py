@@ -109,14 +109,16 @@ def without_cuda(pids: Sequence[int]) -> list[int]:
     """Return those of `pids` that NVIDIA's driver reports as not using CUDA. The call may take seconds,
     because the driver has to start.
     """
-    limit = round(_QUERY_LIMIT.total_seconds() * 1000)
-    done = subprocess.run(
-        [program("cw-gpu"), "thread", "--limit", str(limit), *map(str, pids)],
+    limit_ms = round(_QUERY_LIMIT.total_seconds() * 1000)
+    query = subprocess.run(
+        [program("cw-gpu"), "thread", "--limit", str(limit_ms), *map(str, pids)],
         capture_output=True,
         check=False,
     )
-    found = json.loads(done.stdout)["processes"] if done.stdout else []
-    return [p["pid"] for p in found if p["outcome"] == "refused" and p["result"] > 0]
+    processes = json.loads(query.stdout)["processes"] if query.stdout else []
+    return [
+        process["pid"] for process in processes if process["outcome"] == "refused" and process["result"] > 0
+    ]
 
 
 def _restore_instructions(replaced: Mapping[str, str]) -> list[str]:
@@ -129,13 +131,13 @@ class _ArenaGuard:
     """
 
     def __init__(self) -> None:
-        self._theirs, self.stdin = os.pipe()
+        self._read_end, self.stdin = os.pipe()
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self, arenas: Sequence[Arena], names: Sequence[str], log: Path) -> None:
         self._process = subprocess.Popen(
             [program("cw-gpu"), "guard", "--log", log.absolute(), *gpu_arenas.arguments(arenas), *names],
-            stdin=self._theirs,
+            stdin=self._read_end,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,  # it may outlive us, and our caller waits for the end of ours
             pass_fds=gpu_arenas.descriptors(arenas),
@@ -156,7 +158,7 @@ class _ArenaGuard:
         os.write(self.stdin, f"{line}\n".encode())  # we have the other end too, so this never fails
 
     def close(self, *, wait: bool) -> None:
-        os.close(self._theirs)
+        os.close(self._read_end)
         os.close(self.stdin)
         if wait and self._process is not None:
             self._process.wait()
@@ -197,7 +199,7 @@ class CudaBackend(GpuBackend):
         self._half_made = replaced is not None
         if replaced is not None:
             self._crash_instructions = _restore_instructions(replaced)
-        self._only_looked = False
+        self._only_prepared = False
         self._gone: list[dict[str, Any]] = []
         """The driver's reports about the job's processes that exited while their memory was being copied back
         to the GPUs.
@@ -246,22 +248,22 @@ class CudaBackend(GpuBackend):
 
     @classmethod
     def missing_support(cls, needs: DriverFeature) -> tuple[str, str]:
-        since, release = _SINCE[needs]
+        first_version, release = _SINCE[needs]
         if platform.machine() == "aarch64":
-            since, release = max((since, release), _SINCE_ON_ARM)
+            first_version, release = max((first_version, release), _SINCE_ON_ARM)
         fix = f"install driver {release} or newer"
         try:
-            done = subprocess.run(
+            query = subprocess.run(
                 [program("cw-gpu"), "driver"],
                 capture_output=True,
                 timeout=_QUERY_LIMIT.total_seconds(),
                 check=False,
             )
-            answer = json.loads(done.stdout)
+            answer = json.loads(query.stdout)
         except (subprocess.TimeoutExpired, ValueError):
             return "the driver does not report its version", fix
         version = answer["cuda"]
-        if version >= since:
+        if version >= first_version:
             lacks = needs is DriverFeature.CUSTOM_STORAGE and not answer["custom_storage"]
             return ("the driver lacks the custom storage calls", fix) if lacks else ("", "")
         reason = (
@@ -316,10 +318,10 @@ class CudaBackend(GpuBackend):
         """Have the driver do one step, such as lock or restore, in all processes. Return lines of evidence if
         it failed, else an empty list.
         """
-        self._only_looked = name == "prepare" or (self._only_looked and name in ("pin", *_RESUME_STEPS))
+        self._only_prepared = name == "prepare" or (self._only_prepared and name in ("pin", *_RESUME_STEPS))
         answer = self._request(name, limit)
         if answer["why"] == _DIED and name in _RESUME_STEPS:
-            if self._only_looked:  # what is held is not ours
+            if self._only_prepared:  # what is held is not ours
                 return []
             self._replace(limit)
             answer = self._request(name, limit)
@@ -353,7 +355,9 @@ class CudaBackend(GpuBackend):
         self._request("close", limit)
 
     def _names(self) -> list[str]:
-        return [f"{p['pid']}:{p['thread']}" for p in self._processes] or list(map(str, self.pids))
+        return [f"{process['pid']}:{process['thread']}" for process in self._processes] or list(
+            map(str, self.pids)
+        )
 
     def prepare(self, limit: timedelta) -> None:
         super().prepare(limit)
@@ -369,8 +373,10 @@ class CudaBackend(GpuBackend):
             super().lock(limit)
         except GpuStepFailedError as error:
             # The error of NVIDIA/cuda-checkpoint#58. With another one, the process had ended by itself.
-            failed = [one["pid"] for one in self._processes if _refused(one, "lock", _OPERATING_SYSTEM)]
-            if any(map(_is_dying, failed)):
+            failed_pids = [
+                process["pid"] for process in self._processes if _refused(process, "lock", _OPERATING_SYSTEM)
+            ]
+            if any(map(_is_dying, failed_pids)):
                 raise GpuLockCrashedError(evidence=error.evidence) from error
             raise
 
@@ -394,7 +400,8 @@ class CudaBackend(GpuBackend):
 
     def restore_info(self) -> list[dict[str, int]]:
         return [
-            {"pid": procfs.ns_pid(p["pid"]), "thread": procfs.ns_pid(p["thread"])} for p in self._processes
+            {"pid": procfs.ns_pid(process["pid"]), "thread": procfs.ns_pid(process["thread"])}
+            for process in self._processes
         ]
 
     def set_guard(self, pid: int) -> None:

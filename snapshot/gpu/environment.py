@@ -74,10 +74,10 @@ def for_snapshots(
 
     :param keep: the job is started with `--keep-communicators`.
     """
-    wanted = {**NEEDED, **FRAMEWORK_SWITCHES, "NCCL_HOSTID": f"{job}-{tree}"}
+    variables = {**NEEDED, **FRAMEWORK_SWITCHES, "NCCL_HOSTID": f"{job}-{tree}"}
     if keep:
-        wanted["NCCL_GRAPH_REGISTER"] = "0"  # buffers that a CUDA graph has registered can't be kept
-    added = {name: value for name, value in wanted.items() if name not in environment}
+        variables["NCCL_GRAPH_REGISTER"] = "0"  # buffers that a CUDA graph has registered can't be kept
+    added = {name: value for name, value in variables.items() if name not in environment}
     return added | {KEEPS_COMMUNICATORS: "1"} if keep else added
 
 
@@ -97,19 +97,19 @@ def with_libraries(environment: Mapping[str, str], folder: Path | None = None) -
     :param folder: where the job sees copies of our libraries, in a container.
     :raises NativePartsMissingError: the C parts are not installed.
     """
-    job = {name: value for name, value in environment.items() if name != WANTS_LIBRARIES}
+    job_environment = {name: value for name, value in environment.items() if name != WANTS_LIBRARIES}
     library = native.nccl_library()
     # Every program of the job would complain. Without the library, a take refuses living communicators.
     if why_no_preload():
-        return job
+        return job_environment
     library = folder / library.name if folder else library
     # First, because the user may preload NCCL itself. A job that a job starts must not get two of ours.
-    theirs = job.get("LD_PRELOAD", "").replace(":", " ").split()
-    preloads = [str(library), *(p for p in theirs if not p.endswith(f"/{library.name}"))]
+    user_preloads = job_environment.get("LD_PRELOAD", "").replace(":", " ").split()
+    preloads = [str(library), *(path for path in user_preloads if not path.endswith(f"/{library.name}"))]
     # AddressSanitizer ends a program in which it is not the first library.
     preloads.sort(key=lambda p: not p.rpartition("/")[2].startswith(("libasan.so", "libclang_rt.asan")))
-    job["LD_PRELOAD"] = ":".join(preloads)
-    return job
+    job_environment["LD_PRELOAD"] = ":".join(preloads)
+    return job_environment
 
 
 def settings_that_lose_job(environment: Mapping[str, str]) -> list[str]:

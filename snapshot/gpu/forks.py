@@ -45,25 +45,27 @@ def wait_for_forked_children(tree: trees.Tree) -> list[ProcessInfo]:
     """
     with suppress(trees.TreeGoneError):
         tree = trees.find(tree.root.pid)
-    done: list[ProcessInfo] = []
+    settled: list[ProcessInfo] = []
     while True:
         facts = gather(tree)
-        new = {one.member: None for one in facts if _is_releasing_gpu(one)}
-        done += [one for one in facts if one.member not in new]
-        if not new:
-            return done
-        tree = replace(tree, members=tuple(new))
+        releasing = {process.member: None for process in facts if _is_releasing_gpu(process)}
+        settled += [process for process in facts if process.member not in releasing]
+        if not releasing:
+            return settled
+        tree = replace(tree, members=tuple(releasing))
         time.sleep(_POLL.total_seconds())
 
 
-def _is_releasing_gpu(one: ProcessInfo) -> bool:
+def _is_releasing_gpu(process: ProcessInfo) -> bool:
     # A CUDA process has the driver's thread.
-    if one.status["Threads"] != "1" or not any(path.startswith(_RELEASED_PATHS) for path in one.files):
+    if process.status["Threads"] != "1" or not any(
+        path.startswith(_RELEASED_PATHS) for path in process.files
+    ):
         return False
     with suppress(procfs.ProcessGoneError):
-        born = procfs.read_stat(one.member.pid).starttime / os.sysconf("SC_CLK_TCK")
-        age = time.clock_gettime(time.CLOCK_BOOTTIME) - born
-        return age < _RELEASE_LIMIT.total_seconds() and has_library(one) and not _keeps_gpu(one)
+        start_seconds = procfs.read_stat(process.member.pid).starttime / os.sysconf("SC_CLK_TCK")
+        age = time.clock_gettime(time.CLOCK_BOOTTIME) - start_seconds
+        return age < _RELEASE_LIMIT.total_seconds() and has_library(process) and not _keeps_gpu(process)
     return True  # the next look leaves it out
 
 
@@ -87,14 +89,14 @@ def has_not_executed(pid: int) -> bool:
     return False
 
 
-def has_library(one: ProcessInfo) -> bool:
+def has_library(process: ProcessInfo) -> bool:
     """Return whether libcwnccl.so is loaded in a process."""
-    return any("/libcwnccl" in mapping.name for mapping in one.mappings)
+    return any("/libcwnccl" in mapping.name for mapping in process.mappings)
 
 
-def _keeps_gpu(one: ProcessInfo) -> bool:
+def _keeps_gpu(process: ProcessInfo) -> bool:
     with suppress(OSError):
-        for word in (procfs.PROC / str(one.member.pid) / "environ").read_bytes().split(b"\0"):
+        for word in (procfs.PROC / str(process.member.pid) / "environ").read_bytes().split(b"\0"):
             name, _, value = word.partition(b"=")
             if name == KEEP_GPU_VARIABLE.encode():
                 return value not in (b"", b"0")

@@ -112,17 +112,19 @@ def parse(text: str) -> list[GpuDevice]:
 
     :raises ValueError: the lines have another format.
     """
-    found = []
+    gpus = []
     for line in text.splitlines():
         uuid, name, total, used, free, mig = (word.strip() for word in line.split(","))
-        words = [size for size in (total, used, free) if not size.isdecimal()]
-        if words:
+        complaints = [size for size in (total, used, free) if not size.isdecimal()]
+        if complaints:
             uuid = uuid if uuid.startswith("GPU-") else ""
-            found.append(GpuDevice(uuid, name, 0, 0, 0, mig == "Enabled", failure=words[0] or "no answer"))
+            gpus.append(
+                GpuDevice(uuid, name, 0, 0, 0, mig == "Enabled", failure=complaints[0] or "no answer")
+            )
         else:
             sizes = [int(size) << 20 for size in (total, used, free)]
-            found.append(GpuDevice(uuid, name, sizes[0], sizes[1], sizes[2], mig == "Enabled"))
-    return found
+            gpus.append(GpuDevice(uuid, name, sizes[0], sizes[1], sizes[2], mig == "Enabled"))
+    return gpus
 
 
 def parse_contexts(text: str) -> list[GpuContext]:
@@ -130,20 +132,20 @@ def parse_contexts(text: str) -> list[GpuContext]:
 
     :raises ValueError: the lines have another format.
     """
-    found = []
+    parsed_contexts = []
     for line in text.splitlines():
         uuid, pid, used = (word.strip() for word in line.split(","))
-        found.append(GpuContext(uuid, int(pid), int(used) << 20 if used.isdecimal() else None))
-    return found
+        parsed_contexts.append(GpuContext(uuid, int(pid), int(used) << 20 if used.isdecimal() else None))
+    return parsed_contexts
 
 
 def _rows(parser: Callable[[str], list[_Row]], text: str) -> list[_Row]:
     """Parse those lines that are rows. nvidia-smi prints its errors between them."""
-    found = []
+    rows = []
     for line in text.splitlines():
         with suppress(ValueError):
-            found += parser(line)
-    return found
+            rows += parser(line)
+    return rows
 
 
 def _query(query: str, for_nvml: str, *options: str) -> subprocess.CompletedProcess[str]:
@@ -180,11 +182,11 @@ def _complaint(answer: subprocess.CompletedProcess[str]) -> str:
 
 def descriptions(driver: Path) -> list[str]:
     """Return what the driver's folder in /proc says of each GPU, in the order of their PCI addresses."""
-    found = []
+    texts = []
     for path in sorted(driver.glob("*/information")):
         with suppress(OSError):  # a GPU that has fallen off the bus
-            found.append(path.read_text(errors="replace"))
-    return found
+            texts.append(path.read_text(errors="replace"))
+    return texts
 
 
 def _identify_unhealthy(gpus: Sequence[GpuDevice]) -> list[GpuDevice]:
@@ -198,14 +200,14 @@ def _identify_unhealthy(gpus: Sequence[GpuDevice]) -> list[GpuDevice]:
     if len(unclaimed) != sum(not gpu.uuid for gpu in gpus):  # some are other containers', or unreadable
         unclaimed = []
     healthy = [gpu for gpu in gpus if not gpu.failure]
-    found = []
+    identified = []
     for gpu in gpus:
         uuid = gpu.uuid or (unclaimed.pop(0) if unclaimed else "")
         nameless = not gpu.name or gpu.name.startswith("[")
-        alike = [other for other in healthy if nameless or other.name == gpu.name]
-        model = alike[0] if gpu.failure and alike else gpu
-        found.append(replace(gpu, uuid=uuid, name=model.name, total=model.total))
-    return found
+        same_model = [other for other in healthy if nameless or other.name == gpu.name]
+        model = same_model[0] if gpu.failure and same_model else gpu
+        identified.append(replace(gpu, uuid=uuid, name=model.name, total=model.total))
+    return identified
 
 
 def read() -> list[GpuDevice]:
@@ -214,19 +216,19 @@ def read() -> list[GpuDevice]:
     :raises NoInventoryError: no GPU can be queried.
     """
     query = f"--query-gpu={_FIELDS}"
-    whole = _query(query, "gpus")
-    if not whole.returncode:
+    answer_for_all = _query(query, "gpus")
+    if not answer_for_all.returncode:
         with suppress(ValueError):
-            return _identify_unhealthy(parse(whole.stdout.removesuffix("\n\n")))
-    found: list[GpuDevice] = []
-    for answer in [*_query_each(query), whole]:
+            return _identify_unhealthy(parse(answer_for_all.stdout.removesuffix("\n\n")))
+    gpus: list[GpuDevice] = []
+    for answer in [*_query_each(query), answer_for_all]:
         rows = _rows(parse, answer.stdout)
-        found += [row for row in rows if row.uuid and row.uuid not in {gpu.uuid for gpu in found}]
-        if answer is not whole and not any(row.uuid for row in rows):
-            found.append(GpuDevice("", "", 0, 0, 0, failure=_complaint(answer).splitlines()[0]))
-    if not any(gpu.uuid for gpu in found):
-        raise NoInventoryError(why=_complaint(whole))
-    return _identify_unhealthy(found)
+        gpus += [row for row in rows if row.uuid and row.uuid not in {gpu.uuid for gpu in gpus}]
+        if answer is not answer_for_all and not any(row.uuid for row in rows):
+            gpus.append(GpuDevice("", "", 0, 0, 0, failure=_complaint(answer).splitlines()[0]))
+    if not any(gpu.uuid for gpu in gpus):
+        raise NoInventoryError(why=_complaint(answer_for_all))
+    return _identify_unhealthy(gpus)
 
 
 def contexts() -> list[GpuContext]:
@@ -235,14 +237,16 @@ def contexts() -> list[GpuContext]:
     """
     query = "--query-compute-apps=gpu_uuid,pid,used_memory"
     try:
-        whole = _query(query, "processes")
-        answers = [whole, *(_query_each(query) if whole.returncode else ())]
+        answer_for_all = _query(query, "processes")
+        answers = [answer_for_all, *(_query_each(query) if answer_for_all.returncode else ())]
     except NoInventoryError:
         return []
-    found: dict[tuple[str, int], GpuContext] = {}
+    by_gpu_and_pid: dict[tuple[str, int], GpuContext] = {}
     for answer in answers:
-        found |= {(one.uuid, one.pid): one for one in _rows(parse_contexts, answer.stdout)}
-    return list(found.values())
+        by_gpu_and_pid |= {
+            (context.uuid, context.pid): context for context in _rows(parse_contexts, answer.stdout)
+        }
+    return list(by_gpu_and_pid.values())
 
 
 def links(uuids: Sequence[str]) -> dict[str, str]:
@@ -364,16 +368,20 @@ def attribute_to_job(
     If the driver does not report those processes (as in another pid namespace) or their sizes, all memory in
     use counts as the job's: overestimating what it needs is safer than underestimating.
     """
-    own = [one for one in running if one.pid in pids]
-    if not own or any(one.used is None or one.uuid not in {gpu.uuid for gpu in gpus} for one in own):
+    job_contexts = [context for context in running if context.pid in pids]
+    if not job_contexts or any(
+        context.used is None or context.uuid not in {gpu.uuid for gpu in gpus} for context in job_contexts
+    ):
         return list(gpus)
-    found = []
+    attributed = []
     for gpu in gpus:
-        here = [one for one in own if one.uuid == gpu.uuid]
-        shared = any(one.uuid == gpu.uuid and one.pid not in pids for one in running)
-        used = sum(one.used or 0 for one in here) if shared or not here else gpu.used
-        found.append(replace(gpu, used=used, pids=frozenset(one.pid for one in here), shared=shared))
-    return found
+        on_this_gpu = [context for context in job_contexts if context.uuid == gpu.uuid]
+        shared = any(context.uuid == gpu.uuid and context.pid not in pids for context in running)
+        used = sum(context.used or 0 for context in on_this_gpu) if shared or not on_this_gpu else gpu.used
+        attributed.append(
+            replace(gpu, used=used, pids=frozenset(context.pid for context in on_this_gpu), shared=shared)
+        )
+    return attributed
 
 
 def released(before: Sequence[GpuDevice], after: Sequence[GpuDevice]) -> dict[str, int]:
@@ -383,9 +391,10 @@ def released(before: Sequence[GpuDevice], after: Sequence[GpuDevice]) -> dict[st
     On a GPU that other jobs use too, the job's own use before the move is returned, because the difference
     would include what they did meanwhile.
     """
-    now = {gpu.uuid: gpu.used for gpu in after if not gpu.failure}
+    used_after = {gpu.uuid: gpu.used for gpu in after if not gpu.failure}
     return {
-        gpu.uuid: gpu.used if gpu.shared else max(0, gpu.used - now.get(gpu.uuid, gpu.used)) for gpu in before
+        gpu.uuid: gpu.used if gpu.shared else max(0, gpu.used - used_after.get(gpu.uuid, gpu.used))
+        for gpu in before
     }
 
 
@@ -400,18 +409,18 @@ def needed_back(before: Sequence[GpuDevice], read: Callable[[], list[GpuDevice]]
     :param before: the job's GPUs at the lock, as :func:`attribute_to_job` returns them.
     """
     deadline = time.monotonic() + LAG.total_seconds()
-    found = {gpu.uuid: gpu.used if gpu.shared else 0 for gpu in before}
+    needed = {gpu.uuid: gpu.used if gpu.shared else 0 for gpu in before}
     while True:
-        late = time.monotonic() > deadline
+        timed_out = time.monotonic() > deadline
         after = read()
         freed = released(before, after)
         free = {gpu.uuid: gpu.free for gpu in after}
         for gpu in before:
-            whole = fits(gpu.used, max(free.get(gpu.uuid, 0), freed[gpu.uuid]))
+            all_is_free = fits(gpu.used, max(free.get(gpu.uuid, 0), freed[gpu.uuid]))
             # The most so far: another job may take the memory as soon as it is free.
-            found[gpu.uuid] = max(found[gpu.uuid], gpu.used if whole else freed[gpu.uuid])
-        if late or all(found[gpu.uuid] == gpu.used for gpu in before):
-            return found
+            needed[gpu.uuid] = max(needed[gpu.uuid], gpu.used if all_is_free else freed[gpu.uuid])
+        if timed_out or all(needed[gpu.uuid] == gpu.used for gpu in before):
+            return needed
         time.sleep(_POLL_SECONDS)
 
 

@@ -85,8 +85,8 @@ def check_recorded(layout: KeptLayout, gpus: Sequence[GpuDevice]) -> Iterator[Fi
         yield Finding(_UNCHECKED, Severity.WARNING, what, " and ".join(unknown[0]), fix)
 
 
-def _link(links: Mapping[str, str], one: str, other: str) -> str:
-    return links.get(f"{one} {other}") or links.get(f"{other} {one}", "")
+def _link(links: Mapping[str, str], first: str, second: str) -> str:
+    return links.get(f"{first} {second}") or links.get(f"{second} {first}", "")
 
 
 def compare_links(
@@ -99,12 +99,12 @@ def compare_links(
     """
     differences = []
     unchecked = []
-    for (place, one), (other_place, other) in combinations(enumerate(targets), 2):
-        before = _link(had, one, other)
-        now = _link(here, targets[one], targets[other])
-        line = f"the job's GPUs {place} and {other_place} had {before or _UNKNOWN}; "
-        line += f"here {targets[one]} and {targets[other]} have {now or _UNKNOWN}"
-        unmoved = (one, other) == (targets[one], targets[other])
+    for (first_index, first), (second_index, second) in combinations(enumerate(targets), 2):
+        before = _link(had, first, second)
+        now = _link(here, targets[first], targets[second])
+        line = f"the job's GPUs {first_index} and {second_index} had {before or _UNKNOWN}; "
+        line += f"here {targets[first]} and {targets[second]} have {now or _UNKNOWN}"
+        unmoved = (first, second) == (targets[first], targets[second])
         if not (before or now) or (unmoved and not (before and now)):
             unchecked.append(line)
         elif before != now:
@@ -118,12 +118,12 @@ def compare_nics(need: NicRequirement, here: Sequence[str]) -> list[str]:
     """Return a line if our net plugin would find other interfaces than it had. Their names may differ, unless
     some had no link at the take and are missing here: the plugin knows those by their names.
     """
-    had = need["names"]
-    lacks_only_dead = len(here) >= max(need["alive"], 1) and set(here) < set(had)
-    if len(here) == len(had) or lacks_only_dead:
+    names_at_take = need["names"]
+    lacks_only_dead = len(here) >= max(need["alive"], 1) and set(here) < set(names_at_take)
+    if len(here) == len(names_at_take) or lacks_only_dead:
         return []
     return [
-        f"the net plugin had the NICs {', '.join(had)}; here {need['choice'][:200]} chooses "
+        f"the net plugin had the NICs {', '.join(names_at_take)}; here {need['choice'][:200]} chooses "
         f"{', '.join(here) or 'none'}"
     ]
 
@@ -160,7 +160,9 @@ def compare(
     for need in layout["nics"]:
         with netns.network_of(roots.pid_inside(root)):
             names = netns.usable_interfaces(ipv6=need["ipv6"])
-        differences += compare_nics(need, [one for one in names if netns.matches_ifname(need["choice"], one)])
+        differences += compare_nics(
+            need, [name for name in names if netns.matches_ifname(need["choice"], name)]
+        )
     if rails:
         differences += compare_ports(layout["rdma_ports"], rails, rdma.ports(root))
     return differences, warnings

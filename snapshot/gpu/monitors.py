@@ -211,11 +211,11 @@ class TreeMonitors:
             # The thread's name is only a report, and a process may have started CUDA meanwhile.
             refused = without_cuda(list(obstacles))
             if refused:
-                kept = {pid: obstacles[pid] for pid in refused}
-                raise MonitorKeepsGpuError(evidence=_evidence(kept, "keeps them"))
+                reasons = {pid: obstacles[pid] for pid in refused}
+                raise MonitorKeepsGpuError(evidence=_evidence(reasons, "keeps them"))
             monitors -= obstacles.keys()
             pending = [pid for pid in pending if pid not in obstacles]
-        return [one for one in facts if one.member.pid not in monitors]
+        return [process for process in facts if process.member.pid not in monitors]
 
     def before_lock(self, cuda_pids: Iterable[int | str]) -> None:
         """Wait until no thread of the CUDA processes is in an NVML call, and block new calls. The driver
@@ -253,20 +253,20 @@ class TreeMonitors:
     def close_devices(self, facts: Sequence[ProcessInfo]) -> list[ProcessInfo]:
         """Make the processes without CUDA close their device files. Return the facts about the others."""
         self._close(pid for pid in CudaBackend.find(facts) if pid not in self._cuda)
-        return [one for one in facts if one.member.pid in self._cuda]
+        return [process for process in facts if process.member.pid in self._cuda]
 
     def _close(self, pids: Iterable[int]) -> None:
         self._others.update(pids)
         _raise_if_open(_wait_for(self._others, _close_devices))
 
     def _holders(self, tree: Tree) -> list[trees.TreeProcess]:
-        return [m for m in tree.living if m.pid not in self._cuda and _has_devices(m.pid)]
+        return [member for member in tree.living if member.pid not in self._cuda and _has_devices(member.pid)]
 
     def before_stop(self, tree: Tree) -> None:
         """Repeat :meth:`close_devices`: the wait for other nodes may have outlasted the leases."""
-        now = trees.find(tree.root.pid)
-        self._others &= {member.pid for member in now.living}
-        self._close(member.pid for member in self._holders(now))
+        current_tree = trees.find(tree.root.pid)
+        self._others &= {member.pid for member in current_tree.living}
+        self._close(member.pid for member in self._holders(current_tree))
 
     def after_stop(self, tree: Tree, limit: timedelta, on_orphan: Callable[[int], None]) -> Tree:
         """Deal with processes that have opened a GPU at the last moment, such as a new nvidia-smi, and return
@@ -274,23 +274,23 @@ class TreeMonitors:
 
         :param limit: for stopping them again.
         """
-        known = {member.pid for member in tree.members}
+        original_pids = {member.pid for member in tree.members}
         try:
             for _ in range(_STOP_TRIES):
-                late = self._holders(tree)
-                if not late:
+                late_holders = self._holders(tree)
+                if not late_holders:
                     return tree
-                pids = [member.pid for member in late]
+                pids = [member.pid for member in late_holders]
                 self._others.update(pids)
-                trees.resume(late, tree.stopped_before)
+                trees.resume(late_holders, tree.stopped_before)
                 _raise_if_open(_wait_for(pids, _close_devices))
-                again = trees.stop(tree, limit, on_orphan=on_orphan)
-                tree = replace(again, stopped_before=tree.stopped_before)
+                stopped_again = trees.stop(tree, limit, on_orphan=on_orphan)
+                tree = replace(stopped_again, stopped_before=tree.stopped_before)
             _raise_if_open(
                 {member.pid: "the process keeps reopening the device files" for member in self._holders(tree)}
             )
         except BaseException:  # the caller resumes only those that it knows
-            trees.resume(member for member in tree.members if member.pid not in known)
+            trees.resume(member for member in tree.members if member.pid not in original_pids)
             raise
         return tree
 

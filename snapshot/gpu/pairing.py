@@ -38,18 +38,18 @@ def pair_gpus(before: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> dict[str,
     others are paired in order, which keeps a rank beside its NIC and NUMA node. That order is broken only
     where the job's memory would not fit; if it fits on no GPU, the caller has to refuse the restore.
     """
-    stay = _staying(before, now)
-    found = {uuid: uuid for uuid in stay}
+    staying = _staying(before, now)
+    replacements = {uuid: uuid for uuid in staying}
     for model in {(old.name, old.total) for old in before}:
-        leaving = [old for old in before if (old.name, old.total) == model and old.uuid not in stay]
-        offered = [new for new in now if (new.name, new.total) == model and new.uuid not in stay]
+        leaving = [old for old in before if (old.name, old.total) == model and old.uuid not in staying]
+        offered = [new for new in now if (new.name, new.total) == model and new.uuid not in staying]
         if len(offered) < len(leaving):
             return None
         if len(offered) > len(leaving):  # there is a choice, so leave the neighbours alone
             offered.sort(key=lambda new: (bool(new.failure), new.used >= BUSY))
-        found |= _in_order(leaving, offered)
-    moved = any(old != new for old, new in found.items())
-    return {old.uuid: found[old.uuid] for old in before} if moved else {}
+        replacements |= _in_order(leaving, offered)
+    moved = any(old != new for old, new in replacements.items())
+    return {old.uuid: replacements[old.uuid] for old in before} if moved else {}
 
 
 def _in_order(leaving: Sequence[SavedGpu], offered: Sequence[GpuDevice]) -> Mapping[str, str]:
@@ -60,21 +60,21 @@ def _in_order(leaving: Sequence[SavedGpu], offered: Sequence[GpuDevice]) -> Mapp
     the others, so no choice spoils a later one.
     """
     meant_for = dict(zip(offered, leaving, strict=False))
-    left = list(offered)
-    found = {}
+    unpaired = list(offered)
+    replacements = {}
     for old in sorted(leaving, key=lambda one: -one.needed):
-        ranks = {
+        penalties = {
             new: (
                 not fits(old.needed, new.free),
                 meant_for.get(new) != old,
                 meant_for[new].needed if new in meant_for else -1,  # displace the least
             )
-            for new in left
+            for new in unpaired
         }
-        left.remove(chosen := min(left, key=ranks.__getitem__))
-        found[old.uuid] = chosen.uuid
+        unpaired.remove(chosen := min(unpaired, key=penalties.__getitem__))
+        replacements[old.uuid] = chosen.uuid
         meant_for = {new: other for new, other in meant_for.items() if other != old}
-    return found
+    return replacements
 
 
 def name_unhealthy(node: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> list[GpuDevice]:

@@ -34,11 +34,11 @@ def write_records(folder: Path, records: Mapping[int, object]) -> None:
     """Write a JSON file about each of these processes, and delete those about processes that have ended."""
     folder.parent.mkdir(mode=0o755, exist_ok=True)
     folder.mkdir(mode=0o700, exist_ok=True)
-    for old in folder.iterdir():
+    for path in folder.iterdir():
         with suppress(procfs.ProcessGoneError):
-            if record_name(int(old.name.partition(".")[0])) == old.name:
+            if record_name(int(path.name.partition(".")[0])) == path.name:
                 continue
-        old.unlink(missing_ok=True)
+        path.unlink(missing_ok=True)
     for pid, content in records.items():
         with suppress(procfs.ProcessGoneError):
             (folder / record_name(pid)).write_text(json.dumps(content))
@@ -46,11 +46,11 @@ def write_records(folder: Path, records: Mapping[int, object]) -> None:
 
 def needed_by(pids: Iterable[int]) -> dict[str, int]:
     """Return the GPU memory that was recorded for these processes of one tree, in bytes by GPU UUID."""
-    found: dict[str, int] = {}
+    bytes_by_uuid: dict[str, int] = {}
     for pid in pids:
         with suppress(procfs.ProcessGoneError, FileNotFoundError):
-            found |= json.loads((FOLDER / record_name(pid)).read_text())
-    return found
+            bytes_by_uuid |= json.loads((FOLDER / record_name(pid)).read_text())
+    return bytes_by_uuid
 
 
 def forget(pids: Iterable[int]) -> None:

@@ -82,16 +82,16 @@ class RailRequirement(TypedDict):
 
 def _read(path: str, root: Root) -> bytes:
     """Return the short text in a file of sysfs; empty if it can't be read."""
-    with suppress(OSError), open_path(resolve(path, root), root) as held:
-        if stat.S_ISREG(held.stat.st_mode):  # a sandbox's user can put anything there
-            with held.path.open("rb") as text:
+    with suppress(OSError), open_path(resolve(path, root), root) as handle:
+        if stat.S_ISREG(handle.stat.st_mode):  # a sandbox's user can put anything there
+            with handle.path.open("rb") as text:
                 return text.read(65).strip()
     return b""
 
 
 def _word(path: str, root: Root) -> str:
-    found = _NAME.fullmatch(_read(path, root))
-    return found[0].decode() if found else ""
+    match = _NAME.fullmatch(_read(path, root))
+    return match[0].decode() if match else ""
 
 
 def _name(file: str, root: Root) -> str:
@@ -129,7 +129,7 @@ def ports(root: Root) -> list[RdmaPort] | None:
     devices = available(root)
     if devices is None:
         return None
-    found = []
+    all_ports = []
     for device in devices:
         for number in range(1, _MAX_PORTS + 1):
             folder = f"/sys/class/infiniband/{device}/ports/{number}"
@@ -137,8 +137,10 @@ def ports(root: Root) -> list[RdmaPort] | None:
                 if number == 1:
                     return None
                 break
-            found.append(RdmaPort(device, number, _word(f"{folder}/link_layer", root), state == b"4: ACTIVE"))
-    return found
+            all_ports.append(
+                RdmaPort(device, number, _word(f"{folder}/link_layer", root), state == b"4: ACTIVE")
+            )
+    return all_ports
 
 
 def port_models() -> list[str]:

@@ -64,10 +64,10 @@ def shared_objects(pid: int, mappings: Iterable[procfs.Mapping]) -> list[SharedO
         name = PurePosixPath(mapping.name.removesuffix(" (deleted)")).name
         if name != _LIBRARY or not mapping.perms.startswith("rw"):
             continue
-        data = bytearray(min(mapping.size, _MAX_DATA_BYTES))
+        writable_data = bytearray(min(mapping.size, _MAX_DATA_BYTES))
         with closing(ProcessMemory(pid)) as memory:
-            memory.read_into(mapping.start, memoryview(data))
-        objects = parse_table(bytes(data))
+            memory.read_into(mapping.start, memoryview(writable_data))
+        objects = parse_table(bytes(writable_data))
         if objects is not None:
             return objects
     return None

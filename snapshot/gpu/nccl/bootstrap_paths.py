@@ -74,7 +74,11 @@ class BootstrapGroup:
             return False
 
         with ThreadPoolExecutor(max(1, len(targets))) as threads:
-            return [nic for nic, good in zip(targets, threads.map(answers, targets), strict=True) if good]
+            return [
+                nic
+                for nic, is_reachable in zip(targets, threads.map(answers, targets), strict=True)
+                if is_reachable
+            ]
 
     def bind(self, nic: str) -> None:
         """Make these ranks set up their future NCCL communicators over the NIC `nic`; "" means the address
@@ -90,13 +94,13 @@ def listening(statuses: Sequence[NcclStatus]) -> Iterator[list[BootstrapGroup]]:
     Until the block ends, each group has a listener on each NIC, so that other nodes can test which NICs reach
     it. Ranks with a link-local address are left out, since that does not say which NIC it is on.
     """
-    alike: dict[tuple[int, str], list[NcclStatus]] = defaultdict(list)
+    groups: dict[tuple[int, str], list[NcclStatus]] = defaultdict(list)
     for status in statuses:
         with suppress(ValueError):
             if status["comms"] and not (address := ip_address(_bootstrap_address(status))).is_link_local:
-                alike[procfs.namespace(status["pid"], "net"), str(address)].append(status)
+                groups[procfs.namespace(status["pid"], "net"), str(address)].append(status)
     with ExitStack() as stack:
-        yield [_listen(ranks, address, stack) for (_, address), ranks in alike.items()]
+        yield [_listen(ranks, address, stack) for (_, address), ranks in groups.items()]
 
 
 def _bootstrap_address(status: NcclStatus) -> str:
@@ -121,15 +125,15 @@ def _listen(statuses: Sequence[NcclStatus], address: str, stack: ExitStack) -> B
     listeners = {}
     allowed = nic_filter(statuses[0])
     with netns.network_of(statuses[0]["pid"]):
-        wanted = {"": address}
+        addresses_by_nic = {"": address}
         for nic, addresses in netns.addresses().items():
-            of_family = [one for one in addresses if (":" in one) == (":" in address)]
+            of_family = [candidate for candidate in addresses if (":" in candidate) == (":" in address)]
             if of_family and netns.matches_ifname(allowed, nic):
-                wanted[nic] = of_family[0]
-        for nic, one in wanted.items():
+                addresses_by_nic[nic] = of_family[0]
+        for nic, nic_address in addresses_by_nic.items():
             with suppress(OSError):
-                listener = stack.enter_context(_socket(one))
-                listener.bind((one, 0))
+                listener = stack.enter_context(_socket(nic_address))
+                listener.bind((nic_address, 0))
                 listener.listen()
                 listener.setblocking(False)
                 listeners[nic] = listener
@@ -144,10 +148,10 @@ def _listen(statuses: Sequence[NcclStatus], address: str, stack: ExitStack) -> B
 
 
 def _serve(listeners: Sequence[socket.socket], token: str, stopped: socket.socket) -> None:
-    waiting = select.poll()
-    for one in (*listeners, stopped):
-        waiting.register(one, select.POLLIN)
-    while stopped.fileno() not in dict(waiting.poll()):
+    poller = select.poll()
+    for sock in (*listeners, stopped):
+        poller.register(sock, select.POLLIN)
+    while stopped.fileno() not in dict(poller.poll()):
         for listener in listeners:
             with suppress(OSError), listener.accept()[0] as connection:
                 connection.send(token.encode())

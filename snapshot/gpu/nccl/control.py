@@ -177,10 +177,10 @@ class NcclRanks:
         """Keep telling the paused ranks to stay paused, until the block ends. Without these renewals they
         resume by themselves after a time.
         """
-        over = threading.Event()
+        block_ended = threading.Event()
 
         def renew() -> None:
-            while not over.wait(every.total_seconds()):
+            while not block_ended.wait(every.total_seconds()):
                 self.try_send("renew")
 
         thread = threading.Thread(target=renew, name="lease", daemon=True)
@@ -188,7 +188,7 @@ class NcclRanks:
         try:
             yield
         finally:
-            over.set()
+            block_ended.set()
             thread.join()
 
     def resume(self, limit: timedelta) -> list[NcclStatus]:
@@ -196,13 +196,15 @@ class NcclRanks:
         communicators that were destroyed. Returns the status reports of the ranks that are not running again
         within `limit`.
         """
-        left: list[NcclStatus] = [{"pid": pid} for pid in self.pids]
+        not_running: list[NcclStatus] = [{"pid": pid} for pid in self.pids]
         for _ in polls(limit):
-            left = [s for old in left if (s := _try_request(old["pid"], "resume"))["state"] != "running"]
-            states = {status["state"] for status in left}
+            not_running = [
+                s for old in not_running if (s := _try_request(old["pid"], "resume"))["state"] != "running"
+            ]
+            states = {status["state"] for status in not_running}
             if "lost" in states or states <= {"gone"}:
                 break
-        return left
+        return not_running
 
     def readdress(
         self, own: Mapping[str, str], peers: Mapping[str, str], endpoints: Mapping[str, str]
@@ -235,9 +237,9 @@ def polls(limit: timedelta) -> Iterator[None]:
     """Drive a polling loop: yield at once, and then after each sleep, until `limit` has passed. The sleep
     grows to a tenth of the time waited, so that a long wait costs few polls.
     """
-    begun = time.monotonic()
+    start = time.monotonic()
     yield
-    while (waited := time.monotonic() - begun) < limit.total_seconds():
+    while (waited := time.monotonic() - start) < limit.total_seconds():
         time.sleep(min(max(POLL_SECONDS, waited / 10), _LONGEST_POLL_SECONDS))
         yield
 

@@ -71,7 +71,7 @@ def mark(nic: str, *, disabled: bool) -> None:
 
 def rails() -> dict[str, list[str]]:
     """Return this machine's RDMA ports under the plugin's names, each with its network interfaces."""
-    found = {}
+    interfaces_by_port = {}
     for port in sorted(_classes().glob("infiniband/*/ports/*")):
         device = port.parents[1]
         interfaces = []
@@ -79,19 +79,19 @@ def rails() -> dict[str, list[str]]:
             with suppress(OSError, ValueError):
                 if int((interface / "dev_port").read_text()) + 1 == int(port.name):
                     interfaces.append(interface.name)
-        found[f"{device.name}:{port.name}".removesuffix(":1")] = interfaces
-    return found
+        interfaces_by_port[f"{device.name}:{port.name}".removesuffix(":1")] = interfaces
+    return interfaces_by_port
 
 
 def device_files(names: Collection[str]) -> set[str]:
     """Return the files through which a process uses the RDMA ports among `names`."""
     devices = {name.partition(":")[0] for name in names}
-    found = set()
+    paths = set()
     for file in _classes().glob("infiniband_verbs/uverbs*/ibdev"):
         with suppress(OSError):
             if file.read_text().strip() in devices:
-                found.add(f"/dev/infiniband/{file.parent.name}")
-    return found
+                paths.add(f"/dev/infiniband/{file.parent.name}")
+    return paths
 
 
 def _classes() -> Path:

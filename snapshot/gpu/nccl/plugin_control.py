@@ -118,13 +118,13 @@ def request(
     :raises PluginSilentError: there was no answer in time, or none that the plugin would give.
     :raises PluginRefusedError: the plugin refused and gave a reason.
     """
-    found = _find(pid, kind)
-    if found is None:
+    inode_and_name = _find(pid, kind)
+    if inode_and_name is None:
         return None
     # Use a separate thread, because it stays in the other namespace.
-    with ThreadPoolExecutor(1) as other:
+    with ThreadPoolExecutor(1) as thread:
         try:
-            answer = other.submit(_exchange, pid, *found, line, patience, descriptors).result()
+            answer = thread.submit(_exchange, pid, *inode_and_name, line, patience, descriptors).result()
         except OSError as error:
             raise PluginSilentError(pid=pid, why=error.strerror or str(error)) from error
         except ValueError as error:
@@ -192,9 +192,9 @@ def _exchange(
         )
         if not peer or inode not in _sockets(peer):
             raise ValueError(f"another process (pid {peer}, uid {uid}) listens on {name}")
-        data = line.encode() + b"\n"
-        sent = socket.send_fds(connection, [data[:1]], descriptors) if descriptors else 0
-        connection.sendall(data[sent:])
+        command = line.encode() + b"\n"
+        sent = socket.send_fds(connection, [command[:1]], descriptors) if descriptors else 0
+        connection.sendall(command[sent:])
         return parse_answer(_read_line(connection, deadline) or b'{"error": "it closed the connection"}')
 
 
@@ -204,20 +204,20 @@ def _known_user(pid: int) -> Credentials | None:
     """
     if Path(f"/proc/{pid}/ns/user").samefile("/proc/self/ns/user"):
         return None
-    own = rights.of_process(pid)
-    return Credentials(own.uid, own.gid)
+    process_rights = rights.of_process(pid)
+    return Credentials(process_rights.uid, process_rights.gid)
 
 
 def _read_line(connection: socket.socket, deadline: float) -> bytes:
-    data = bytearray()
-    while (left := deadline - time.monotonic()) > 0:
-        connection.settimeout(left)
-        piece, end, _ = connection.recv(1 << 16).partition(b"\n")
-        data += piece
-        if len(data) > _MAX_ANSWER_BYTES:
+    line = bytearray()
+    while (seconds_left := deadline - time.monotonic()) > 0:
+        connection.settimeout(seconds_left)
+        piece, newline, _ = connection.recv(1 << 16).partition(b"\n")
+        line += piece
+        if len(line) > _MAX_ANSWER_BYTES:
             raise ValueError(f"the plugin sent more than {_MAX_ANSWER_BYTES >> 20} MiB")
-        if end or not piece:
-            return bytes(data)
+        if newline or not piece:
+            return bytes(line)
     raise TimeoutError("timed out")
 
 
