@@ -50,18 +50,20 @@ def minors(gpus: Sequence[GpuDevice], descriptions: Sequence[str]) -> dict[str, 
     :param descriptions: the texts of /proc/driver/nvidia/gpus/*/information, in the order of the GPUs' PCI
         addresses.
     """
-    listed = [
-        (uuid[1] if (uuid := re.search(r"^GPU UUID:\s*(\S+)", text, re.MULTILINE)) else "", int(minor[1]))
-        for text in descriptions
-        if (minor := re.search(r"^Device Minor:\s*([0-9]{1,3})\b", text, re.MULTILINE))
-    ]
-    named = dict(listed)
-    if all(gpu.uuid in named for gpu in gpus):
-        return {gpu.uuid: named[gpu.uuid] for gpu in gpus}
+    listed = []
+    for text in descriptions:
+        minor_match = re.search(r"^Device Minor:\s*([0-9]{1,3})\b", text, re.MULTILINE)
+        if minor_match:
+            uuid_match = re.search(r"^GPU UUID:\s*(\S+)", text, re.MULTILINE)
+            listed.append((uuid_match[1] if uuid_match else "", int(minor_match[1])))
+
+    by_uuid = dict(listed)
+    if all(gpu.uuid in by_uuid for gpu in gpus):
+        return {gpu.uuid: by_uuid[gpu.uuid] for gpu in gpus}
     if len(listed) == len(gpus):  # an idle GPU's UUID may be question marks; nvidia-smi has the same order
         return {gpu.uuid: minor for gpu, (_, minor) in zip(gpus, listed, strict=True)}
-    if all(gpu.uuid in named for gpu in gpus if not gpu.failure):  # /proc may have lost an unhealthy one
-        return {gpu.uuid: named[gpu.uuid] for gpu in gpus if gpu.uuid and gpu.uuid in named}
+    if all(gpu.uuid in by_uuid for gpu in gpus if not gpu.failure):  # /proc may have lost an unhealthy one
+        return {gpu.uuid: by_uuid[gpu.uuid] for gpu in gpus if gpu.uuid and gpu.uuid in by_uuid}
     return {}
 
 
@@ -72,17 +74,17 @@ def may_open(pids: Iterable[int], gpus: Sequence[GpuDevice]) -> list[GpuDevice]:
     :param gpus: all that the driver shows to us.
     :raises NoInventoryError: our helper can't run in their cgroup.
     """
-    places = {}
+    pids_by_key = {}
     for pid in pids:
         with suppress(FileNotFoundError, ProcessLookupError):
-            places[_access_key(pid)] = pid
-    if _access_key(os.getpid()) in places:  # the driver has applied the same rules to us
+            pids_by_key[_access_key(pid)] = pid
+    if _access_key(os.getpid()) in pids_by_key:  # the driver has applied the same rules to us
         return list(gpus)
-    known = minors(gpus, descriptions(DRIVER))
+    known_minors = minors(gpus, descriptions(DRIVER))
     allowed = set[str]()
-    for pid in places.values():
+    for pid in pids_by_key.values():
         with suppress(FileNotFoundError, ProcessLookupError, procfs.ProcessGoneError):
-            allowed |= _of_process(pid, gpus, known)
+            allowed |= _of_process(pid, gpus, known_minors)
     return [gpu for gpu in gpus if gpu.uuid in allowed]
 
 
@@ -94,27 +96,29 @@ def _access_key(pid: int) -> tuple[bytes, object]:
     return (folder / "cgroup").read_bytes(), (folder / "ns/mnt").readlink()
 
 
-def _of_process(pid: int, gpus: Sequence[GpuDevice], known: Mapping[str, int]) -> set[str]:
-    """Return the UUIDs of the GPUs that one process may open. `known` gives the N of each GPU's /dev/nvidiaN;
-    where it is missing, nvidia-smi's index is used.
+def _of_process(pid: int, gpus: Sequence[GpuDevice], known_minors: Mapping[str, int]) -> set[str]:
+    """Return the UUIDs of the GPUs that one process may open. `known_minors` gives the N of each GPU's
+    /dev/nvidiaN; if it is empty, nvidia-smi's index is used.
     """
     root = roots.of_process(pid)
-    files = {}
-    with ExitStack() as held:
+    uuids_by_fd = {}
+    with ExitStack() as stack:
         for index, gpu in enumerate(gpus):
-            if known and gpu.uuid not in known:  # unhealthy, and its index may be another GPU's number
+            # Such a GPU is unhealthy, and its index may be another GPU's number.
+            if known_minors and gpu.uuid not in known_minors:
                 continue
-            minor = known.get(gpu.uuid, index)
+            minor = known_minors.get(gpu.uuid, index)
             with suppress(OSError):
-                file = held.enter_context(open_path(f"{DEVICES}/nvidia{minor}", root))
+                file = stack.enter_context(open_path(f"{DEVICES}/nvidia{minor}", root))
                 # A container's user can give any device that name.
-                genuine = not known or file.stat.st_rdev == os.makedev(_MAJOR, minor)
+                genuine = not known_minors or file.stat.st_rdev == os.makedev(_MAJOR, minor)
                 if stat.S_ISCHR(file.stat.st_mode) and genuine:
-                    files[file.fd] = gpu.uuid
-        if files:
-            return {files[fd] for fd in _allowed_by_cgroups(pid, list(files))}
+                    uuids_by_fd[file.fd] = gpu.uuid
+        if uuids_by_fd:
+            return {uuids_by_fd[fd] for fd in _allowed_by_cgroups(pid, list(uuids_by_fd))}
     with suppress(OSError), open_path(DEVICES, root) as folder:
-        if not known and any(folder.path.glob("nvidia*")):  # it has some, and we can't tell which
+        # The process has some GPUs, and we can't tell which.
+        if not known_minors and any(folder.path.glob("nvidia*")):
             return {gpu.uuid for gpu in gpus}
     return set()
 
@@ -123,14 +127,14 @@ def _allowed_by_cgroups(pid: int, fds: Sequence[int]) -> Sequence[int]:
     """Return those of `fds`, our descriptors of GPU device files, whose devices the cgroups of process `pid`
     let it read and write.
     """
-    words = [sys.executable, "-I", "-S", "-c", _ACCESS_SCRIPT, *map(str, fds)]
-    helper = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, pass_fds=fds)
+    command = [sys.executable, "-I", "-S", "-c", _ACCESS_SCRIPT, *map(str, fds)]
+    helper = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, pass_fds=fds)
     assert helper.stdout is not None
     helper.stdout.readline()  # it has started, so the job is not charged for that memory
     with suppress(OSError):  # where cgroups are read-only, the files alone decide
         cgroups.join(pid, [helper.pid])
     try:
-        printed, _ = helper.communicate(timeout=_LIMIT.total_seconds())
+        output, _ = helper.communicate(timeout=_LIMIT.total_seconds())
     except subprocess.TimeoutExpired as error:
         helper.kill()  # no wait: in a frozen cgroup of version 1 it can't even exit
         raise NoInventoryError(
@@ -140,4 +144,4 @@ def _allowed_by_cgroups(pid: int, fds: Sequence[int]) -> Sequence[int]:
         raise NoInventoryError(
             why=f"the GPU access check in the cgroup of pid {pid} exited with status {helper.returncode}"
         )
-    return [int(fd) for fd in printed.split()]
+    return [int(fd) for fd in output.split()]

@@ -50,6 +50,7 @@ def expected_sizes(
     if all(gpu.pids is not None for gpu in gpus):
         return {(context.pid, context.uuid): context.used or 0 for context in running if context.pid in pids}
     used_gpus = [gpu for gpu in gpus if gpu.used] or gpus
+    # We can't tell which process uses which GPU, so each GPU's memory is divided evenly.
     if len(pids) > 1 and len(used_gpus) > 1:  # every process would need a context and room on every GPU
         return None
     return {(pid, gpu.uuid): gpu.used // len(pids) for pid in pids for gpu in used_gpus}
@@ -59,7 +60,7 @@ def create(pid: int, uuid: str, room: int) -> Arena:
     """Return a new arena of at least `room` bytes. It takes no memory until cw-gpu pins it."""
     fd = os.memfd_create("cw-arena", os.MFD_CLOEXEC)
     os.fchmod(fd, 0o600)
-    os.ftruncate(fd, room + -room % _HUGE_PAGE)
+    os.ftruncate(fd, room + -room % _HUGE_PAGE)  # rounded up to whole huge pages
     return Arena(pid, uuid, fd)
 
 
@@ -73,7 +74,10 @@ def close(arenas: Iterable[Arena]) -> None:
 
 def arguments(arenas: Sequence[Arena]) -> list[str]:
     """Return the options that name these arenas to cw-gpu, which must inherit their :func:`descriptors`."""
-    return [word for one in arenas for word in ("--arena", f"{one.pid}:{one.fd}:{one.size}:{one.uuid}")]
+    options = []
+    for arena in arenas:
+        options += ["--arena", f"{arena.pid}:{arena.fd}:{arena.size}:{arena.uuid}"]
+    return options
 
 
 def descriptors(arenas: Sequence[Arena]) -> list[int]:
@@ -83,8 +87,11 @@ def descriptors(arenas: Sequence[Arena]) -> list[int]:
 def record(arenas: Sequence[Arena], guard: int) -> None:
     """Record for `gpu-back` that the process `guard` holds these arenas, under the same descriptors as we."""
     holder = {"guard": guard, "starttime": procfs.read_stat(guard).starttime}
-    fds = {pid: {one.uuid: one.fd for one in arenas if one.pid == pid} for pid in {a.pid for a in arenas}}
-    write_records(FOLDER, {pid: {**holder, "fds": own} for pid, own in fds.items()})
+    records = {}
+    for pid in {arena.pid for arena in arenas}:
+        fds = {arena.uuid: arena.fd for arena in arenas if arena.pid == pid}
+        records[pid] = {**holder, "fds": fds}
+    write_records(FOLDER, records)
 
 
 def forget(pids: Iterable[int]) -> None:
@@ -106,7 +113,8 @@ class RecordedArenas:
         for pid in pids:
             with suppress(procfs.ProcessGoneError, FileNotFoundError):
                 holder = json.loads((FOLDER / record_name(pid)).read_text())
-                self._guards.add(guard := (holder["guard"], holder["starttime"]))
+                guard = (holder["guard"], holder["starttime"])
+                self._guards.add(guard)
                 self.arenas += [Arena(pid, uuid, _reopen(*guard, fd)) for uuid, fd in holder["fds"].items()]
 
     def release(self) -> None:

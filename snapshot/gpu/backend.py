@@ -316,4 +316,5 @@ class AmdBackend(NoGpu):
         )
 
     def _step(self, name: str, limit: timedelta) -> None:
-        raise GpuStepFailedError(step=name, evidence=[self.missing_support(DriverFeature.CHECKPOINTS)[0]])
+        why, _ = self.missing_support(DriverFeature.CHECKPOINTS)
+        raise GpuStepFailedError(step=name, evidence=[why])

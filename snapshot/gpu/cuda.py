@@ -2,6 +2,9 @@
 
 cw-gpu isolates driver calls, which may hang or crash. If we die, it restores the processes' GPU state by
 itself.
+
+We write one command a line to cw-gpu's stdin, and it answers each step with a line of JSON. An arena is a
+file in memory that holds a process's GPU memory (arenas.py).
 """
 
 from __future__ import annotations
@@ -46,6 +49,7 @@ _SINCE_ON_ARM = (13020, 595)
 """The same for any checkpoint on arm64. Older drivers lock a process there, and then refuse its checkpoint
 (NVIDIA/cuda-checkpoint#51).
 """
+# Values of CUresult.
 _INVALID_VALUE = 1
 _OUT_OF_MEMORY = 2
 _NOT_INITIALIZED = 3
@@ -200,6 +204,7 @@ class CudaBackend(GpuBackend):
         if replaced is not None:
             self._crash_instructions = _restore_instructions(replaced)
         self._only_prepared = False
+        """Whether no step since `prepare` has changed the processes' state."""
         self._gone: list[dict[str, Any]] = []
         """The driver's reports about the job's processes that exited while their memory was being copied back
         to the GPUs.
@@ -266,12 +271,10 @@ class CudaBackend(GpuBackend):
         if version >= first_version:
             lacks = needs is DriverFeature.CUSTOM_STORAGE and not answer["custom_storage"]
             return ("the driver lacks the custom storage calls", fix) if lacks else ("", "")
-        reason = (
-            f"the driver's CUDA version is {version // 1000}.{version % 1000 // 10}"
-            if version
-            else "no libcuda.so.1"
-        )
-        return reason, fix
+        if not version:
+            return "no libcuda.so.1", fix
+        # The driver reports 12.8 as 12080.
+        return f"the driver's CUDA version is {version // 1000}.{version % 1000 // 10}", fix
 
     @classmethod
     def inventory(cls) -> list[GpuDevice]:
@@ -318,15 +321,22 @@ class CudaBackend(GpuBackend):
         """Have the driver do one step, such as lock or restore, in all processes. Return lines of evidence if
         it failed, else an empty list.
         """
-        self._only_prepared = name == "prepare" or (self._only_prepared and name in ("pin", *_RESUME_STEPS))
+        if name == "prepare":
+            self._only_prepared = True
+        elif name not in ("pin", *_RESUME_STEPS):
+            self._only_prepared = False
+
         answer = self._request(name, limit)
         if answer["why"] == _DIED and name in _RESUME_STEPS:
-            if self._only_prepared:  # what is held is not ours
+            # We have locked nothing. If a process is locked, that is not ours to undo.
+            if self._only_prepared:
                 return []
             self._replace(limit)
             answer = self._request(name, limit)
-            if answer["ok"] and self._gone:  # which the new one can't know
+            # The new cw-gpu can't know of the processes that exited in an earlier step.
+            if answer["ok"] and self._gone:
                 return list(map(describe, self._gone))
+
         processes = answer.get("processes", [])
         self._processes = processes or self._processes
         if name in _RESUME_STEPS and not answer["ok"]:
@@ -341,7 +351,8 @@ class CudaBackend(GpuBackend):
     def _request(self, name: str, limit: timedelta) -> dict[str, Any]:
         self._send(f"{name} {round(limit.total_seconds() * 1000)}")
         answer = self._read_answer()
-        while answer.get("step", name) not in (name, "waits"):  # from a step that a signal interrupted
+        # Skip the answers to earlier steps, which we did not read because a signal interrupted us.
+        while answer.get("step", name) not in (name, "waits"):
             answer = self._read_answer()
         self._waits = answer.get("step") == "waits"
         return answer
@@ -387,10 +398,13 @@ class CudaBackend(GpuBackend):
 
     def unlock(self, limit: timedelta) -> None:
         evidence = self._try_step("back", limit)
-        if evidence:
-            in_copy = self._arenas and any(state in _IN_A_COPY for state in self.state().values())
-            lost = GpuCopyLostError if in_copy else GpuLostError
-            raise (GpuProcessStoppedError if self._waits else lost)(evidence=evidence)
+        if not evidence:
+            return
+        if self._waits:
+            raise GpuProcessStoppedError(evidence=evidence)
+        if self._arenas and any(state in _IN_A_COPY for state in self.state().values()):
+            raise GpuCopyLostError(evidence=evidence)
+        raise GpuLostError(evidence=evidence)
 
     def rejects_saved_state(self) -> bool:
         return any(_refused(process, "restore", _INVALID_VALUE) for process in self._processes)
@@ -440,7 +454,8 @@ class CudaBackend(GpuBackend):
     def _end_session(self, *, done: bool) -> None:
         if done:
             self._send("done")
-        elif self._waits and self._half_made:  # else it waits for somebody to resume them
+        elif self._waits and self._half_made:
+            # Kill the half-restored processes, or cw-gpu would wait for somebody to resume them.
             for process in self._processes:
                 with suppress(ProcessLookupError):
                     os.kill(process["pid"], signal.SIGKILL)

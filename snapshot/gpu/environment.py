@@ -16,12 +16,13 @@ NEEDED = {
     "NCCL_NVLS_ENABLE": "0",
     # A communicator recreated after a restore hangs (NVIDIA/nccl#2350).
     "NCCL_CUMEM_HOST_ENABLE": "0",
-    # Its threads and connections outlive the communicators.
+    # The threads and connections of NCCL's RAS subsystem outlive the communicators.
     "NCCL_RAS_ENABLE": "0",
-    # So do open InfiniBand devices, which criu can't dump. NCCL reads 1; the zero allows libcwverbs.so to
-    # turn InfiniBand on again, which it must not do against a 1 in the job's own script.
+    # So do open InfiniBand devices, which criu can't dump. NCCL reads "01" as 1. The leading zero marks the
+    # value as ours, so libcwverbs.so may turn InfiniBand on again. It must respect a "1" that the job sets.
     "NCCL_IB_DISABLE": "01",
-    # It kills a process that seems to hang for 8 minutes; a take or the time until a restore may be longer.
+    # torch's monitor kills a process that seems to hang for 8 minutes. A take, or the time until a restore,
+    # may be longer.
     "TORCH_NCCL_ENABLE_MONITORING": "0",
     # A take finds communicators that bypass libcwnccl.so by their threads' names.
     "NCCL_SET_THREAD_NAME": "1",
@@ -99,17 +100,24 @@ def with_libraries(environment: Mapping[str, str], folder: Path | None = None) -
     """
     job_environment = {name: value for name, value in environment.items() if name != WANTS_LIBRARIES}
     library = native.nccl_library()
-    # Every program of the job would complain. Without the library, a take refuses living communicators.
+    # The loader would complain in every program of the job. Without the library, a take is refused while the
+    # job has communicators.
     if why_no_preload():
         return job_environment
     library = folder / library.name if folder else library
-    # First, because the user may preload NCCL itself. A job that a job starts must not get two of ours.
+    # Ours goes first, because the user may preload NCCL itself. A job that another job starts has ours
+    # already, and must not get it twice.
     user_preloads = job_environment.get("LD_PRELOAD", "").replace(":", " ").split()
     preloads = [str(library), *(path for path in user_preloads if not path.endswith(f"/{library.name}"))]
     # AddressSanitizer ends a program in which it is not the first library.
-    preloads.sort(key=lambda p: not p.rpartition("/")[2].startswith(("libasan.so", "libclang_rt.asan")))
+    preloads.sort(key=lambda path: not _is_address_sanitizer(path))
     job_environment["LD_PRELOAD"] = ":".join(preloads)
     return job_environment
+
+
+def _is_address_sanitizer(library: str) -> bool:
+    _, _, name = library.rpartition("/")
+    return name.startswith(("libasan.so", "libclang_rt.asan"))
 
 
 def settings_that_lose_job(environment: Mapping[str, str]) -> list[str]:

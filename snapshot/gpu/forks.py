@@ -66,7 +66,7 @@ def _is_releasing_gpu(process: ProcessInfo) -> bool:
         start_seconds = procfs.read_stat(process.member.pid).starttime / os.sysconf("SC_CLK_TCK")
         age = time.clock_gettime(time.CLOCK_BOOTTIME) - start_seconds
         return age < _RELEASE_LIMIT.total_seconds() and has_library(process) and not _keeps_gpu(process)
-    return True  # the next look leaves it out
+    return True  # it has exited, and the next scan leaves it out
 
 
 def has_driver_thread(pid: int) -> bool:

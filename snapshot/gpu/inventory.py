@@ -122,8 +122,8 @@ def parse(text: str) -> list[GpuDevice]:
                 GpuDevice(uuid, name, 0, 0, 0, mig == "Enabled", failure=complaints[0] or "no answer")
             )
         else:
-            sizes = [int(size) << 20 for size in (total, used, free)]
-            gpus.append(GpuDevice(uuid, name, sizes[0], sizes[1], sizes[2], mig == "Enabled"))
+            total_bytes, used_bytes, free_bytes = (int(size) << 20 for size in (total, used, free))
+            gpus.append(GpuDevice(uuid, name, total_bytes, used_bytes, free_bytes, mig == "Enabled"))
     return gpus
 
 
@@ -149,6 +149,7 @@ def _rows(parser: Callable[[str], list[_Row]], text: str) -> list[_Row]:
 
 
 def _query(query: str, for_nvml: str, *options: str) -> subprocess.CompletedProcess[str]:
+    """Run nvidia-smi with `query` and `options`. If it is missing, send `for_nvml` to nvml_queries.py."""
     smi = ["nvidia-smi", query, "--format=csv,noheader,nounits", *options]
     try:
         return subprocess.run(
@@ -202,8 +203,10 @@ def _identify_unhealthy(gpus: Sequence[GpuDevice]) -> list[GpuDevice]:
     healthy = [gpu for gpu in gpus if not gpu.failure]
     identified = []
     for gpu in gpus:
-        uuid = gpu.uuid or (unclaimed.pop(0) if unclaimed else "")
-        nameless = not gpu.name or gpu.name.startswith("[")
+        uuid = gpu.uuid
+        if not uuid and unclaimed:
+            uuid = unclaimed.pop(0)
+        nameless = not gpu.name or gpu.name.startswith("[")  # such as "[N/A]"
         same_model = [other for other in healthy if nameless or other.name == gpu.name]
         model = same_model[0] if gpu.failure and same_model else gpu
         identified.append(replace(gpu, uuid=uuid, name=model.name, total=model.total))
@@ -220,10 +223,13 @@ def read() -> list[GpuDevice]:
     if not answer_for_all.returncode:
         with suppress(ValueError):
             return _identify_unhealthy(parse(answer_for_all.stdout.removesuffix("\n\n")))
+
+    # That query has failed, so collect what each GPU reports by itself.
     gpus: list[GpuDevice] = []
     for answer in [*_query_each(query), answer_for_all]:
         rows = _rows(parse, answer.stdout)
         gpus += [row for row in rows if row.uuid and row.uuid not in {gpu.uuid for gpu in gpus}]
+        # A GPU whose own query gives no UUID stays in the list, as an unhealthy one.
         if answer is not answer_for_all and not any(row.uuid for row in rows):
             gpus.append(GpuDevice("", "", 0, 0, 0, failure=_complaint(answer).splitlines()[0]))
     if not any(gpu.uuid for gpu in gpus):
@@ -275,7 +281,10 @@ def _ask_nvml(query: str) -> str:
 
 
 def driver_version() -> str:
-    """:raises NoInventoryError: the driver does not tell it."""
+    """Return the version of NVIDIA's driver.
+
+    :raises NoInventoryError: the driver does not tell it.
+    """
     with suppress(OSError):  # this works with a GPU off the bus too
         return _MODULE_VERSION.read_text().strip()
     answer = _query("--query-gpu=driver_version", "driver")
@@ -315,7 +324,10 @@ class OpenNvmlInventory:
 
     def _ask(self, query: str, limit: timedelta) -> str | None:
         """Return NVML's rows; None if it gives no answer."""
-        process, self._process = self._process, None  # an interrupted query's answer must not serve the next
+        # The process is put back only after a whole answer. Otherwise the next query could read the answer to
+        # an interrupted one.
+        process = self._process
+        self._process = None
         if process is None:
             return None
         assert process.stdin is not None and process.stdout is not None
@@ -325,8 +337,12 @@ class OpenNvmlInventory:
         try:
             with suppress(BrokenPipeError):
                 process.stdin.write(f"{query}\n".encode())
-            while poll.poll(limit.total_seconds() * 1000) and (more := process.stdout.read(1 << 16)):
-                answer += more
+            while poll.poll(limit.total_seconds() * 1000):
+                chunk = process.stdout.read(1 << 16)
+                if not chunk:
+                    break
+                answer += chunk
+                # An empty line ends the answer.
                 if answer == b"\n" or answer.endswith(b"\n\n"):
                     self._process = process
                     return answer.decode(errors="replace")
@@ -369,15 +385,18 @@ def attribute_to_job(
     use counts as the job's: overestimating what it needs is safer than underestimating.
     """
     job_contexts = [context for context in running if context.pid in pids]
-    if not job_contexts or any(
-        context.used is None or context.uuid not in {gpu.uuid for gpu in gpus} for context in job_contexts
-    ):
+    if not job_contexts:
         return list(gpus)
+    uuids = {gpu.uuid for gpu in gpus}
+    if any(context.used is None or context.uuid not in uuids for context in job_contexts):
+        return list(gpus)
+
     attributed = []
     for gpu in gpus:
         on_this_gpu = [context for context in job_contexts if context.uuid == gpu.uuid]
         shared = any(context.uuid == gpu.uuid and context.pid not in pids for context in running)
-        used = sum(context.used or 0 for context in on_this_gpu) if shared or not on_this_gpu else gpu.used
+        job_is_alone = bool(on_this_gpu) and not shared
+        used = gpu.used if job_is_alone else sum(context.used or 0 for context in on_this_gpu)
         attributed.append(
             replace(gpu, used=used, pids=frozenset(context.pid for context in on_this_gpu), shared=shared)
         )
@@ -464,7 +483,12 @@ def wait_for(wanted: Mapping[str, int], limit: timedelta, read: Callable[[], lis
     :raises GpuMemoryGoneError: it did not become free within `limit`.
     """
     deadline = time.monotonic() + limit.total_seconds()
-    while any(wanted.values()) and (evidence := shortfalls(wanted, read())):
+    if not any(wanted.values()):
+        return
+    while True:
+        evidence = shortfalls(wanted, read())
+        if not evidence:
+            return
         if time.monotonic() > deadline:
             raise GpuMemoryGoneError(evidence=evidence)
         time.sleep(_POLL_SECONDS)

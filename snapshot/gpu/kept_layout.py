@@ -105,7 +105,10 @@ def compare_links(
         line = f"the job's GPUs {first_index} and {second_index} had {before or _UNKNOWN}; "
         line += f"here {targets[first]} and {targets[second]} have {now or _UNKNOWN}"
         unmoved = (first, second) == (targets[first], targets[second])
-        if not (before or now) or (unmoved and not (before and now)):
+        neither_is_known = not before and not now
+        either_is_unknown = not before or not now
+        cannot_compare = neither_is_known or (unmoved and either_is_unknown)
+        if cannot_compare:
             unchecked.append(line)
         elif before != now:
             differences.append(line)
@@ -131,8 +134,8 @@ def compare_nics(need: NicRequirement, here: Sequence[str]) -> list[str]:
 def compare_ports(
     had: int, rails: Sequence[rdma.RailRequirement], here: Sequence[rdma.RdmaPort] | None
 ) -> list[str]:
-    """Return a line if our net plugin would find another number of RDMA ports. Recreated communicators bear
-    more ports, but a kept connection has its lanes by rail.
+    """Return a line if our net plugin would find another number of RDMA ports. Recreated communicators can
+    cope with more ports, but a kept connection is tied to the ports (rails) that it was made with.
 
     :param had: 0 if the ports could not be read at the take.
     """
@@ -141,11 +144,14 @@ def compare_ports(
         before = f"{had} RDMA ports" if had else "RDMA ports that could not be read"
         now = "can't be read" if here is None else f"are {', '.join(map(str, here)) or 'none'}"
         return [f"the job could open {before}; here the ports {now}"]
-    return [
-        f"the net plugin had {need['ports']} RDMA ports; here NCCL_IB_HCA chooses {chosen}"
-        for need in rails
-        if (chosen := sum(port.is_chosen_by(need["hca"]) for port in ports)) > need["ports"]
-    ]
+    differences = []
+    for need in rails:
+        chosen = sum(port.is_chosen_by(need["hca"]) for port in ports)
+        if chosen > need["ports"]:
+            differences.append(
+                f"the net plugin had {need['ports']} RDMA ports; here NCCL_IB_HCA chooses {chosen}"
+            )
+    return differences
 
 
 def compare(

@@ -83,7 +83,10 @@ def switch_for(pid: int) -> str:
     with suppress(OSError):
         words = (procfs.PROC / str(pid) / "cmdline").read_text(errors="replace").split("\0")
         command = " ".join(words[:_PROGRAM_WORDS])
-    return next((switch for pattern, switch in _SWITCHES if pattern.search(command)), _OTHER_SWITCH)
+    for pattern, switch in _SWITCHES:
+        if pattern.search(command):
+            return switch
+    return _OTHER_SWITCH
 
 
 def why_kept(pid: int) -> str:
@@ -141,17 +144,21 @@ def _wait_for(pids: Collection[int], step: Callable[[int], _Obstacle | None]) ->
     long, by pid.
     """
     first_seen: dict[tuple[int, _Obstacle], float] = {}
-    while obstacles := [(pid, obstacle) for pid in pids if (obstacle := step(pid))]:
+    while True:
+        outcomes = [(pid, step(pid)) for pid in pids]
+        obstacles = [(pid, obstacle) for pid, obstacle in outcomes if obstacle]
+        if not obstacles:
+            return {}
+
         now = time.monotonic()
-        lasting = {
-            pid: obstacle.why
-            for pid, obstacle in obstacles
-            if now - first_seen.setdefault((pid, obstacle), now) >= obstacle.patience.total_seconds()
-        }
+        lasting = {}
+        for pid, obstacle in obstacles:
+            since = first_seen.setdefault((pid, obstacle), now)
+            if now - since >= obstacle.patience.total_seconds():
+                lasting[pid] = obstacle.why
         if lasting:
             return lasting
         time.sleep(_POLL.total_seconds())
-    return {}
 
 
 def _has_devices(pid: int, *, mapped: bool = False) -> bool:
@@ -183,7 +190,7 @@ def _raise_if_open(obstacles: Mapping[int, str]) -> None:
 
 class TreeMonitors:
     """Keeps the processes of one tree out of NVML during a take. Call the methods in the order they are
-    defined; :meth:`resume` is the way on from any state.
+    defined; :meth:`resume` may be called at any point.
     """
 
     def __init__(self) -> None:
@@ -208,7 +215,8 @@ class TreeMonitors:
                 resume(pending)
             if not obstacles:
                 break
-            # The thread's name is only a report, and a process may have started CUDA meanwhile.
+            # Ask the driver before refusing. The name of its thread is only a hint, and a process may have
+            # started CUDA meanwhile.
             refused = without_cuda(list(obstacles))
             if refused:
                 reasons = {pid: obstacles[pid] for pid in refused}

@@ -23,6 +23,8 @@ _INSUFFICIENT_SIZE = 7
 _TEXT_BYTES = 96
 _UNKNOWN_SIZE = (1 << 64) - 1
 _UNKNOWN = "[N/A]"
+_VERSION_2 = 2 << 24
+"""A structure's field `version` holds its size, and its version in the highest byte."""
 _FABRIC_COMPLETED = 3
 _P2P_READ = 0
 _P2P_WRITE = 1
@@ -78,7 +80,7 @@ def _text(nvml: ctypes.CDLL, name: str, device: c_void_p) -> str:
 
 
 def _memory(nvml: ctypes.CDLL, device: c_void_p) -> tuple[_NvmlMemory, int]:
-    memory = _NvmlMemory(ctypes.sizeof(_NvmlMemory) | 2 << 24)
+    memory = _NvmlMemory(ctypes.sizeof(_NvmlMemory) | _VERSION_2)
     return memory, nvml.nvmlDeviceGetMemoryInfo_v2(device, byref(memory))
 
 
@@ -97,8 +99,11 @@ def _gpu_rows(nvml: ctypes.CDLL) -> Iterator[str]:
 
 
 def _process_rows(nvml: ctypes.CDLL) -> Iterator[str]:
-    for device, lost in _devices(nvml):
-        if lost or _memory(nvml, device)[1]:
+    for device, handle_error in _devices(nvml):
+        if handle_error:
+            continue
+        _, memory_error = _memory(nvml, device)
+        if memory_error:  # the GPU is unhealthy
             continue
         count = c_uint()
         status = _INSUFFICIENT_SIZE
@@ -109,23 +114,24 @@ def _process_rows(nvml: ctypes.CDLL) -> Iterator[str]:
         # Without one healthy GPU's rows, the job would seem to have no memory there.
         _require(status, "listing a GPU's processes")
         uuid = _text(nvml, "UUID", device)
-        for one in processes[: count.value]:
-            yield f"{uuid}, {one.pid}, {_UNKNOWN if one.used == _UNKNOWN_SIZE else one.used >> 20}"
+        for process in processes[: count.value]:
+            used_mib = _UNKNOWN if process.used == _UNKNOWN_SIZE else process.used >> 20
+            yield f"{uuid}, {process.pid}, {used_mib}"
 
 
-def _link(nvml: ctypes.CDLL, one: c_void_p, other: c_void_p) -> str:
+def _link(nvml: ctypes.CDLL, first: c_void_p, second: c_void_p) -> str:
     """Return how two GPUs reach each other; empty if NVML does not tell."""
     works = {}
     for kind in (_P2P_READ, _P2P_WRITE, _P2P_NVLINK):
         status = c_uint()
-        if nvml.nvmlDeviceGetP2PStatus(one, other, kind, byref(status)):
+        if nvml.nvmlDeviceGetP2PStatus(first, second, kind, byref(status)):
             return ""
         works[kind] = not status.value
     peer_to_peer = works[_P2P_READ] and works[_P2P_WRITE]
     if peer_to_peer and works[_P2P_NVLINK]:  # their places on the bus don't matter then
         return "NVLink"
     level = c_uint()
-    if nvml.nvmlDeviceGetTopologyCommonAncestor(one, other, byref(level)):
+    if nvml.nvmlDeviceGetTopologyCommonAncestor(first, second, byref(level)):
         return ""
     return f"PCIe ({_PCIE_PATHS.get(level.value, level.value)}) {'with' if peer_to_peer else 'without'} P2P"
 
@@ -136,10 +142,10 @@ def _link_rows(nvml: ctypes.CDLL, *uuids: str) -> Iterator[str]:
         device = c_void_p()
         if not nvml.nvmlDeviceGetHandleByUUID(uuid.encode(), byref(device)):
             devices[uuid] = device
-    for one, other in itertools.combinations(devices, 2):
-        link = _link(nvml, devices[one], devices[other])
+    for first, second in itertools.combinations(devices, 2):
+        link = _link(nvml, devices[first], devices[second])
         if link:
-            yield f"{one} {other}, {link}"
+            yield f"{first} {second}, {link}"
 
 
 def _driver_rows(nvml: ctypes.CDLL) -> Iterator[str]:
@@ -150,10 +156,11 @@ def _driver_rows(nvml: ctypes.CDLL) -> Iterator[str]:
 
 def _domain_rows(nvml: ctypes.CDLL) -> Iterator[str]:
     """Yield CLUSTER.CLIQUE for each GPU with multi-node NVLink, by the rule of NCCL's mnnvl.cc."""
-    for device, lost in _devices(nvml):
-        fabric = _NvmlFabric(ctypes.sizeof(_NvmlFabric) | 2 << 24)
-        is_told = not (lost or nvml.nvmlDeviceGetGpuFabricInfoV(device, byref(fabric)))
-        if is_told and fabric.state == _FABRIC_COMPLETED and any(fabric.cluster):
+    for device, handle_error in _devices(nvml):
+        fabric = _NvmlFabric(ctypes.sizeof(_NvmlFabric) | _VERSION_2)
+        if handle_error or nvml.nvmlDeviceGetGpuFabricInfoV(device, byref(fabric)) != 0:
+            continue
+        if fabric.state == _FABRIC_COMPLETED and any(fabric.cluster):
             yield f"{UUID(bytes=bytes(fabric.cluster))}.{fabric.clique}"
 
 

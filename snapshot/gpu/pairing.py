@@ -45,7 +45,8 @@ def pair_gpus(before: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> dict[str,
         offered = [new for new in now if (new.name, new.total) == model and new.uuid not in staying]
         if len(offered) < len(leaving):
             return None
-        if len(offered) > len(leaving):  # there is a choice, so leave the neighbours alone
+        # If there is a choice, pick last the GPUs that are unhealthy or that other jobs use.
+        if len(offered) > len(leaving):
             offered.sort(key=lambda new: (bool(new.failure), new.used >= BUSY))
         replacements |= _in_order(leaving, offered)
     moved = any(old != new for old, new in replacements.items())
@@ -62,7 +63,8 @@ def _in_order(leaving: Sequence[SavedGpu], offered: Sequence[GpuDevice]) -> Mapp
     meant_for = dict(zip(offered, leaving, strict=False))
     unpaired = list(offered)
     replacements = {}
-    for old in sorted(leaving, key=lambda one: -one.needed):
+    for old in sorted(leaving, key=lambda gpu: -gpu.needed):
+        # Prefer a GPU with room, then the one that is next in order. False sorts before True.
         penalties = {
             new: (
                 not fits(old.needed, new.free),
@@ -71,7 +73,8 @@ def _in_order(leaving: Sequence[SavedGpu], offered: Sequence[GpuDevice]) -> Mapp
             )
             for new in unpaired
         }
-        unpaired.remove(chosen := min(unpaired, key=penalties.__getitem__))
+        chosen, _ = min(penalties.items(), key=lambda gpu_and_penalty: gpu_and_penalty[1])
+        unpaired.remove(chosen)
         replacements[old.uuid] = chosen.uuid
         meant_for = {new: other for new, other in meant_for.items() if other != old}
     return replacements

@@ -36,6 +36,7 @@ def write_records(folder: Path, records: Mapping[int, object]) -> None:
     folder.mkdir(mode=0o700, exist_ok=True)
     for path in folder.iterdir():
         with suppress(procfs.ProcessGoneError):
+            # The name still matches only if the same process has that pid.
             if record_name(int(path.name.partition(".")[0])) == path.name:
                 continue
         path.unlink(missing_ok=True)

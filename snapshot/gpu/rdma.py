@@ -57,12 +57,15 @@ class RdmaPort:
         inverted = hca.startswith("^")
         exact = hca.removeprefix("^").startswith("=")
         entries = [entry.split(":") for entry in hca.lstrip("^=").split(",") if entry]
-        listed = any(
-            (self.device == name if exact else self.device.startswith(name))
-            and port[:1] in ([], [""], ["-1"], [str(self.number)])
-            for name, *port in entries
-        )
-        return not entries or listed != inverted
+        if not entries:
+            return True
+        for name, *port in entries:
+            device_matches = self.device == name if exact else self.device.startswith(name)
+            # No port, an empty one and -1 all mean any port.
+            port_matches = not port or port[0] in ("", "-1", str(self.number))
+            if device_matches and port_matches:
+                return not inverted
+        return inverted
 
 
 class RailRequirement(TypedDict):
@@ -131,10 +134,13 @@ def ports(root: Root) -> list[RdmaPort] | None:
         return None
     all_ports = []
     for device in devices:
+        if "/" in device:  # the name comes from the job's /sys, and becomes part of a path
+            return None
         for number in range(1, _MAX_PORTS + 1):
             folder = f"/sys/class/infiniband/{device}/ports/{number}"
-            if "/" in device or not (state := _read(f"{folder}/state", root)):
-                if number == 1:
+            state = _read(f"{folder}/state", root)
+            if not state:
+                if number == 1:  # not even the first port can be read
                     return None
                 break
             all_ports.append(

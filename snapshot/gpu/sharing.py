@@ -20,6 +20,7 @@ from cw_snapshot.snapshot.kernel.vm_io import ProcessMemory
 _LIBRARY = "libcwnccl.so"
 _MAGIC = b"cwsnap-shared-1\0"
 _ROW = struct.Struct("=III244s")
+"""A row of the table: the count, the kind, whether NCCL made the objects, and the library's path."""
 _ROWS = 32
 _MAX_DATA_BYTES = 1 << 20
 """The most that we read of the library's writable data. Ours is far smaller, but a job can map anything under

@@ -96,8 +96,11 @@ def listening(statuses: Sequence[NcclStatus]) -> Iterator[list[BootstrapGroup]]:
     """
     groups: dict[tuple[int, str], list[NcclStatus]] = defaultdict(list)
     for status in statuses:
-        with suppress(ValueError):
-            if status["comms"] and not (address := ip_address(_bootstrap_address(status))).is_link_local:
+        if not status["comms"]:
+            continue
+        with suppress(ValueError):  # the rank has no valid address
+            address = ip_address(_bootstrap_address(status))
+            if not address.is_link_local:
                 groups[procfs.namespace(status["pid"], "net"), str(address)].append(status)
     with ExitStack() as stack:
         yield [_listen(ranks, address, stack) for (_, address), ranks in groups.items()]
@@ -110,8 +113,11 @@ def _bootstrap_address(status: NcclStatus) -> str:
     """
     if "address" in status:
         return str(status["address"])
-    found = Counter(socket_peers.listening_addresses(status["pid"]))
-    return next((a for a, _ in found.most_common() if not ip_address(a).is_unspecified), "")
+    listener_counts = Counter(socket_peers.listening_addresses(status["pid"]))
+    for address, _ in listener_counts.most_common():
+        if not ip_address(address).is_unspecified:
+            return address
+    return ""
 
 
 def nic_filter(status: NcclStatus) -> str:
@@ -137,6 +143,8 @@ def _listen(statuses: Sequence[NcclStatus], address: str, stack: ExitStack) -> B
                 listener.listen()
                 listener.setblocking(False)
                 listeners[nic] = listener
+
+    # Shutting `stop` down makes `stopped` readable, which ends the thread.
     stop, stopped = map(stack.enter_context, socket.socketpair())
     thread = threading.Thread(target=_serve, args=(list(listeners.values()), token, stopped), daemon=True)
     thread.start()

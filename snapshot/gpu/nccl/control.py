@@ -74,17 +74,26 @@ def validate_status(answer: NcclStatus) -> NcclStatus:
     fields = _FIELDS | _NEWER_FIELDS if "connects" in answer else _FIELDS
     fields = fields | {name: kind for name, kind in _OPTIONAL_FIELDS.items() if name in answer}
     with suppress(AttributeError, KeyError, TypeError):
-        if (
-            answer["version"] == 1
-            and all(isinstance(answer[name], kind) for name, kind in fields.items())
-            and all(isinstance(value, str) for value in answer.get("settings", {}).values())
-            and ("steps" not in answer or _is_steps(answer["steps"]))
-            and ("keep" not in answer or _is_keep(answer["keep"]))
-            and all(_KEY.fullmatch(key) and type(count) is int for key, count in answer["counts"].items())
-            and all(map(_is_communicator, answer["comms"]))
-        ):
+        if _is_status(answer, fields):
             return {name: answer[name] for name in fields}
     raise ValueError("this version of cw-snapshot does not understand the answer of the job's libcwnccl.so")
+
+
+def _is_status(answer: NcclStatus, fields: Mapping[str, type]) -> bool:
+    if answer["version"] != 1:
+        return False
+    if not all(isinstance(answer[name], kind) for name, kind in fields.items()):
+        return False
+    if not all(isinstance(setting, str) for setting in answer.get("settings", {}).values()):
+        return False
+    if "steps" in answer and not _is_steps(answer["steps"]):
+        return False
+    if "keep" in answer and not _is_keep(answer["keep"]):
+        return False
+    # Keys and ids go into commands to other processes, so their form is checked too.
+    if not all(_KEY.fullmatch(key) and type(count) is int for key, count in answer["counts"].items()):
+        return False
+    return all(map(_is_communicator, answer["comms"]))
 
 
 def _is_communicator(comm: Mapping[str, Any]) -> bool:
@@ -161,10 +170,11 @@ class NcclRanks:
 
         :raises NcclFailedError: one refused, or did not answer; the later ones were not asked.
         """
-        return [
-            _request(pid, " ".join([command, *(f"{name}={value}" for name, value in own.items())]))
-            for pid, own in zip(self.pids, values or [{}] * len(self.pids), strict=True)
-        ]
+        statuses = []
+        for pid, arguments in zip(self.pids, values or [{}] * len(self.pids), strict=True):
+            words = [f"{name}={value}" for name, value in arguments.items()]
+            statuses.append(_request(pid, " ".join([command, *words])))
+        return statuses
 
     def try_send(self, command: str) -> list[NcclStatus]:
         """Send a command to our NCCL wrapper in each process, and return the status that each reports. Never
@@ -198,10 +208,10 @@ class NcclRanks:
         """
         not_running: list[NcclStatus] = [{"pid": pid} for pid in self.pids]
         for _ in polls(limit):
-            not_running = [
-                s for old in not_running if (s := _try_request(old["pid"], "resume"))["state"] != "running"
-            ]
+            statuses = [_try_request(status["pid"], "resume") for status in not_running]
+            not_running = [status for status in statuses if status["state"] != "running"]
             states = {status["state"] for status in not_running}
+            # Waiting is pointless if a rank is lost, or if each one runs or has exited.
             if "lost" in states or states <= {"gone"}:
                 break
         return not_running
@@ -214,23 +224,28 @@ class NcclRanks:
         The arguments map old addresses to new ones, like those of an
         :class:`~cw_snapshot.snapshot.network.addresses.AddressMap`.
         """
-        statuses = self.send(
-            "move",
-            [{**own, **_by_port(endpoints), **{f"{old}/0": new for old, new in peers.items()}}]
-            * len(self.pids),
-        )
-        # A rank that keeps its communicators resumes its plugin itself, once its imports are back.
-        for pid in (one["pid"] for one in statuses if not one.get("keep", {}).get("released")):
+        peers_on_any_port = {f"{old}/0": new for old, new in peers.items()}
+        moves = {**own, **_by_port(endpoints), **peers_on_any_port}
+        for status in self.send("move", [moves] * len(self.pids)):
+            # A rank that keeps its communicators resumes its plugin itself, once its imports are back.
+            if status.get("keep", {}).get("released"):
+                continue
+            pid = status["pid"]
             if plugin_control.request(pid, "quiesce") is not None:
                 plugin_control.request(pid, "resume")  # finds this node's NICs
 
 
 def _by_port(endpoints: Mapping[str, str]) -> dict[str, str]:
+    """Turn each key ADDRESS:PORT into ADDRESS/PORT, as the command `move` takes it."""
     return {"/".join(old.rsplit(":", 1)): new for old, new in endpoints.items()}
 
 
 def describe_statuses(statuses: Iterable[NcclStatus]) -> list[str]:
-    return [f"pid {s['pid']} is {s['state']}" + (f": {s['why'][:300]}" if s["why"] else "") for s in statuses]
+    lines = []
+    for status in statuses:
+        reason = f": {status['why'][:300]}" if status["why"] else ""
+        lines.append(f"pid {status['pid']} is {status['state']}{reason}")
+    return lines
 
 
 def polls(limit: timedelta) -> Iterator[None]:
@@ -239,7 +254,10 @@ def polls(limit: timedelta) -> Iterator[None]:
     """
     start = time.monotonic()
     yield
-    while (waited := time.monotonic() - start) < limit.total_seconds():
+    while True:
+        waited = time.monotonic() - start
+        if waited >= limit.total_seconds():
+            return
         time.sleep(min(max(POLL_SECONDS, waited / 10), _LONGEST_POLL_SECONDS))
         yield
 

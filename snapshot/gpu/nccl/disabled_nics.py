@@ -27,6 +27,7 @@ _DELETE_PROPERTY = 109
 _PROPERTIES = 52
 _ALTERNATIVE_NAME = 53
 _LOOPBACK = struct.pack("=BxHiII", socket.AF_UNSPEC, 0, 1, 0, 0)
+"""struct ifinfomsg for the interface with index 1, which is the loopback in every network namespace."""
 
 
 class NicMarkError(CwError):
@@ -46,7 +47,8 @@ def marked() -> set[str]:
         answer = next(netlink.request(link, _GET_LINK, netlink.REQUEST, _LOOPBACK))
     rest = netlink.attributes(answer[len(_LOOPBACK) :]).get(_PROPERTIES, b"")
     names = []
-    while rest:  # all have the same type
+    # The names are attributes of one type, so netlink.attributes() would keep only the last.
+    while rest:
         length, _ = netlink.ATTRIBUTE.unpack_from(rest)
         names.append(rest[netlink.ATTRIBUTE.size : length].rstrip(b"\0"))
         rest = rest[length + -length % 4 :]
@@ -77,6 +79,7 @@ def rails() -> dict[str, list[str]]:
         interfaces = []
         for interface in sorted(device.glob("device/net/*")):
             with suppress(OSError, ValueError):
+                # dev_port counts from 0, and RDMA ports from 1.
                 if int((interface / "dev_port").read_text()) + 1 == int(port.name):
                     interfaces.append(interface.name)
         interfaces_by_port[f"{device.name}:{port.name}".removesuffix(":1")] = interfaces

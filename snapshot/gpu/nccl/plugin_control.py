@@ -63,15 +63,20 @@ def control_socket(pid: int, kind: str = "net") -> str | None:
     """Return the name of the unix socket on which our NCCL net plugin takes commands in a process; None if
     the process does not use the plugin, or has exited.
     """
-    found = _find(pid, kind)
-    return found[1] if found else None
+    inode_and_name = _find(pid, kind)
+    if inode_and_name is None:
+        return None
+    _, name = inode_and_name
+    return name
 
 
 def processes_here() -> Iterator[int]:
     """Yield the processes that have our net plugin in this thread's network namespace."""
     rows = _ROW.findall(Path("/proc/thread-self/net/unix").read_bytes())
     inodes = {inode.decode() for flags, inode, _, kind in rows if (flags, kind) == (_LISTENS, b"net")}
-    for name in os.listdir("/proc") if inodes else ():
+    if not inodes:
+        return
+    for name in os.listdir("/proc"):
         with suppress(OSError):
             if name.isdecimal() and not inodes.isdisjoint(_sockets(int(name))):
                 yield int(name)
@@ -83,12 +88,17 @@ def _find(pid: int, kind: str) -> tuple[str, str] | None:
     """
     with suppress(OSError):
         rows = _ROW.findall(Path(f"/proc/{pid}/net/unix").read_bytes())
-        rows = [row for row in rows if row[3].decode() == kind]
-        if rows:
-            held = set(_sockets(pid))
-            # The listener first: connections that it has accepted have its name, and may close any moment.
-            rows.sort(key=lambda row: row[0] != _LISTENS)
-            return next(((i.decode(), name.decode()) for _, i, name, _ in rows if i.decode() in held), None)
+        candidates = [
+            (flags, inode, name) for flags, inode, name, library in rows if library.decode() == kind
+        ]
+        if not candidates:
+            return None
+        held_inodes = set(_sockets(pid))
+        # The listener first: connections that it has accepted have its name, and may close any moment.
+        candidates.sort(key=lambda candidate: candidate[0] != _LISTENS)
+        for _, inode, name in candidates:
+            if inode.decode() in held_inodes:
+                return inode.decode(), name.decode()
     return None
 
 
@@ -99,7 +109,7 @@ def _sockets(pid: int) -> Iterator[str]:
         with suppress(OSError):
             target = os.readlink(folder / number)
             if target.startswith("socket:["):
-                yield target[8:-1]
+                yield target.removeprefix("socket:[").removesuffix("]")
 
 
 def request(
@@ -181,18 +191,22 @@ def _exchange(
         raise OSError(error.errno, "the process's network namespace can't be entered") from None
     finally:
         os.close(namespace)
+
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
         deadline = time.monotonic() + patience.total_seconds()
         connection.settimeout(patience.total_seconds())
         call_as(_known_user(pid), lambda: connection.connect("\0" + name[1:]))
-        # Credentials of the process that called listen(2), from which ours may have inherited the socket
-        # (unix(7)).
+
+        # Anybody can bind this name, so check that the listening process holds the job's socket. SO_PEERCRED
+        # names the process that called listen(2), from which `pid` may have inherited the socket (unix(7)).
         peer, uid, _ = _UCRED.unpack(
             connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size)
         )
         if not peer or inode not in _sockets(peer):
             raise ValueError(f"another process (pid {peer}, uid {uid}) listens on {name}")
+
         command = line.encode() + b"\n"
+        # The descriptors travel with the command's first byte.
         sent = socket.send_fds(connection, [command[:1]], descriptors) if descriptors else 0
         connection.sendall(command[sent:])
         return parse_answer(_read_line(connection, deadline) or b'{"error": "it closed the connection"}')
@@ -210,7 +224,10 @@ def _known_user(pid: int) -> Credentials | None:
 
 def _read_line(connection: socket.socket, deadline: float) -> bytes:
     line = bytearray()
-    while (seconds_left := deadline - time.monotonic()) > 0:
+    while True:
+        seconds_left = deadline - time.monotonic()
+        if seconds_left <= 0:
+            raise TimeoutError("timed out")
         connection.settimeout(seconds_left)
         piece, newline, _ = connection.recv(1 << 16).partition(b"\n")
         line += piece
@@ -218,7 +235,6 @@ def _read_line(connection: socket.socket, deadline: float) -> bytes:
             raise ValueError(f"the plugin sent more than {_MAX_ANSWER_BYTES >> 20} MiB")
         if newline or not piece:
             return bytes(line)
-    raise TimeoutError("timed out")
 
 
 def parse_answer(line: bytes) -> dict[str, Any]:
@@ -237,8 +253,10 @@ def parse_answer(line: bytes) -> dict[str, Any]:
         raise ValueError("the plugin's answer is not a JSON object")
     level: list[Any] = [answer]
     for _ in range(_MAX_ANSWER_DEPTH):
-        inside = (item for one in level for item in (one.values() if isinstance(one, dict) else one))
-        level = [item for item in inside if isinstance(item, dict | list)]
+        children: list[Any] = []
+        for container in level:
+            children.extend(container.values() if isinstance(container, dict) else container)
+        level = [child for child in children if isinstance(child, dict | list)]
     if level:
         raise too_deep
     return answer
