@@ -97,7 +97,7 @@ def refusal(code: str, what: str, evidence: str, fix: str, *, pid: int = 0) -> F
 
 
 def refusals(findings: Iterable[Finding]) -> list[Finding]:
-    return [f for f in findings if f.severity is Severity.REFUSAL]
+    return [finding for finding in findings if finding.severity is Severity.REFUSAL]
 
 
 def label(finding: Finding) -> str:
@@ -111,14 +111,17 @@ def label(finding: Finding) -> str:
 
 def merge_similar(findings: Iterable[Finding]) -> list[Finding]:
     """For display, merge findings that differ only in their evidence."""
-    alike: dict[Finding, list[str]] = {}
+    evidence_by_finding: dict[Finding, list[str]] = {}
     for finding in findings:
-        alike.setdefault(replace(finding, evidence=""), []).append(finding.evidence)
-    return [replace(one, evidence=_join_evidence(evidence)) for one, evidence in alike.items()]
+        evidence_by_finding.setdefault(replace(finding, evidence=""), []).append(finding.evidence)
+    return [
+        replace(finding, evidence=_join_evidence(evidence))
+        for finding, evidence in evidence_by_finding.items()
+    ]
 
 
 def _join_evidence(evidence: Sequence[str]) -> str:
-    shown = [one for one in dict.fromkeys(evidence) if one]
+    shown = [text for text in dict.fromkeys(evidence) if text]
     if len(shown) > _MAX_EVIDENCE + 1:
         shown = first_lines(shown, _MAX_EVIDENCE)
     return "; ".join(shown)

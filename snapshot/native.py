@@ -140,8 +140,8 @@ def tool(name: str, path: str | None = None) -> str:
     """
     folders = [*(path.split(":") if path else search_path()), str(bundle_dir().absolute())]
     files = (Path(folder, name) for folder in folders)
-    found = (file for file in files if os.access(file, os.X_OK) and file.is_file())
-    return str(min(found, key=lambda file: file.resolve().name == "busybox", default=name))
+    executables = (file for file in files if os.access(file, os.X_OK) and file.is_file())
+    return str(min(executables, key=lambda file: file.resolve().name == "busybox", default=name))
 
 
 def with_library(library: str, command: list[str]) -> list[str]:

@@ -50,7 +50,7 @@ def with_library(environment: Mapping[str, str], library: Path | None = None) ->
     library = library or installed_library()
     if {" ", ":"} & set(str(library)):  # ld.so(8): they separate entries, and can't be escaped
         raise UsageError(what=f"--hide-gap can't preload {library}: its path has a space or colon")
-    theirs = environment.get("LD_PRELOAD", "").replace(":", " ").split()
+    user_preloads = environment.get("LD_PRELOAD", "").replace(":", " ").split()
     # Last, because a sanitizer must come first. A job that a job starts must not get two of ours.
-    preloads = [*(one for one in theirs if not one.endswith(f"/{LIBRARY}")), str(library)]
+    preloads = [*(path for path in user_preloads if not path.endswith(f"/{LIBRARY}")), str(library)]
     return {**environment, "LD_PRELOAD": ":".join(preloads)}

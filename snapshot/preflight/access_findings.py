@@ -31,11 +31,11 @@ def findings(
         access = OwnerAccess(root, job.uid, job.given)
     except procfs.ProcessGoneError:  # the container has ended, and its rights with it
         return []
-    opens = dict(others)
+    access_by_path = dict(others)
     for record in files:
-        opens[record.path] = opens.get(record.path, 0) | access_modes.of_record(record)
+        access_by_path[record.path] = access_by_path.get(record.path, 0) | access_modes.of_record(record)
     code = NOT_RESTORABLE if access.sandbox else "needs-trust"
     what = "the job holds a file that its owner could not open now, so a restore would be refused"
-    refused = [*access.refusals(opens), *recreated_files.refusals(places, access)]
+    refused = [*access.refusals(access_by_path), *recreated_files.refusals(places, access)]
     parts = ((one.record.path, *one.why.split("; ", 1)) for one in refused)
     return [Finding(code, Severity.WARNING, what, f"{path}: {why}", fix) for path, why, fix in parts]

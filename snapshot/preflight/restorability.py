@@ -112,10 +112,12 @@ def findings(
     """
     paths = {record.path for record in files}
     outputs = outputs_of(job.stdio)
-    found = list[tuple[str, str]]()
+    problems = list[tuple[str, str]]()
     for record in primary_records(files):
-        now = inspect_file(replace(record, digest=""), root)  # it was digested a moment ago
-        kind = kind_of(record, paths=paths, outputs=outputs, sqlite=now.sqlite, hdf5=now.hdf5, locked=locked)
+        current = inspect_file(replace(record, digest=""), root)  # it was digested a moment ago
+        kind = kind_of(
+            record, paths=paths, outputs=outputs, sqlite=current.sqlite, hdf5=current.hdf5, locked=locked
+        )
         only_read = kind is FileKind.LOCK_TABLE or (
             kind in (FileKind.DATABASE, FileKind.IDLE_SQLITE)
             and not databases.is_written(record, files, job.began)
@@ -123,10 +125,10 @@ def findings(
         only_read |= (
             record.mapped and record.mtime_ns / 1e9 < job.began and kind is FileKind.PLAIN
         )  # a data set
-        found += _check_file(record, now, kind, root, goes_on=goes_on, only_read=only_read)
+        problems += _check_file(record, current, kind, root, goes_on=goes_on, only_read=only_read)
         if goes_on and _may_be_deleted(record, job, mapped):
-            found.append(("own-inputs", f"{record.path}, {record.size} bytes"))
-    found += [
+            problems.append(("own-inputs", f"{record.path}, {record.size} bytes"))
+    problems += [
         (LEFT_BEHIND, f"{place.entries} file(s) in {place.path}")
         for place in places
         if place.volatile
@@ -137,12 +139,12 @@ def findings(
         try:
             stat_path(place.path, root)
         except ForeignLinkError as error:
-            found.append((NOT_RESTORABLE, f"{place.path}: {error.strerror}"))
+            problems.append((NOT_RESTORABLE, f"{place.path}: {error.strerror}"))
         except OSError:  # what the running job removes, a restore recreates or reports
             continue
     return [
         Finding(code.partition(":")[0], Severity.WARNING, _WARNINGS[code][0], evidence, _WARNINGS[code][1])
-        for code, evidence in found
+        for code, evidence in problems
     ]
 
 
@@ -156,17 +158,17 @@ def _may_be_deleted(record: FileRecord, job: describe.RootProcessInfo, mapped: C
 
 
 def _check_file(
-    record: FileRecord, now: CurrentFile, kind: FileKind, root: Root, *, goes_on: bool, only_read: bool
+    record: FileRecord, current: CurrentFile, kind: FileKind, root: Root, *, goes_on: bool, only_read: bool
 ) -> Iterator[tuple[str, str]]:
     """Yield a (finding code, evidence text) pair for each reason why one of the job's open files may keep its
     snapshot from being restored.
     """
-    if not (record.writable and now.exists and (goes_on or record.carried)):
-        if now.mtime_ns != record.mtime_ns:
-            now = inspect_file(record, root)
+    if not (record.writable and current.exists and (goes_on or record.carried)):
+        if current.mtime_ns != record.mtime_ns:
+            current = inspect_file(record, root)
         if record.carried and not record.writable:  # the restore recreates the folder of an input
-            now = replace(now, folder_gone=False)
-        decision = decide(record, now, FilePolicy.REWIND, kind)
+            current = replace(current, folder_gone=False)
+        decision = decide(record, current, FilePolicy.REWIND, kind)
         if decision.act is FileAction.REFUSE:
             yield NOT_RESTORABLE, f"{record.path}: {decision.why}"
             return
@@ -176,10 +178,12 @@ def _check_file(
     ):
         yield LEFT_BEHIND, f"{record.path}, {record.size} bytes"
     if goes_on and record.writable and not only_read:
-        yield from _check_later_writes(record, now, kind)
+        yield from _check_later_writes(record, current, kind)
 
 
-def _check_later_writes(record: FileRecord, now: CurrentFile, kind: FileKind) -> Iterator[tuple[str, str]]:
+def _check_later_writes(
+    record: FileRecord, current: CurrentFile, kind: FileKind
+) -> Iterator[tuple[str, str]]:
     """As :func:`_check_file`, for what the job will write to a file after the take."""
     if kind in (FileKind.DATABASE, FileKind.IDLE_SQLITE):
         yield "database" if kind is FileKind.DATABASE else _IDLE_SQLITE, record.path
@@ -190,7 +194,7 @@ def _check_later_writes(record: FileRecord, now: CurrentFile, kind: FileKind) ->
     elif not record.in_place:
         yield "large-output", f"{record.path}, {record.size} bytes"
     else:
-        yield "written-in-place", f"{record.path}, {record.size} bytes{_restore_hint(record, now)}"
+        yield "written-in-place", f"{record.path}, {record.size} bytes{_restore_hint(record, current)}"
 
 
 def _is_being_saved(record: FileRecord, kind: FileKind) -> bool:
@@ -203,14 +207,14 @@ def _is_being_saved(record: FileRecord, kind: FileKind) -> bool:
     return kind is FileKind.IN_TEMPORARY_FOLDER
 
 
-def _restore_hint(record: FileRecord, now: CurrentFile) -> str:
+def _restore_hint(record: FileRecord, current: CurrentFile) -> str:
     """Return a clause to append to the warning about a file that the job overwrites in place and the snapshot
     does not store. It says that appending is harmless, or that only `restore --files keep` would accept the
     file, or is "".
     """
     if record.digest and not record.sampled:
         return "; appending to the file does no harm"
-    if not record.mtime_is_reliable or now.mtime_ns != record.mtime_ns:
+    if not record.mtime_is_reliable or current.mtime_ns != record.mtime_ns:
         return "; the file is being written, so only `restore --files keep` would accept it"
     return ""
 
@@ -222,7 +226,9 @@ def check_container_files(held: Sequence[FileRecord]) -> list[Finding]:
     what = _WARNINGS[NOT_RESTORABLE][0]
     fix = "put the file into the image, or clear the bit with `chmod ug-s`"
     lines = [
-        f"{r.path}: it would lose its setuid or setgid bit" for r in primary_records(held) if r.mode & SET_ID
+        f"{record.path}: it would lose its setuid or setgid bit"
+        for record in primary_records(held)
+        if record.mode & SET_ID
     ]
     return [Finding(NOT_RESTORABLE, Severity.WARNING, what, line, fix) for line in lines]
 
@@ -233,21 +239,21 @@ def check_deleted_files(images: Path, root: ContainerRoot) -> list[Finding]:
     """
     what = _WARNINGS[NOT_RESTORABLE][0]
     fix = "start the job again, and don't replace files that it has open"
-    found = []
+    warnings = []
     for ghost in ghosts.temporary_names(images, root):
         with suppress(OSError), open_path(ghost.parent, root) as folder:
             if os.fstatvfs(folder.fd).f_flag & os.ST_RDONLY:
                 line = f"{str(ghost).rpartition('.cr.')[0]}: it was deleted from a read-only mount"
-                found.append(Finding(NOT_RESTORABLE, Severity.WARNING, what, line, fix))
-    return found
+                warnings.append(Finding(NOT_RESTORABLE, Severity.WARNING, what, line, fix))
+    return warnings
 
 
 def check_machine(criu: Criu) -> list[Finding]:
     """Return why this machine could not restore its own snapshot. These are only warnings, since another node
     may be able to.
     """
-    found = platform_info.check_compatibility(platform_info.describe_machine(criu), criu)
-    return [replace(one, severity=Severity.WARNING) for one in found]
+    incompatibilities = platform_info.check_compatibility(platform_info.describe_machine(criu), criu)
+    return [replace(finding, severity=Severity.WARNING) for finding in incompatibilities]
 
 
 def predicted_findings(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> list[Finding]:
@@ -268,7 +274,7 @@ def predicted_findings(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> lis
             folder = procfs.PROC / str(member.pid) / "cwd"
             if folder.stat().st_nlink:
                 places.append(RequiredPath(os.readlink(folder), PathKind.FOLDER))
-    found = access_findings.findings(files, {place.path: os.X_OK for place in places}, root, facts)
+    warnings = access_findings.findings(files, {place.path: os.X_OK for place in places}, root, facts)
     mappings = {record.path: record for record in files if record.mapped}
     pids = [member.pid for member in tree.living]
     temporary = TemporaryFiles(root, pids, facts.uid, facts.began, facts.shared_folders)
@@ -283,11 +289,13 @@ def predicted_findings(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> lis
     files = _mark_copied(files, file_evidence.copied_after_pause(files, inputs))
     places = temporary.with_places(places, files)
     if isinstance(root, ContainerRoot):
-        own = areas.of_container(root)
-        files = [r for r in files if not own.is_stored(r.path)]
-        places = [p for p in places if not own.is_stored(p.path)]
-    found += findings(files, places, root, facts, locked, goes_on=goes_on, mapped=mapped) + temporary.findings
-    return [f for f in found if f.code != NOT_RESTORABLE]  # a running job keeps changing
+        container_areas = areas.of_container(root)
+        files = [record for record in files if not container_areas.is_stored(record.path)]
+        places = [place for place in places if not container_areas.is_stored(place.path)]
+    warnings += (
+        findings(files, places, root, facts, locked, goes_on=goes_on, mapped=mapped) + temporary.findings
+    )
+    return [finding for finding in warnings if finding.code != NOT_RESTORABLE]  # a running job keeps changing
 
 
 def _mark_copied(files: Sequence[FileRecord], chosen: Sequence[FileRecord]) -> list[FileRecord]:
@@ -302,7 +310,7 @@ def _open_files(pid: int, locked: set[str]) -> Iterator[FileRecord]:
     """
     base = procfs.PROC / str(pid)
 
-    def record(name: str, link: Path, flags: int, pos: int, mapped: bool) -> Iterator[FileRecord]:
+    def record_if_regular(name: str, link: Path, flags: int, pos: int, mapped: bool) -> Iterator[FileRecord]:
         if (
             name.startswith("/")
             and not name.startswith(KERNEL_FS_PREFIXES)
@@ -312,15 +320,17 @@ def _open_files(pid: int, locked: set[str]) -> Iterator[FileRecord]:
             if stat.S_ISREG(seen.st_mode):
                 yield with_stat(FileRecord(0, name, flags, pos, 0, 0, mapped=mapped, settled=True), seen)
 
-    for d in procfs.descriptors(pid):
+    for descriptor in procfs.descriptors(pid):
         with suppress(OSError):  # closed meanwhile
-            for found in record(d.target, base / "fd" / str(d.fd), 0, 0, False):
+            for file in record_if_regular(descriptor.target, base / "fd" / str(descriptor.fd), 0, 0, False):
                 # After the size, so that a writer is still at the end. "pos: N flags: N" (proc_pid_fdinfo(5))
-                _, pos, _, flags, *more = (base / "fdinfo" / str(d.fd)).read_bytes().split()
-                if b"lock:" in more:
-                    locked.add(found.path)
-                yield replace(found, flags=int(flags, 8), pos=int(pos))
-    for m in procfs.mappings(pid):
+                _, pos, _, flags, *other_words = (base / "fdinfo" / str(descriptor.fd)).read_bytes().split()
+                if b"lock:" in other_words:
+                    locked.add(file.path)
+                yield replace(file, flags=int(flags, 8), pos=int(pos))
+    for mapping in procfs.mappings(pid):
         with suppress(OSError):
-            link = base / "map_files" / f"{m.start:x}-{m.end:x}"
-            yield from record(m.name, link, os.O_RDONLY, 0, not m.private and "w" in m.perms)
+            link = base / "map_files" / f"{mapping.start:x}-{mapping.end:x}"
+            yield from record_if_regular(
+                mapping.name, link, os.O_RDONLY, 0, not mapping.private and "w" in mapping.perms
+            )

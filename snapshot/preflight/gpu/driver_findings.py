@@ -34,13 +34,13 @@ def check_health(
         return
     pids = CudaBackend.find(facts)
     healthy = {gpu.uuid for gpu in gpus if not gpu.failure}
-    own = [one for one in running if one.pid in pids]
+    job_contexts = [context for context in running if context.pid in pids]
     evidence = "; ".join(gpu.describe_failure() for gpu in unhealthy)
     restore = "restore the job's last snapshot on other GPUs"
-    if not healthy or any(one.uuid == gpu.uuid for one in own for gpu in unhealthy):
+    if not healthy or any(one.uuid == gpu.uuid for one in job_contexts for gpu in unhealthy):
         what = "the job uses an unhealthy GPU, whose memory the driver can't save"
         yield refusal(UNHEALTHY_CODE, what, evidence, restore)
-    elif not own or any(_has_unlisted_context(one, own) for one in facts):
+    elif not job_contexts or any(_has_unlisted_context(process, job_contexts) for process in facts):
         what = "the job may open an unhealthy GPU, and the driver does not say whether it uses that GPU"
         yield refusal(
             UNHEALTHY_CODE,
@@ -58,7 +58,7 @@ def _has_unlisted_context(process: ProcessInfo, listed: Sequence[GpuContext]) ->
     Each context maps the UVM device once, so a launcher without a context does not count.
     """
     contexts = sum(mapping.name.startswith(_UVM) for mapping in process.mappings)
-    return contexts > sum(one.pid == process.member.pid for one in listed)
+    return contexts > sum(context.pid == process.member.pid for context in listed)
 
 
 def check_breakpoints(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
@@ -104,10 +104,11 @@ def _has_breakpoint(pid: int, code: procfs.Mapping) -> bool:
         (folder / f"map_files/{code.start:x}-{code.end:x}").open("rb", buffering=0) as file,
     ):
         for start, size in written:
-            now = os.pread(memory.fileno(), size, start)
+            in_memory = os.pread(memory.fileno(), size, start)
             original = os.pread(file.fileno(), size, code.offset + start - code.start)
-            if now != original and any(
-                now[at : at + width] in breakpoints and now[at : at + width] != original[at : at + width]
+            if in_memory != original and any(
+                in_memory[at : at + width] in breakpoints
+                and in_memory[at : at + width] != original[at : at + width]
                 for at in range(0, len(original), width)
             ):
                 return True

@@ -65,10 +65,10 @@ def findings(
     :param arenas: GPU memory goes to arenas, and not into the job's processes.
     """
     pids = CudaBackend.find(facts)
-    using = [one for one in facts if one.member.pid in pids]
+    gpu_processes = [process for process in facts if process.member.pid in pids]
     copied = sum(gpu.used for gpu in gpus)
-    found = [finding for one in using for finding in _check_process(one, gpus, copied)]
-    found += [
+    all_findings = [finding for process in gpu_processes for finding in _check_process(process, gpus, copied)]
+    all_findings += [
         refusal(
             "gpu-mig",
             "the driver can't checkpoint processes on a partitioned GPU (MIG)",
@@ -78,8 +78,8 @@ def findings(
         for gpu in gpus
         if gpu.mig and (gpu.pids is None or gpu.pids)
     ]
-    if using and (server := mps_server(pids, serves=lambda server: _may_serve(server, gpus))):
-        found.append(
+    if gpu_processes and (server := mps_server(pids, serves=lambda server: _may_serve(server, gpus))):
+        all_findings.append(
             refusal(
                 "gpu-mps",
                 "MPS runs on the job's GPUs, and the driver can't checkpoint its clients",
@@ -89,13 +89,13 @@ def findings(
             )
         )
     if pids and copied:
-        jobs = cgroups.memory_of(pids)
-        found.append(
-            check_arena_memory(copied, rewritable, cgroups.memory_of([os.getpid()]), jobs)
+        job_groups = cgroups.memory_of(pids)
+        all_findings.append(
+            check_arena_memory(copied, rewritable, cgroups.memory_of([os.getpid()]), job_groups)
             if arenas
-            else check_host_memory(copied, rewritable, jobs)
+            else check_host_memory(copied, rewritable, job_groups)
         )
-    found.append(
+    all_findings.append(
         Finding(
             GPU_CODE + "-untested",
             Severity.WARNING,
@@ -103,7 +103,7 @@ def findings(
             fix="keep an earlier snapshot or a checkpoint that the job has written itself",
         )
     )
-    return found
+    return all_findings
 
 
 def check_driver() -> Iterator[Finding]:
@@ -127,25 +127,25 @@ def check_non_cuda_processes(facts: Sequence[ProcessInfo], pids: Collection[int]
 
     :param pids: processes that have a GPU open but don't use CUDA.
     """
-    using = CudaBackend.find(facts)
-    found = []
-    for one in facts:
-        if one.member.pid not in pids:
+    gpu_pids = CudaBackend.find(facts)
+    refusals = []
+    for process in facts:
+        if process.member.pid not in pids:
             continue
-        evidence = one.who
-        fix = monitors.switch_for(one.member.pid)
-        if not forks.has_library(one):
+        evidence = process.who
+        fix = monitors.switch_for(process.member.pid)
+        if not forks.has_library(process):
             fix = f"{_NO_LIBRARY_FIX}; or {fix}"
-        elif why := monitors.why_kept(one.member.pid):
+        elif why := monitors.why_kept(process.member.pid):
             evidence += f": {why}"
         else:
             continue
-        parent = int(one.status.get("PPid", 0))
-        if parent in using and parent not in pids:
+        parent = int(process.status.get("PPid", 0))
+        if parent in gpu_pids and parent not in pids:
             evidence += f", a child of pid {parent}"
-            if forks.has_not_executed(one.member.pid):
-                fix = forks.fix_for(one)
-        found.append(
+            if forks.has_not_executed(process.member.pid):
+                fix = forks.fix_for(process)
+        refusals.append(
             refusal(
                 "gpu-inherited",
                 "a process has a GPU's device files open and does not use CUDA; criu can't dump these files",
@@ -153,16 +153,16 @@ def check_non_cuda_processes(facts: Sequence[ProcessInfo], pids: Collection[int]
                 fix,
             )
         )
-    return found
+    return refusals
 
 
-def _check_process(one: ProcessInfo, gpus: Sequence[GpuDevice], copied: int) -> Iterator[Finding]:
-    who = f"pid {one.member.pid} ({one.comm})"
-    names = set()
+def _check_process(process: ProcessInfo, gpus: Sequence[GpuDevice], copied: int) -> Iterator[Finding]:
+    who = f"pid {process.member.pid} ({process.comm})"
+    thread_names = set()
     with suppress(procfs.ProcessGoneError):
-        names = {procfs.read_stat(tid).comm for tid in procfs.thread_ids(one.member.pid)}
-    shared = [m.name for m in one.mappings if m.name.startswith("/dev/shm/nccl-")]
-    evidence = [name for name in names if name.startswith(_NCCL_THREADS)] + shared
+        thread_names = {procfs.read_stat(tid).comm for tid in procfs.thread_ids(process.member.pid)}
+    shared_files = [mapping.name for mapping in process.mappings if mapping.name.startswith("/dev/shm/nccl-")]
+    evidence = [name for name in thread_names if name.startswith(_NCCL_THREADS)] + shared_files
     if evidence:
         yield refusal(
             "nccl",
@@ -170,12 +170,12 @@ def _check_process(one: ProcessInfo, gpus: Sequence[GpuDevice], copied: int) -> 
             f"{who} {evidence[0]}",
             "start the job with `cw-snapshot run --gpu`, whose library recreates communicators. That needs "
             "NCCL as a shared library, and agents of this version",
-            pid=one.member.pid,
+            pid=process.member.pid,
         )
-    environment = initial_environment(one.member.pid)
-    if any(name.startswith("pt_nccl") for name in names):
+    environment = initial_environment(process.member.pid)
+    if any(name.startswith("pt_nccl") for name in thread_names):
         yield from _check_watchdog(environment, who, copied)
-    if any("/libnccl.so" in m.name for m in one.mappings) and (
+    if any("/libnccl.so" in mapping.name for mapping in process.mappings) and (
         wrong := settings_that_break_restore(environment)
     ):
         yield Finding(
@@ -184,22 +184,22 @@ def _check_process(one: ProcessInfo, gpus: Sequence[GpuDevice], copied: int) -> 
             "if the process uses NCCL after a restore, it may hang or mix up its data",
             f"{who} {', '.join(wrong)}",
             _START_FIX,
-            pid=one.member.pid,
+            pid=process.member.pid,
         )
-    yield from sharing_findings.findings(one)
+    yield from sharing_findings.findings(process)
     # The next two signs are side effects. They also show in a process that has not loaded our library.
-    ipc = [name for name in one.files if name.startswith(_IPC)]
+    ipc = [name for name in process.files if name.startswith(_IPC)]
     if ipc:
         yield refusal(
             "cuda-ipc",
             "the process shares GPU memory or events with others, which the driver can't checkpoint",
             f"{who} {ipc[0]}",
             "don't pass CUDA tensors to other processes",
-            pid=one.member.pid,
+            pid=process.member.pid,
         )
     # Each CUDA context maps this device once.
-    mapped = sum(m.name == _UVM for m in one.mappings)
-    if mapped > (contexts := _contexts(one, gpus)):
+    mapped = sum(mapping.name == _UVM for mapping in process.mappings)
+    if mapped > (contexts := _contexts(process, gpus)):
         yield refusal(
             "managed-memory",
             "the job seems to use managed memory, which the driver can't checkpoint",
@@ -208,22 +208,22 @@ def _check_process(one: ProcessInfo, gpus: Sequence[GpuDevice], copied: int) -> 
         )
 
 
-def _contexts(one: ProcessInfo, gpus: Sequence[GpuDevice]) -> int:
+def _contexts(process: ProcessInfo, gpus: Sequence[GpuDevice]) -> int:
     """Return the number of GPUs that a process uses, at least 1. If the driver does not list each GPU's
     processes, count the GPU devices that the process has open; that is an upper bound, since CUDA opens idle
     GPUs too.
     """
     if any(gpu.pids for gpu in gpus):
-        return max(1, sum(one.member.pid in (gpu.pids or ()) for gpu in gpus))
-    return max(1, len(set(filter(_ONE_GPU.fullmatch, one.files))))
+        return max(1, sum(process.member.pid in (gpu.pids or ()) for gpu in gpus))
+    return max(1, len(set(filter(_ONE_GPU.fullmatch, process.files))))
 
 
 def _check_watchdog(environment: Mapping[str, str], who: str, copied: int) -> Iterator[Finding]:
     """Warn if the pause may exceed torch's timeout for an NCCL call, or for its NCCL watchdog thread. The
     pause stops that thread too, and torch kills a process whose watchdog has made no progress for too long.
     """
-    value = environment.get(_HEARTBEAT, "")
-    limit = int(value) if value.isdigit() else _HEARTBEAT_SECONDS
+    heartbeat = environment.get(_HEARTBEAT, "")
+    limit = int(heartbeat) if heartbeat.isdigit() else _HEARTBEAT_SECONDS
     pause = 2 * copied / _COPY_BYTES_PER_SECOND
     if environment.get("TORCH_NCCL_ENABLE_MONITORING") != "0" and pause > limit:
         yield Finding(
@@ -264,16 +264,16 @@ def mps_server(
     :param serves: tells whether the server with a given pid may have the job among its clients.
     """
 
-    def user(process: Path) -> bytes | None:
+    def uid_of(process: Path) -> bytes | None:
         with suppress(OSError, IndexError):
             return (process / "status").read_bytes().partition(b"\nUid:")[2].split()[0]
         return None
 
-    users = {b"0", *(user(processes / str(pid)) for pid in clients)} - {None}
+    users = {b"0", *(uid_of(processes / str(pid)) for pid in clients)} - {None}
     for path in processes.glob("[0-9]*/comm"):
         with suppress(OSError):
             named = path.read_bytes().startswith(b"nvidia-cuda-mps")
-            if named and user(path.parent) in users and serves(int(path.parent.name)):
+            if named and uid_of(path.parent) in users and serves(int(path.parent.name)):
                 return int(path.parent.name)
     return None
 
@@ -285,7 +285,7 @@ def check_arena_memory(
     cgroups, `ours`, until the snapshot is stored. What the job rewrites matters only where those are the
     job's too.
     """
-    shared = [group for group in ours if group.place in {one.place for one in jobs}]
+    shared = [group for group in ours if group.place in {job_group.place for job_group in jobs}]
     found = check_host_memory(copied, 0, ours)
     if found.severity is Severity.OK and shared:
         found = max(found, check_host_memory(copied, rewritable, shared), key=lambda one: one.severity)
@@ -302,10 +302,10 @@ def check_host_memory(copied: int, rewritable: int, groups: Sequence[cgroups.Mem
     share that copy, and free it as it is stored.
     """
     needed = copied + 2 * copied // _BYTES_PER_TABLE_BYTE
-    left = min(group.headroom - reserve(group) for group in groups)
-    evidence = f"up to {needed >> 20} MiB are needed, {left >> 20} MiB are left"
+    available = min(group.headroom - reserve(group) for group in groups)
+    evidence = f"up to {needed >> 20} MiB are needed, {available >> 20} MiB are left"
     fix = "raise the job's memory limit, or free memory elsewhere"
-    if needed > left:
+    if needed > available:
         what = "the job's GPU memory does not fit into the host memory that is left"
         return refusal("gpu-host-memory", what, evidence, fix)
     what = "the job's GPU memory fits into host memory"

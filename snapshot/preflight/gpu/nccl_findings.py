@@ -65,7 +65,9 @@ def before_teardown(findings: Sequence[Finding], statuses: Sequence[NcclStatus])
     """
     closing, beside = _rdma_users(findings, statuses)
     resolved = _RESOLVED_BY_TEARDOWN | _JUDGED_BY_STATUS
-    going = {s["pid"]: resolved | ({_RDMA} if s["pid"] in closing else set()) for s in statuses}
+    going = {
+        status["pid"]: resolved | ({_RDMA} if status["pid"] in closing else set()) for status in statuses
+    }
 
     def goes(finding: Finding) -> bool:
         mine = going.get(finding.pid, ())
@@ -85,18 +87,18 @@ def split_for_keeping(
     """
     deferred = _ONLY_IF_DESTROYED if statuses and all(map(can_keep, statuses)) else set()
     return (
-        [one for one in findings if one.code not in deferred],
-        [one for one in findings if one.code in deferred],
+        [finding for finding in findings if finding.code not in deferred],
+        [finding for finding in findings if finding.code in deferred],
     )
 
 
 def predict_not_kept(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
     """Yield a plan's warning about a tree's obstacles to keeping. With graphs, a refusal names them."""
-    first_with: dict[str, int] = {}
+    first_pid_by_obstacle: dict[str, int] = {}
     for status in statuses:
         if "keep" in status and not can_keep(status) and not refusals_of(status):
-            first_with.setdefault(status["keep"]["obstacle"][:200], status["pid"])
-    return check_kept([f"pid {pid}: {obstacle}" for obstacle, pid in first_with.items()])
+            first_pid_by_obstacle.setdefault(status["keep"]["obstacle"][:200], status["pid"])
+    return check_kept([f"pid {pid}: {obstacle}" for obstacle, pid in first_pid_by_obstacle.items()])
 
 
 def _feature_refusal(status: NcclStatus, feature: str) -> Finding:
@@ -132,8 +134,10 @@ def without_closed_rdma(findings: Sequence[Finding], facts: Sequence[ProcessInfo
     closed their devices. A child that has just been forked holds its parent's for a moment.
     """
     paths = (*rdma.OPEN_FILES, rdma.DMABUF)
-    holders = {one.member.pid for one in facts if any(name.startswith(paths) for name in one.files)}
-    return [one for one in findings if not _is_about_rdma(one) or one.pid in holders]
+    holders = {
+        process.member.pid for process in facts if any(name.startswith(paths) for name in process.files)
+    }
+    return [finding for finding in findings if not _is_about_rdma(finding) or finding.pid in holders]
 
 
 def _is_about_rdma(finding: Finding) -> bool:
@@ -146,8 +150,10 @@ def _rdma_users(
     """Return the pids of the ranks whose RDMA devices our verbs library or our net plugin will close, and a
     refusal for each in which NCCL has also opened them itself, beside the plugin. It never closes those.
     """
-    closing = {s["pid"] for s in statuses if s["verbs"]}
-    others = {one.pid for one in findings if one.code == _RDMA} & {s["pid"] for s in statuses} - closing
+    closing = {status["pid"] for status in statuses if status["verbs"]}
+    others = {one.pid for one in findings if one.code == _RDMA} & {
+        status["pid"] for status in statuses
+    } - closing
     with_plugin = sorted(pid for pid in others if plugin_control.rdma_rails(pid))
     what = "NCCL has opened RDMA devices itself, beside our net plugin, and never closes them"
     fix = "start the job with `run --gpu`, and leave NCCL_IB_DISABLE unset: the plugin still uses RDMA"
@@ -214,31 +220,31 @@ def after_teardown(tree: Tree) -> list[Finding]:
     criu.
     """
     facts = forks.wait_for_forked_children(tree)
-    found = [f for f in socket_findings.findings(tree, facts) if f.code == _CONNECTIONS]
-    for one in facts:
-        who = f"pid {one.member.pid} ({one.comm})"
-        found += _leftovers(one, who)
-        for name in _thread_names(one.member.pid):
+    refusals = [finding for finding in socket_findings.findings(tree, facts) if finding.code == _CONNECTIONS]
+    for process in facts:
+        who = f"pid {process.member.pid} ({process.comm})"
+        refusals += _leftovers(process, who)
+        for name in _thread_names(process.member.pid):
             if name.startswith("NCCL") and not name.startswith(_STAYING_THREADS):
                 what = "a thread of NCCL still runs"
                 fix = "start the job with NCCL_RAS_ENABLE=0" if name.startswith("NCCL RAS") else _BYPASS_FIX
-                found.append(Finding("nccl", Severity.REFUSAL, what, f"{who} {name}", fix))
-    return found
+                refusals.append(Finding("nccl", Severity.REFUSAL, what, f"{who} {name}", fix))
+    return refusals
 
 
 def before_release(tree: Tree, statuses: Sequence[NcclStatus]) -> list[Finding]:
     """Return a refusal for each process that has an NCCL communicator which our wrapper does not know. Its
     calls are not held, so a take that keeps communicators would release imports beneath its kernels.
     """
-    known = {status["pid"]: len(status["comms"]) for status in statuses}
-    found = []
+    known_counts = {status["pid"]: len(status["comms"]) for status in statuses}
+    refusals = []
     for member in tree.living:
         services = sum(name.startswith(_SERVICE_THREAD) for name in _thread_names(member.pid))
-        if services > known.get(member.pid, 0):
+        if services > known_counts.get(member.pid, 0):
             what = "the job has a communicator that libcwnccl.so does not know"
             evidence = f"pid {member.pid} has {services} threads {_SERVICE_THREAD}"
-            found.append(Finding("nccl", Severity.REFUSAL, what, evidence, _BYPASS_FIX))
-    return found
+            refusals.append(Finding("nccl", Severity.REFUSAL, what, evidence, _BYPASS_FIX))
+    return refusals
 
 
 def after_release(tree: Tree) -> list[Finding]:
@@ -247,17 +253,17 @@ def after_release(tree: Tree) -> list[Finding]:
     many TCP connections.
     """
     facts = forks.wait_for_forked_children(tree)
-    found = [f for f in socket_findings.findings(tree, facts) if f.code == _CONNECTIONS]
-    for one in facts:
-        who = f"pid {one.member.pid} ({one.comm})"
-        found += [finding for finding in _leftovers(one, who) if finding.code == _RDMA]
-    return found
+    refusals = [finding for finding in socket_findings.findings(tree, facts) if finding.code == _CONNECTIONS]
+    for process in facts:
+        who = f"pid {process.member.pid} ({process.comm})"
+        refusals += [finding for finding in _leftovers(process, who) if finding.code == _RDMA]
+    return refusals
 
 
 def _leftovers(process: ProcessInfo, who: str) -> list[Finding]:
     return [
         Finding(code, Severity.REFUSAL, what, f"{who} {name}", fix)
         for name in sorted({*process.files, *(mapping.name for mapping in process.mappings)})
-        for start, (code, what, fix) in _LEFTOVERS.items()
-        if name.startswith(start)
+        for prefix, (code, what, fix) in _LEFTOVERS.items()
+        if name.startswith(prefix)
     ]

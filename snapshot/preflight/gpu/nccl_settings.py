@@ -99,8 +99,12 @@ def start_findings(environment: Mapping[str, str]) -> Iterator[Finding]:
 def _why_unconnected(status: NcclStatus, settings: Mapping[str, str]) -> str:
     if not status.get("connects"):
         return "has an older libcwnccl.so"
-    value = settings.get("NCCL_RUNTIME_CONNECT", "")
-    return f"NCCL_RUNTIME_CONNECT is {value[:20] or 'unset'}" if not value or _POSITIVE.match(value) else ""
+    setting = settings.get("NCCL_RUNTIME_CONNECT", "")
+    return (
+        f"NCCL_RUNTIME_CONNECT is {setting[:20] or 'unset'}"
+        if not setting or _POSITIVE.match(setting)
+        else ""
+    )
 
 
 def _lost_plugin(
@@ -111,11 +115,15 @@ def _lost_plugin(
 
     :param releases: caches the version of each NCCL library that was read, by device and inode.
     """
-    count = settings.get("NCCL_NET_PLUGIN_REF_COUNT", "")
-    if _POSITIVE.match(count):
+    ref_count = settings.get("NCCL_NET_PLUGIN_REF_COUNT", "")
+    if _POSITIVE.match(ref_count):
         return ""
     pid = status["pid"]
-    files = {PurePosixPath(m.name.removesuffix(" (deleted)")): m for m in procfs.mappings(pid) if m.inode}
+    files = {
+        PurePosixPath(mapping.name.removesuffix(" (deleted)")): mapping
+        for mapping in procfs.mappings(pid)
+        if mapping.inode
+    }
     if "settings" not in status and "NCCL_NET_PLUGIN" not in settings:
         plugin = _plugin_named_later(pid, files, settings)
     else:
@@ -128,7 +136,7 @@ def _lost_plugin(
             key = mapping.device, mapping.inode
             release = releases[key] = releases[key] if key in releases else _release_of(pid, mapping)
     # If the release is unknown, it may be one of those.
-    loses = not release or (release in _FORGETS_ITS_PLUGIN and (count or release >= _UNLOADS_BY_DEFAULT))
+    loses = not release or (release in _FORGETS_ITS_PLUGIN and (ref_count or release >= _UNLOADS_BY_DEFAULT))
     return plugin if loses else ""
 
 
@@ -136,8 +144,8 @@ def _plugin_names(variable: str) -> list[str]:
     """Return the file names of the plugins in a value of NCCL_NET_PLUGIN, except the default libnccl-net.so.
     Some NCCL versions don't find the others again after a take has destroyed the communicators.
     """
-    named = (name for name in variable.split(",") if name.lower() not in ("", "none", _USUAL_PLUGIN))
-    return [PurePosixPath(name).name for name in named]
+    entries = (name for name in variable.split(",") if name.lower() not in ("", "none", _USUAL_PLUGIN))
+    return [PurePosixPath(name).name for name in entries]
 
 
 def _named_plugin(files: Collection[PurePosixPath], variable: str) -> str:
@@ -178,8 +186,8 @@ def release_in(library: BinaryIO) -> int:
         block = library.read(_BLOCK)
         if not block:
             break
-        found = _RELEASE.search(tail + block)
-        if found:
-            return int(found[1]) * 10000 + int(found[2]) * 100 + int(found[3])
+        match = _RELEASE.search(tail + block)
+        if match:
+            return int(match[1]) * 10000 + int(match[2]) * 100 + int(match[3])
         tail = block[-_OVERLAP:]
     return 0

@@ -67,7 +67,7 @@ def check_locked(pids: Iterable[int]) -> None:
 
     :raises GpuMemorySharedError: one does, or its memory can't be read.
     """
-    found = []
+    all_findings = []
     for pid in pids:
         try:
             table = shared_objects(pid, procfs.mappings(pid))
@@ -78,9 +78,9 @@ def check_locked(pids: Iterable[int]) -> None:
             # they are refused themselves, and an export alone does no harm.
             if objects.by_nccl and objects.kind in _EXPORTS:
                 continue
-            found.append(_finding(f"pid {pid}", objects))
+            all_findings.append(_finding(f"pid {pid}", objects))
     # The other findings were preflight's too, and the user may have forced them.
-    shared = [finding for finding in found if finding.code == SHARED_CODE]
+    shared = [finding for finding in all_findings if finding.code == SHARED_CODE]
     if shared:
         raise GpuMemorySharedError(evidence=[str(finding) for finding in merge_similar(shared)])
 

@@ -120,14 +120,14 @@ def check_memory(need: TakeOverhead, groups: Sequence[MemoryGroup], *, goes_on: 
     """Warn if the shadows may not fit into the job's memory limit. A shadow costs what the job rewrites while
     it lives: at most the job's private memory. For groups with memory.oom.group, see :mod:`.shadow_budget`.
     """
-    tight = min(groups, key=lambda group: group.headroom)
-    if goes_on and not tight.kills_all and tight.headroom < need.rewritable:
+    tightest = min(groups, key=lambda group: group.headroom)
+    if goes_on and not tightest.kills_all and tightest.headroom < need.rewritable:
         yield Finding(
             "memory-headroom",
             Severity.WARNING,
             "if the job rewrote all its memory during the take, it would reach its memory limit. The take "
             "would give up first, which loses the snapshot but not the job",
-            f"{tight}; private memory {need.rewritable // _MIB} MiB",
+            f"{tightest}; private memory {need.rewritable // _MIB} MiB",
             "raise the limit, or take with `--stop`",
         )
     if any(group.headroom - reserve(group) < need.clone for group in groups):
@@ -136,7 +136,7 @@ def check_memory(need: TakeOverhead, groups: Sequence[MemoryGroup], *, goes_on: 
             Severity.WARNING,
             "no shadow will be made, because the page tables of such a fork could exceed the job's memory "
             "limit. The job's memory is read during the pause instead",
-            f"{tight}; page tables and pinned memory {need.clone // 1024} KiB",
+            f"{tightest}; page tables and pinned memory {need.clone // 1024} KiB",
             "raise the limit",
         )
 
@@ -175,5 +175,5 @@ def check_image_space(need: TakeOverhead, tmpfs: int | None, available: int) -> 
 
 def free_bytes(path: Path) -> int | None:
     """Return the free bytes on a file system; None if it has no limit (a tmpfs with size=0)."""
-    seen = os.statvfs(path)
-    return seen.f_bavail * seen.f_frsize if seen.f_blocks else None
+    usage = os.statvfs(path)
+    return usage.f_bavail * usage.f_frsize if usage.f_blocks else None

@@ -42,10 +42,10 @@ def findings(tree: Tree, *, contained: bool = False) -> Iterator[Finding]:
 
     :param contained: the tree is in a container, and we are outside.
     """
-    gone = (ProcessGoneError, PermissionError, FileNotFoundError, ProcessLookupError)
+    unreadable = (ProcessGoneError, PermissionError, FileNotFoundError, ProcessLookupError)
     yield from _check_freezers(tree)
     yield from _check_seccomp(tree)
-    with suppress(*gone):
+    with suppress(*unreadable):
         if contained and (obstacles := preflight_checks.hard_refusals(tree.root.pid)):
             yield from obstacles
             return
@@ -53,26 +53,28 @@ def findings(tree: Tree, *, contained: bool = False) -> Iterator[Finding]:
             yield mount_checks.untrusted_namespace_finding(tree.root.pid, why)
             return
     if not contained:
-        with suppress(*gone):
+        with suppress(*unreadable):
             yield from _check_init(tree.root)
-        with suppress(*gone):
+        with suppress(*unreadable):
             yield from mount_checks.check_own_mounts(tree.root.pid)
-    with suppress(*gone):
+    with suppress(*unreadable):
         yield from _check_parent(tree.root)
-    with suppress(*gone):
-        root = {kind: procfs.namespace(tree.root.pid, kind) for kind in _NAMESPACES}
+    with suppress(*unreadable):
+        root_namespaces = {kind: procfs.namespace(tree.root.pid, kind) for kind in _NAMESPACES}
         for member in tree.living:
-            with suppress(*gone):
-                yield from _check_namespaces(member, root)
+            with suppress(*unreadable):
+                yield from _check_namespaces(member, root_namespaces)
 
 
 def _who(pid: int) -> str:
     return f"pid {pid} ({procfs.read_stat(pid).comm})"
 
 
-def _check_namespaces(member: TreeProcess, root: dict[str, int]) -> Iterator[Finding]:
+def _check_namespaces(member: TreeProcess, root_namespaces: dict[str, int]) -> Iterator[Finding]:
     differing = [
-        name for kind, name in _NAMESPACES.items() if procfs.namespace(member.pid, kind) != root[kind]
+        name
+        for kind, name in _NAMESPACES.items()
+        if procfs.namespace(member.pid, kind) != root_namespaces[kind]
     ]
     if differing:
         yield refusal(
@@ -109,13 +111,13 @@ def _check_seccomp(tree: Tree) -> Iterator[Finding]:
     because criu must suspend that. Otherwise it is a warning that no shadows can be made.
     """
 
-    def filtered(member: TreeProcess) -> bool:
+    def has_filter(member: TreeProcess) -> bool:
         with suppress(ProcessGoneError):
             return procfs.status(member.pid).get("Seccomp", "0") != "0"
         return False
 
     for finding in platform_info.check_seccomp():
-        if any(map(filtered, tree.living)):
+        if any(map(has_filter, tree.living)):
             yield finding
         else:
             what = (
@@ -143,11 +145,11 @@ def _check_parent(root: TreeProcess) -> Iterator[Finding]:
     # When it waits for this very command, the job is not in its foreground.
     if not parent or parent in procfs.ancestors(os.getpid()):
         return
-    numbers = {int(n) for n in procfs.status(root.pid)["NSpid"].split()}
+    root_pids = {int(pid) for pid in procfs.status(root.pid)["NSpid"].split()}
     for tid in procfs.thread_ids(parent):
         with suppress(OSError):
             call = (PROC / str(parent) / "task" / str(tid) / "syscall").read_text()
-            if waits_for_stops(call, numbers):
+            if waits_for_stops(call, root_pids):
                 yield refusal(
                     "watching-parent",
                     "the job's parent waits for it to stop, as a shell with job control does. After the "

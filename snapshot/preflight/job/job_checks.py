@@ -70,7 +70,7 @@ class PreflightRefusedError(CwError):
     exit_code = ExitCode.REFUSED
 
     def __init__(self, findings: Sequence[Finding]) -> None:
-        super().__init__(evidence=[str(f) for f in merge_similar(findings)])
+        super().__init__(evidence=[str(finding) for finding in merge_similar(findings)])
         self.findings = list(findings)
 
 
@@ -95,7 +95,7 @@ def check_job(
     findings += descriptors.findings(facts)
     outer = container or log_pipe.of_root(tree.root.pid)
     findings += pipes.findings(facts, {tree.root.pid, outer.init} if outer else {tree.root.pid})
-    findings += [finding for one in facts for finding in _check_process(one, criu)]
+    findings += [finding for process in facts for finding in _check_process(process, criu)]
     findings += isolation_findings.findings(tree, contained=container is not None)
     if container:
         findings += preflight_checks.findings(container.init, facts)
@@ -107,15 +107,17 @@ def check_job(
     findings += terminals.findings(facts, stdio.output_terminals(container))
     findings += wall_clock_findings.findings(facts)
     findings += headroom.findings(tree, job, goes_on=goes_on)
-    return sorted(findings, key=lambda f: -f.severity)
+    return sorted(findings, key=lambda finding: -finding.severity)
 
 
-def _check_process(one: ProcessInfo, criu: Criu) -> Iterator[Finding]:
-    who = one.who
-    if rseq.kernel_too_old() and rseq.used_by(one.member.pid, (m.name for m in one.mappings)):
+def _check_process(process: ProcessInfo, criu: Criu) -> Iterator[Finding]:
+    who = process.who
+    if rseq.kernel_too_old() and rseq.used_by(
+        process.member.pid, (mapping.name for mapping in process.mappings)
+    ):
         what = "the job's glibc uses restartable sequences, which criu can't dump before kernel 5.13"
         yield refusal("rseq", what, f"{who}, kernel {os.uname().release}", rseq.FIX)
-    if one.comm in _SCHEDULER_CLIENTS:
+    if process.comm in _SCHEDULER_CLIENTS:
         yield refusal(
             "scheduler-client",
             "the job holds a client of the scheduler. Its tasks run outside the job, so a snapshot would "
@@ -123,40 +125,40 @@ def _check_process(one: ProcessInfo, criu: Criu) -> Iterator[Finding]:
             who,
             "let the scheduler start cw-snapshot, and not the other way round; see docs/guides/slurm.md",
         )
-    yield from watches.findings(one)
-    yield from kernel_file_findings.findings(one)
-    yield from lost_state.findings(one)
-    yield from short_transfers.findings(one)
-    yield from linked_files.findings(who, one.member.pid, one.descriptors, one.mappings)
-    yield from _check_tmpfs_files(one, who)
-    yield from _check_tracer_and_session(one, who)
+    yield from watches.findings(process)
+    yield from kernel_file_findings.findings(process)
+    yield from lost_state.findings(process)
+    yield from short_transfers.findings(process)
+    yield from linked_files.findings(who, process.member.pid, process.descriptors, process.mappings)
+    yield from _check_tmpfs_files(process, who)
+    yield from _check_tracer_and_session(process, who)
     if not (criu.dumps_guards and scan_finds_guards()):
-        yield from _check_guard_regions(one, who, criu)
+        yield from _check_guard_regions(process, who, criu)
 
 
-def _check_tmpfs_files(one: ProcessInfo, who: str) -> Iterator[Finding]:
-    allowed = procfs.meminfo()["MemAvailable"] // _MEMORY_DIVISOR
-    for file in carried_files.writable_tmpfs_files(one.member.pid, one.descriptors, one.mappings):
-        if file.size > allowed:
+def _check_tmpfs_files(process: ProcessInfo, who: str) -> Iterator[Finding]:
+    max_bytes = procfs.meminfo()["MemAvailable"] // _MEMORY_DIVISOR
+    for file in carried_files.writable_tmpfs_files(process.member.pid, process.descriptors, process.mappings):
+        if file.size > max_bytes:
             yield refusal(
                 "file-in-memory",
-                f"a file on a tmpfs is too large ({file.size} bytes; at most {allowed}) to be stored in "
+                f"a file on a tmpfs is too large ({file.size} bytes; at most {max_bytes}) to be stored in "
                 "the snapshot",
                 f"{who} {file.where}",
                 "close the file before the take, make it smaller, or keep it on a disk",
             )
 
 
-def _check_tracer_and_session(one: ProcessInfo, who: str) -> Iterator[Finding]:
-    if one.status.get("TracerPid", "0") != "0":
+def _check_tracer_and_session(process: ProcessInfo, who: str) -> Iterator[Finding]:
+    if process.status.get("TracerPid", "0") != "0":
         yield refusal(
             "traced",
             "a debugger or tracer is attached",
-            f"{who} traced by pid {one.status['TracerPid']}",
+            f"{who} traced by pid {process.status['TracerPid']}",
             "detach the debugger or tracer before the take",
         )
     # criu asks the process itself (getsid(2)), in the innermost of its pid namespaces.
-    if one.status.get("NSsid", "1").split()[-1] == "0":
+    if process.status.get("NSsid", "1").split()[-1] == "0":
         yield refusal(
             "session-outside",
             "the leader of the job's session is outside of the job's pid namespace; criu can't dump that",
@@ -165,10 +167,10 @@ def _check_tracer_and_session(one: ProcessInfo, who: str) -> Iterator[Finding]:
         )
 
 
-def _check_guard_regions(one: ProcessInfo, who: str, criu: Criu) -> Iterator[Finding]:
+def _check_guard_regions(process: ProcessInfo, who: str, criu: Criu) -> Iterator[Finding]:
     try:
-        with Pagemap(one.member.pid) as pagemap:
-            for mapping in one.mappings:
+        with Pagemap(process.member.pid) as pagemap:
+            for mapping in process.mappings:
                 if (
                     mapping.private
                     and mapping.name != "[vsyscall]"
@@ -186,7 +188,7 @@ def _check_guard_regions(one: ProcessInfo, who: str, criu: Criu) -> Iterator[Fin
 
 
 def _check_root(tree: Tree) -> Iterator[Finding]:
-    if any(m.pid == os.getpid() for m in tree.members):
+    if any(member.pid == os.getpid() for member in tree.members):
         yield refusal(
             "own-tree",
             "this command is part of the tree: it would stop itself",

@@ -20,20 +20,20 @@ from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.network.netns import network_of
 
 
-def findings(one: ProcessInfo) -> Iterator[Finding]:
+def findings(process: ProcessInfo) -> Iterator[Finding]:
     """Yield a refusal for each file of /sys that a process holds although its cgroup or device has been
     removed: no restore could open it again.
     """
     with suppress(OSError, procfs.ProcessGoneError):
-        paths = {f"fd {d.fd}": d.target for d in one.descriptors}
-        paths["cwd"] = os.readlink(procfs.PROC / str(one.member.pid) / "cwd")
+        paths = {f"fd {descriptor.fd}": descriptor.target for descriptor in process.descriptors}
+        paths["cwd"] = os.readlink(procfs.PROC / str(process.member.pid) / "cwd")
         for where, path in paths.items():
-            if path.startswith("/sys/") and not exists(path, of_process(one.member.pid)):
+            if path.startswith("/sys/") and not exists(path, of_process(process.member.pid)):
                 yield Finding(
                     restore.CODE,
                     Severity.REFUSAL,
                     "the job holds a file of a control group or device that has been removed",
-                    f"{one.who} {where} -> {path}",
+                    f"{process.who} {where} -> {path}",
                     "close the file before the take, or restart that process",
                 )
 
@@ -46,8 +46,10 @@ def after_dump(metadata: Mapping[str, Any], root: Root, pid: int) -> list[Findin
         return []
     try:
         with network_of(pid):
-            node = LocalKernelView(root, privileges.owner_of(metadata, None), pid)
-            found = restore.findings(decide(file, node) for file in open_files.from_metadata(metadata))
+            kernel_view = LocalKernelView(root, privileges.owner_of(metadata, None), pid)
+            restore_findings = restore.findings(
+                decide(file, kernel_view) for file in open_files.from_metadata(metadata)
+            )
             procfs.read_stat(pid)
     except (OSError, procfs.ProcessGoneError):  # the job has ended, and its namespaces and cgroup with it
         return []
@@ -56,5 +58,5 @@ def after_dump(metadata: Mapping[str, Any], root: Root, pid: int) -> list[Findin
         Finding(NOT_RESTORABLE, Severity.WARNING, what, one.evidence, "close the file, and take again")
         if one.code == restore.CODE
         else replace(one, severity=Severity.WARNING)
-        for one in found
+        for one in restore_findings
     ]

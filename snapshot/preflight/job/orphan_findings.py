@@ -64,8 +64,8 @@ def escaped_processes(tree: Tree) -> Iterator[Finding]:
         return
     root = tree.root.pid
     init = orphans.adopting_parent(root)
-    above = [init] if init else list(procfs.ancestors(root))
-    for parent in above:
+    possible_adopters = [init] if init else list(procfs.ancestors(root))
+    for parent in possible_adopters:
         for pid in orphans.children_by_age(parent):
             with suppress(ProcessGoneError):
                 stat = procfs.read_stat(pid)
@@ -84,9 +84,11 @@ def after_dump(tree: Tree, folder: Path) -> list[Finding]:
     from the snapshot because they have left the tree, and those that criu could not restore into their
     session. `folder` has criu's images.
     """
-    found = [replace(finding, severity=Severity.WARNING) for finding in escaped_processes(tree)]
+    warnings = [replace(finding, severity=Severity.WARNING) for finding in escaped_processes(tree)]
     adopted = orphans_image.adopted_by_root(folder)
     if adopted and not orphans_image.root_is_subreaper(folder):
         what = "a child of the job's root is in a session that the root has left, which criu can't restore"
-        found += [Finding(NOT_RESTORABLE, Severity.WARNING, what, f"pid {p}", _FOREGROUND) for p in adopted]
-    return found
+        warnings += [
+            Finding(NOT_RESTORABLE, Severity.WARNING, what, f"pid {pid}", _FOREGROUND) for pid in adopted
+        ]
+    return warnings

@@ -27,19 +27,19 @@ def findings(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
     """Yield a warning for each file that the job reads and another process can write: a restore needs it
     unchanged.
     """
-    read: dict[str, tuple[ProcessInfo, Path]] = {}
-    written = set()
+    open_files: dict[str, tuple[ProcessInfo, Path]] = {}
+    written_by_job = set()
     for process in facts:
         for path, link in _files(process):
             with suppress(OSError):  # closed meanwhile
                 # The link's own permissions show how the file is open (fs/proc/fd.c, tid_fd_update_inode).
                 if link.lstat().st_mode & stat.S_IWUSR:
-                    written.add(path)
-                read.setdefault(path, (process, link))
-    local = _local_mounts(facts[0].member.pid) if facts else set()
-    for path, (process, link) in read.items():
+                    written_by_job.add(path)
+                open_files.setdefault(path, (process, link))
+    local_mounts = _local_mounts(facts[0].member.pid) if facts else set()
+    for path, (process, link) in open_files.items():
         with suppress(OSError):
-            if path not in written and _has_writer(link, local):
+            if path not in written_by_job and _has_writer(link, local_mounts):
                 yield Finding(
                     "written-outside",
                     Severity.WARNING,
@@ -55,9 +55,13 @@ def _files(process: ProcessInfo) -> Iterator[tuple[str, Path]]:
     and libraries.
     """
     base = procfs.PROC / str(process.member.pid)
-    code = {m.name for m in process.mappings if "x" in m.perms}
-    links = [(d.target, f"fd/{d.fd}") for d in process.descriptors]
-    links += [(m.name, f"map_files/{m.start:x}-{m.end:x}") for m in process.mappings if m.name not in code]
+    executables = {mapping.name for mapping in process.mappings if "x" in mapping.perms}
+    links = [(descriptor.target, f"fd/{descriptor.fd}") for descriptor in process.descriptors]
+    links += [
+        (mapping.name, f"map_files/{mapping.start:x}-{mapping.end:x}")
+        for mapping in process.mappings
+        if mapping.name not in executables
+    ]
     for path, link in links:
         named = path.startswith("/") and not path.endswith(" (deleted)")
         if named and not path.startswith(KERNEL_FS_PREFIXES) and not daemon_caches.is_cache(path):
@@ -77,18 +81,18 @@ def _has_writer(link: Path, mounts: set[int]) -> bool:
     The kernel refuses a read lease on such a file (fcntl(2)), which spares us a search through all processes
     of the node. A lease that we do get ends at once.
     """
-    held = os.open(link, os.O_PATH | os.O_CLOEXEC)
+    path_fd = os.open(link, os.O_PATH | os.O_CLOEXEC)
     try:
-        if not stat.S_ISREG(os.fstat(held).st_mode) or procfs.mount_id(held) not in mounts:
+        if not stat.S_ISREG(os.fstat(path_fd).st_mode) or procfs.mount_id(path_fd) not in mounts:
             return False
-        file = os.open(f"/proc/self/fd/{held}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        read_fd = os.open(f"/proc/self/fd/{path_fd}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     finally:
-        os.close(held)
+        os.close(path_fd)
     try:
-        fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # SIGIO would kill us if a writer came just now
-        fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+        fcntl.fcntl(read_fd, fcntl.F_SETSIG, signal.SIGURG)  # SIGIO would kill us if a writer came just now
+        fcntl.fcntl(read_fd, fcntl.F_SETLEASE, fcntl.F_RDLCK)
     except BlockingIOError:
         return True
     finally:
-        os.close(file)
+        os.close(read_fd)
     return False

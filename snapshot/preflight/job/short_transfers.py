@@ -17,19 +17,27 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.architecture import call_number
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 
-_SENDS = {call_number(n): n.removesuffix("to") for n in ("write", "writev", "sendfile", "sendto", "sendmsg")}
+_SENDS = {
+    call_number(name): name.removesuffix("to")
+    for name in ("write", "writev", "sendfile", "sendto", "sendmsg")
+}
 _RECEIVES = {call_number("recvfrom"): "recv", call_number("recvmsg"): "recvmsg"}
 _FLAGS_ARGUMENT = {
-    call_number(name): at for name, at in {"sendto": 3, "recvfrom": 3, "sendmsg": 2, "recvmsg": 2}.items()
+    call_number(name): index
+    for name, index in {"sendto": 3, "recvfrom": 3, "sendmsg": 2, "recvmsg": 2}.items()
 }
 
 
-def findings(one: ProcessInfo) -> Iterator[Finding]:
+def findings(process: ProcessInfo) -> Iterator[Finding]:
     """Yield a warning for each thread of a process that is blocked right now in a read or write that the
     pause would cut short.
     """
-    pid = one.member.pid
-    streams = {d.fd: d.target for d in one.descriptors if d.target.startswith(("socket:[", "pipe:["))}
+    pid = process.member.pid
+    streams = {
+        descriptor.fd: descriptor.target
+        for descriptor in process.descriptors
+        if descriptor.target.startswith(("socket:[", "pipe:["))
+    }
     for tid, (number, *arguments) in procfs.blocked_calls(pid) if streams else ():
         fd = arguments[0] & 0xFFFFFFFF
         if fd in streams and (call := _transfer(number, arguments, streams[fd])) and _blocks(pid, fd):
@@ -38,7 +46,7 @@ def findings(one: ProcessInfo) -> Iterator[Finding]:
                 Severity.WARNING,
                 "a thread waits in a read or write, which the pause may end with fewer bytes than the "
                 "thread asked for",
-                f"{one.who} thread {tid} in {call} on fd {fd} -> {streams[fd]}",
+                f"{process.who} thread {tid} in {call} on fd {fd} -> {streams[fd]}",
                 "none is needed if the program transfers the rest, as sendall() and buffered files do; "
                 "otherwise make the program check the returned byte count",
             )

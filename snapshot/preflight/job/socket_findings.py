@@ -42,31 +42,35 @@ def confirmed_findings(tree: Tree, facts: Sequence[ProcessInfo]) -> list[Finding
     unix connection counts as leaving only if several scans agree: its other end may belong to a process that
     was just forked, or is exiting.
     """
-    found = list(findings(tree, facts))
+    confirmed = list(findings(tree, facts))
     for _ in range(_SCANS - 1):
-        if not any(finding.code in _OUTSIDE for finding in found):
+        if not any(finding.code in _OUTSIDE for finding in confirmed):
             break
         time.sleep(_SCAN_INTERVAL.total_seconds())
         with suppress(trees.TreeGoneError, OSError):
             tree = trees.find(tree.root.pid)
-            again = {finding.target for finding in findings(tree, gather(tree))}
-            found = [one for one in found if one.code not in _OUTSIDE or one.target in again]
-    return found
+            targets_seen_again = {finding.target for finding in findings(tree, gather(tree))}
+            confirmed = [
+                finding
+                for finding in confirmed
+                if finding.code not in _OUTSIDE or finding.target in targets_seen_again
+            ]
+    return confirmed
 
 
 def findings(tree: Tree, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
     """Yield findings about connections that criu can't dump, or of which the snapshot would hold only one
     end.
     """
-    for one in facts:
-        yield from mptcp.findings(one.who, one.member.pid, one.descriptors)
-    holder = {
+    for process in facts:
+        yield from mptcp.findings(process.who, process.member.pid, process.descriptors)
+    holder_by_inode = {
         int(d.target[8:-1]): f"{one.who} fd {d.fd}"
         for one in facts
         for d in one.descriptors
         if d.target.startswith("socket:[")
     }
-    connected = sum(1 for c in tcp_connections(tree.root.pid) if c.inode in holder)
+    connected = sum(1 for connection in tcp_connections(tree.root.pid) if connection.inode in holder_by_inode)
     _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     if connected + _OTHER_DESCRIPTORS > limit:
         yield Finding(
@@ -77,7 +81,7 @@ def findings(tree: Tree, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
             f"allow cw-snapshot {connected + _OTHER_DESCRIPTORS} or more: `ulimit -Hn`, or LimitNOFILE= "
             "of the agent's service",
         )
-    for connection in tcp_to_outside(tree.root.pid, holder):
+    for connection in tcp_to_outside(tree.root.pid, holder_by_inode):
         finding = _IDLE if connection.idle else _IN_TRANSFER
-        yield replace(finding, evidence=f"{holder[connection.inode]} {connection}")
+        yield replace(finding, evidence=f"{holder_by_inode[connection.inode]} {connection}")
     yield from unix.findings(tree.root.pid, facts)

@@ -46,8 +46,8 @@ def findings(init: int) -> Iterator[Finding]:
 
 def waits_for_any_child(call: Sequence[int]) -> bool:
     """Return whether a system call, given as its number and arguments, waits without naming a child."""
-    number, first, *_ = call
+    number, first_argument, *_ = call
     if number == call_number("wait4"):
-        pid = first & _PID_BITS
+        pid = first_argument & _PID_BITS
         return not 0 < pid <= _PID_BITS // 2  # 0 and negative numbers name groups, or all
-    return number == call_number("waitid") and first in (os.P_ALL, os.P_PGID)
+    return number == call_number("waitid") and first_argument in (os.P_ALL, os.P_PGID)

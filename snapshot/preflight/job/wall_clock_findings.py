@@ -33,17 +33,20 @@ _RUNTIMES = (
 
 def findings(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
     """Yield a warning for each process of such a runtime that was started without `--hide-gap` for it."""
-    for one in facts:
-        mapped = {mapping.name for mapping in one.mappings}
+    for process in facts:
+        mapped = {mapping.name for mapping in process.mappings}
         for runtime in _RUNTIMES:
-            code = [path for path in mapped if runtime.library in path]
-            code = [path for path in code if wall_clock.is_named(path, [runtime.library])]
-            if not (code and any(runtime.sign.search(name) for name in chain(one.files, _threads(one)))):
+            libraries = [path for path in mapped if runtime.library in path]
+            libraries = [path for path in libraries if wall_clock.is_named(path, [runtime.library])]
+            if not (
+                libraries
+                and any(runtime.sign.search(name) for name in chain(process.files, _threads(process)))
+            ):
                 continue
             has_library = any(f"/{wall_clock.LIBRARY}" in path for path in mapped)
-            names = _hidden_from(one.member.pid) if has_library else []
-            if not all(wall_clock.is_named(path, names) for path in code):
-                yield _finding(runtime, one.who)
+            hidden_from = _hidden_from(process.member.pid) if has_library else []
+            if not all(wall_clock.is_named(path, hidden_from) for path in libraries):
+                yield _finding(runtime, process.who)
 
 
 def _finding(runtime: _Runtime, who: str) -> Finding:
@@ -58,9 +61,9 @@ def _finding(runtime: _Runtime, who: str) -> Finding:
     )
 
 
-def _threads(one: ProcessInfo) -> Iterator[str]:
+def _threads(process: ProcessInfo) -> Iterator[str]:
     with suppress(OSError):
-        for name in (procfs.PROC / f"{one.member.pid}/task").glob("*/comm"):
+        for name in (procfs.PROC / f"{process.member.pid}/task").glob("*/comm"):
             with suppress(OSError):  # it has just ended
                 yield name.read_text(errors="replace")
 

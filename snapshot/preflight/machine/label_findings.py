@@ -52,14 +52,18 @@ def of_machine() -> Iterator[Finding]:
             os.getpid(), "mnt"
         ):
             return
-    ours = lsm.label_of(os.getpid())
-    if ours is None or (ours.module != lsm.APPARMOR and not ours.name):  # SELinux without a policy
+    our_label = lsm.label_of(os.getpid())
+    if our_label is None or (
+        our_label.module != lsm.APPARMOR and not our_label.name
+    ):  # SELinux without a policy
         return
-    why = lsm.hidden_from_criu(ours.module)
+    why = lsm.hidden_from_criu(our_label.module)
     if why:
         # With AppArmor, runtimes give every unprivileged container a profile. SELinux they must be asked for.
-        severity = Severity.REFUSAL if ours.module == lsm.APPARMOR else Severity.WARNING
-        what = f"no job can be restored into a container that {ours.module} confines"
-        yield Finding(_CODE, severity, what, why, _FIXES[ours.module])
+        severity = Severity.REFUSAL if our_label.module == lsm.APPARMOR else Severity.WARNING
+        what = f"no job can be restored into a container that {our_label.module} confines"
+        yield Finding(_CODE, severity, what, why, _FIXES[our_label.module])
     else:
-        yield Finding(_CODE, Severity.OK, f"criu finds {ours.module}, so jobs get their container's label")
+        yield Finding(
+            _CODE, Severity.OK, f"criu finds {our_label.module}, so jobs get their container's label"
+        )

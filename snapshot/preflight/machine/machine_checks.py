@@ -85,10 +85,10 @@ def _fail(code: str, what: str, evidence: str = "", fix: str = "") -> Finding:
 
 
 def check_root() -> Finding:
-    mapped = Path("/proc/self/uid_map")
-    if mapped.exists() and (words := mapped.read_text().split()) != _ALL_UIDS:
+    uid_map = Path("/proc/self/uid_map")
+    if uid_map.exists() and (words := uid_map.read_text().split()) != _ALL_UIDS:
         what = "cw-snapshot runs in a user namespace, whose root can't take or restore jobs"
-        return _fail("root", what, f"{mapped}: {' '.join(words)}", _FROM_THE_NODE)
+        return _fail("root", what, f"{uid_map}: {' '.join(words)}", _FROM_THE_NODE)
     if os.geteuid() == 0:
         return _ok("root", "runs as root")
     return _fail(
@@ -101,7 +101,9 @@ def check_root() -> Finding:
 
 def _missing_capabilities() -> dict[str, str]:
     effective = int(procfs.status(os.getpid())["CapEff"], 16)
-    missing = {name: cost for name, (bit, cost) in CAPABILITIES.items() if not effective >> bit & 1}
+    missing = {
+        name: consequence for name, (bit, consequence) in CAPABILITIES.items() if not effective >> bit & 1
+    }
     if "sys_admin" not in missing:
         missing.pop("checkpoint_restore", None)  # a part of it: capabilities(7)
     return missing
@@ -111,17 +113,17 @@ def check_capabilities() -> Iterable[Finding]:
     missing = _missing_capabilities()
     if not missing:
         yield _ok("capabilities", "all needed capabilities are present")
-    for name, cost in missing.items():
+    for name, consequence in missing.items():
         if name == "sys_resource":  # containers and many VMs lack it, and few jobs need it
-            yield _ok("cap-sys-resource", f"without CAP_SYS_RESOURCE, {cost}")
+            yield _ok("cap-sys-resource", f"without CAP_SYS_RESOURCE, {consequence}")
             continue
-        make = _fail if name in _ESSENTIAL else _warn
+        make_finding = _fail if name in _ESSENTIAL else _warn
         fix = f"grant CAP_{name.upper()} (systemd: CapabilityBoundingSet=, containers: capabilities.add)"
         if name == "sys_admin" and namespaces.running_in_container():
             fix += f", or {_FROM_THE_NODE}"
-        yield make(
+        yield make_finding(
             f"cap-{name.replace('_', '-')}",
-            f"CAP_{name.upper()} is missing: {cost}",
+            f"CAP_{name.upper()} is missing: {consequence}",
             "/proc/self/status CapEff",
             fix,
         )
@@ -190,14 +192,14 @@ def check_criu() -> Iterable[Finding]:
 
 
 def _criu_check(criu: Criu) -> Iterable[Finding]:
-    works, printed = criu.check()
+    works, output = criu.check()
     if not works:  # it would seem to lack every feature, too
         fix = "fix the failures above, if any; else use a newer criu"
-        yield _fail("criu-check", "criu does not work here", printed, fix)
+        yield _fail("criu-check", "criu does not work here", output, fix)
         return
     yield _ok("criu-check", "criu check passes")
     for feature, meaning in (("clone3_set_tid", "restore can choose pids"), ("timens", "time is restored")):
-        done = subprocess.run(
+        process = subprocess.run(
             criu.command("check", "--feature", feature),
             capture_output=True,
             text=True,
@@ -205,10 +207,10 @@ def _criu_check(criu: Criu) -> Iterable[Finding]:
             timeout=_TIMEOUT_SECONDS,
             check=False,
         )
-        if done.returncode == 0:
+        if process.returncode == 0:
             yield _ok(f"criu-{feature.replace('_', '-')}", f"{feature}: {meaning}")
         else:
-            evidence = (done.stdout + done.stderr).strip()
+            evidence = (process.stdout + process.stderr).strip()
             yield _warn(
                 f"criu-{feature.replace('_', '-')}", f"criu lacks {feature}", evidence, "use a newer kernel"
             )
@@ -223,7 +225,7 @@ def check_nftables() -> Finding:
             "left by a dead criu can't be found and removed",
             fix="install the package nftables",
         )
-    done = subprocess.run(
+    process = subprocess.run(
         [nft, "list", "tables"],
         capture_output=True,
         text=True,
@@ -231,11 +233,11 @@ def check_nftables() -> Finding:
         timeout=_TIMEOUT_SECONDS,
         check=False,
     )
-    if done.returncode:
+    if process.returncode:
         return _fail(
             "nftables",
             "the kernel's nftables can't be used: TCP connections can't be locked during a dump",
-            done.stderr.strip(),
+            process.stderr.strip(),
             "grant CAP_NET_ADMIN" if "net_admin" in _missing_capabilities() else "load the module nf_tables",
         )
     return _ok("nftables", "nftables works")
@@ -350,8 +352,8 @@ def all_checks() -> list[Finding]:
         rdma_checks.check_transport,
         rdma_checks.check_disabled_nics,
     ]
-    found: list[Finding] = []
+    findings: list[Finding] = []
     for check in checks:
         result = check() if os.geteuid() == 0 or check not in need_root else ()
-        found += [result] if isinstance(result, Finding) else list(result)
-    return found
+        findings += [result] if isinstance(result, Finding) else list(result)
+    return findings

@@ -24,8 +24,8 @@ def _text(path: str | Path) -> str | None:
 def cgroup_kind(mounts: str) -> str:
     """Return which cgroup versions are mounted, given the text of /proc/self/mounts."""
     kinds = {fields[2] for line in mounts.splitlines() if len(fields := line.split()) > 2}
-    found = [name for kind, name in (("cgroup", "v1"), ("cgroup2", "v2")) if kind in kinds]
-    return " and ".join(found) or "none"
+    mounted_versions = [name for kind, name in (("cgroup", "v1"), ("cgroup2", "v2")) if kind in kinds]
+    return " and ".join(mounted_versions) or "none"
 
 
 def machine() -> dict[str, Any]:
@@ -41,7 +41,9 @@ def machine() -> dict[str, Any]:
         "cores": os.cpu_count(),
         "cores_usable": len(os.sched_getaffinity(0)),
         "load": os.getloadavg(),
-        "memory_bytes": {k: memory.get(k) for k in ("MemTotal", "MemAvailable", "SwapTotal", "SwapFree")},
+        "memory_bytes": {
+            field: memory.get(field) for field in ("MemTotal", "MemAvailable", "SwapTotal", "SwapFree")
+        },
         "cgroup": cgroup_kind(_text("/proc/self/mounts") or ""),
         "cgroup_of_this_command": (_text("/proc/self/cgroup") or "").splitlines(),
         "transparent_huge_pages": _text(_HUGE_PAGES / "enabled"),

@@ -27,15 +27,15 @@ def check_transport() -> Iterator[Finding]:
     if transport not in ("", "tcp", "rdma"):
         what = f"CWSNAP_NET_TRANSPORT is {transport!r}, with which our net plugin does not start"
         yield Finding("rdma", Severity.WARNING, what, fix="set CWSNAP_NET_TRANSPORT to 'rdma' or 'tcp'")
-    chosen = transport == "rdma"
-    lack = Severity.WARNING if chosen else Severity.OK
+    rdma_is_chosen = transport == "rdma"
+    severity = Severity.WARNING if rdma_is_chosen else Severity.OK
     rails = disabled_nics.rails()
     if not rails:
-        if chosen:
+        if rdma_is_chosen:
             what = "CWSNAP_NET_TRANSPORT is rdma, but this machine has no RDMA device"
             yield Finding(
                 "rdma",
-                lack,
+                severity,
                 what,
                 "/sys/class/infiniband",
                 "load the NIC's driver, or unset CWSNAP_NET_TRANSPORT",
@@ -51,12 +51,14 @@ def check_transport() -> Iterator[Finding]:
         ctypes.CDLL(_LIBRARY)
     except OSError as error:
         what = f"{_LIBRARY} is missing here, which a job over RDMA needs"
-        yield Finding("rdma-library", lack, what, str(error), "install the package libibverbs1 or libibverbs")
+        yield Finding(
+            "rdma-library", severity, what, str(error), "install the package libibverbs1 or libibverbs"
+        )
     limit, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
     if limit != resource.RLIM_INFINITY and limit < _LEAST_LOCKED:
         what = f"only {limit >> 10} KiB of memory may be locked here, too little for a user's job over RDMA"
         fix = "use `ulimit -l unlimited`, systemd's LimitMEMLOCK=infinity, or `--ulimit memlock=-1`"
-        yield Finding("rdma-memlock", lack, what, "RLIMIT_MEMLOCK", fix)
+        yield Finding("rdma-memlock", severity, what, "RLIMIT_MEMLOCK", fix)
 
 
 def check_disabled_nics() -> Iterator[Finding]:

@@ -37,8 +37,8 @@ def measure() -> Calibration:
     empty = _best(_FORK_TRIES, _fork)
     with mmap.mmap(-1, _FORK_BYTES, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS) as memory:
         memory.madvise(mmap.MADV_NOHUGEPAGE)
-        for at in range(0, _FORK_BYTES, PAGE_SIZE):
-            memory[at] = 1
+        for offset in range(0, _FORK_BYTES, PAGE_SIZE):
+            memory[offset] = 1
         filled = _best(_FORK_TRIES, _fork)
     return Calibration(
         page_seconds=page_seconds(empty, filled),
@@ -78,11 +78,11 @@ def _fork() -> float:
 
 def _write() -> float:
     """Return the seconds that writing a new file in memory takes."""
-    data = bytes(_WRITE_BYTES)
+    zeros = bytes(_WRITE_BYTES)
     fd = os.memfd_create("cw-pace", os.MFD_CLOEXEC)
     try:
         begin = time.perf_counter()
-        os.write(fd, data)
+        os.write(fd, zeros)
         return time.perf_counter() - begin
     finally:
         os.close(fd)

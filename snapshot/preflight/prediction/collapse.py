@@ -107,12 +107,12 @@ def populated_ranges(runs: Runs, start: int, end: int) -> list[int]:
     """
     pages: Counter[int] = Counter()
     for begin, size in runs:
-        at = begin
-        while at < begin + size:
-            base = at - at % HUGE_BYTES
+        address = begin
+        while address < begin + size:
+            base = address - address % HUGE_BYTES
             stop = min(base + HUGE_BYTES, begin + size)
-            pages[base] += (stop - at) // PAGE_SIZE
-            at = stop
+            pages[base] += (stop - address) // PAGE_SIZE
+            address = stop
     return [
         base
         for base, count in sorted(pages.items())
@@ -122,7 +122,7 @@ def populated_ranges(runs: Runs, start: int, end: int) -> list[int]:
 
 def planned(candidates: Sequence[CollapseCandidate]) -> CollapseResult:
     """Predict the result of turning all candidate ranges into huge pages, if none fails."""
-    growth = sum(c.growth_bytes for c in candidates)
+    growth = sum(candidate.growth_bytes for candidate in candidates)
     count = len(candidates)
     return CollapseResult(candidates=count, growth_bytes=growth, seconds=SECONDS_OF_RANGE * count)
 
@@ -131,34 +131,36 @@ def find(tree: Tree) -> list[CollapseCandidate]:
     """Find the 2 MiB ranges of a running tree's memory that are worth turning into huge pages. Takes 10 ms
     per GiB.
     """
-    found: list[CollapseCandidate] = []
+    candidates: list[CollapseCandidate] = []
     for member in tree.living:
         with suppress(ProcessGoneError, PermissionError):
-            found += _of_process(member.pid)
-    return found
+            candidates += _of_process(member.pid)
+    return candidates
 
 
 def _of_process(pid: int) -> list[CollapseCandidate]:
-    found = []
-    mappings = [m for m in procfs.mappings(pid) if is_anonymous(m) and m.size >= HUGE_BYTES]
+    candidates = []
+    mappings = [
+        mapping for mapping in procfs.mappings(pid) if is_anonymous(mapping) and mapping.size >= HUGE_BYTES
+    ]
     with Pagemap(pid) as pagemap:
         for mapping in mappings:
             huge = pagemap.huge_pages(mapping.start, mapping.end) or []
-            already = {base for at, size in huge for base in range(at, at + size, HUGE_BYTES)}
+            already_huge = {base for start, size in huge for base in range(start, start + size, HUGE_BYTES)}
             runs = pagemap.private_pages(mapping.start, mapping.end)
             for base in populated_ranges(runs, mapping.start, mapping.end):
-                if base in already:
+                if base in already_huge:
                     continue
                 pages = int(pagemap.own_pages(base, base + HUGE_BYTES).sum())
                 if pages >= LEAST_PAGES:
-                    found.append(CollapseCandidate(pid, base, pages))
-    return found
+                    candidates.append(CollapseCandidate(pid, base, pages))
+    return candidates
 
 
 def _collapse_range(pidfd: int, start: int) -> int:
     """Collapse the range at `start` into a huge page. Return 0, or an errno."""
     vector = _IoVec(start, HUGE_BYTES)
-    done = LIBC.syscall(
+    advised_bytes = LIBC.syscall(
         ctypes.c_long(_PROCESS_MADVISE),
         ctypes.c_int(pidfd),
         ctypes.byref(vector),
@@ -166,7 +168,7 @@ def _collapse_range(pidfd: int, start: int) -> int:
         ctypes.c_int(_MADV_COLLAPSE),
         ctypes.c_uint(0),
     )
-    return 0 if done == HUGE_BYTES else ctypes.get_errno() or errno.EAGAIN
+    return 0 if advised_bytes == HUGE_BYTES else ctypes.get_errno() or errno.EAGAIN
 
 
 def collapse(
@@ -183,32 +185,32 @@ def collapse(
     """
     begin = time.monotonic()
     waiting = list(candidates)
-    done = CollapseResult(candidates=len(waiting))
-    for pid in dict.fromkeys(c.pid for c in waiting):
+    outcome = CollapseResult(candidates=len(waiting))
+    for pid in dict.fromkeys(candidate.pid for candidate in waiting):
         try:
             pidfd = os.pidfd_open(pid)
         except ProcessLookupError:
             continue
         try:
-            for candidate in (c for c in waiting if c.pid == pid):
+            for candidate in (candidate for candidate in waiting if candidate.pid == pid):
                 if time.monotonic() - begin > limit.total_seconds():
-                    done.stopped = f"the time limit of {limit.total_seconds():.0f} s was reached"
-                elif done.growth_bytes + candidate.growth_bytes > headroom:
-                    done.stopped = "memory is short"
+                    outcome.stopped = f"the time limit of {limit.total_seconds():.0f} s was reached"
+                elif outcome.growth_bytes + candidate.growth_bytes > headroom:
+                    outcome.stopped = "memory is short"
                 elif (error := one(pidfd, candidate.start)) == errno.EPERM:
-                    done.stopped = "not permitted: CAP_SYS_NICE and CAP_SYS_PTRACE are needed"
+                    outcome.stopped = "not permitted: CAP_SYS_NICE and CAP_SYS_PTRACE are needed"
                 elif error == errno.ESRCH:
                     break
                 elif error:
-                    done.failed[errno.errorcode.get(error, str(error))] += 1
+                    outcome.failed[errno.errorcode.get(error, str(error))] += 1
                 else:
-                    done.collapsed += 1
-                    done.growth_bytes += candidate.growth_bytes
-                if done.stopped:
+                    outcome.collapsed += 1
+                    outcome.growth_bytes += candidate.growth_bytes
+                if outcome.stopped:
                     break
         finally:
             os.close(pidfd)
-        if done.stopped:
+        if outcome.stopped:
             break
-    done.seconds = time.monotonic() - begin
-    return done
+    outcome.seconds = time.monotonic() - begin
+    return outcome

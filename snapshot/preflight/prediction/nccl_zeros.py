@@ -15,7 +15,7 @@ bytes at its end, so the estimate errs by at most 1/32 of the file, towards more
 """
 
 
-def zero_bytes(link: Path, seen: os.stat_result) -> int:
+def zero_bytes(link: Path, file_stat: os.stat_result) -> int:
     """Return how many allocated bytes of a deleted file stay out of criu's image; 0 if the file is not NCCL's
     or can't be read.
 
@@ -26,10 +26,10 @@ def zero_bytes(link: Path, seen: os.stat_result) -> int:
             return 0
         fd = os.open(link, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)  # never wait for a lease
         try:
-            starts = (seen.st_size * n // _SAMPLES // len(_BLOCK) * len(_BLOCK) for n in range(_SAMPLES))
+            starts = (file_stat.st_size * n // _SAMPLES // len(_BLOCK) * len(_BLOCK) for n in range(_SAMPLES))
             with_data = sum(os.pread(fd, len(_BLOCK), start) != _BLOCK for start in starts)
         finally:
             os.close(fd)
     except OSError:  # closed or unmapped meanwhile
         return 0
-    return max(0, 512 * seen.st_blocks - seen.st_size * with_data // _SAMPLES)
+    return max(0, 512 * file_stat.st_blocks - file_stat.st_size * with_data // _SAMPLES)

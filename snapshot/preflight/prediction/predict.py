@@ -356,7 +356,7 @@ class Prediction:
             "huge_pages": self.facts.huge_pages,
             "pinned_bytes": self.facts.pinned_bytes,
             "pause_seconds": round(self.pause_seconds, 4),
-            "pause_parts_seconds": {k: round(v, 6) for k, v in asdict(self.parts).items()},
+            "pause_parts_seconds": {part: round(seconds, 6) for part, seconds in asdict(self.parts).items()},
             "machine": {**asdict(self.pace), "factor": round(self.pace.factor, 3)},
             "durable_seconds": round(self.durable_seconds, 3),
             "rates": asdict(self.rates),
@@ -391,21 +391,21 @@ def pause_parts(facts: TreeSize, pace: Calibration) -> PauseParts:
     # Each kind's share of the time that the forks take together.
     together = parallel([sum(fork) for fork in forks], pace.cores) / total if total else 0.0
     small, huge, pinned = (together * sum(fork[kind] for fork in forks) for kind in range(3))
-    kernel = pace.factor * (1 + _BUSY * facts.busy)
+    slowdown = pace.factor * (1 + _BUSY * facts.busy)
     return PauseParts(
-        base=kernel * _BASE_SECONDS,
-        processes=kernel * _PROCESS_SECONDS * facts.processes,
-        threads=kernel * _THREAD_SECONDS * max(0, facts.threads - facts.processes),
-        descriptors=kernel * _DESCRIPTOR_SECONDS * facts.descriptors,
-        connections=kernel * _CONNECTION_SECONDS * facts.connections,
-        mappings=kernel * _MAPPING_SECONDS * facts.mappings,
+        base=slowdown * _BASE_SECONDS,
+        processes=slowdown * _PROCESS_SECONDS * facts.processes,
+        threads=slowdown * _THREAD_SECONDS * max(0, facts.threads - facts.processes),
+        descriptors=slowdown * _DESCRIPTOR_SECONDS * facts.descriptors,
+        connections=slowdown * _CONNECTION_SECONDS * facts.connections,
+        mappings=slowdown * _MAPPING_SECONDS * facts.mappings,
         page_tables=small,
         huge_pages=huge,
         pinned=pinned,
         shared=pace.byte_seconds
         * (_SHARED_COPIES * facts.shared_bytes + _ZERO_COPIES * facts.nccl_zero_bytes),
         carried=_CARRIED_COPIES * pace.byte_seconds * facts.carried_bytes,
-        reserved=kernel * _ENTRY_SECONDS_PER_BYTE * facts.reserved_bytes,
+        reserved=slowdown * _ENTRY_SECONDS_PER_BYTE * facts.reserved_bytes,
     )
 
 
@@ -423,15 +423,20 @@ def predict(
     :param spent_seconds: time that the take has already used.
     """
     parts = pause_parts(facts, pace).times(rates.pause_factor)
-    pages = facts.read_in_pause_bytes / rates.bytes_per_second
-    gpus = rates.gpu_seconds_per_byte * facts.gpu_bytes
+    storing_in_pause = facts.read_in_pause_bytes / rates.bytes_per_second
+    gpu_seconds = rates.gpu_seconds_per_byte * facts.gpu_bytes
     if facts.arena_gpus:
-        gpus = rates.arena_seconds_per_byte * facts.gpu_bytes / facts.arena_gpus
+        gpu_seconds = rates.arena_seconds_per_byte * facts.gpu_bytes / facts.arena_gpus
     if facts.gpu_processes:
-        gpus += pace.factor * _GPU_MAPPING_SECONDS * facts.mappings
+        gpu_seconds += pace.factor * _GPU_MAPPING_SECONDS * facts.mappings
     fork = _gpu_fork_seconds(facts, pace)
-    parts = replace(parts, gpus=gpus, gpu_fork=fork, nccl=rates.nccl_seconds, pages=pages)
-    work = spent_seconds + _BEFORE_AND_AFTER_SECONDS + _BEFORE_AND_AFTER_OF_PROCESS * facts.processes
-    read = facts.private_bytes + facts.gpu_bytes + facts.shared_bytes + facts.carried_bytes
-    durable = work + parts.total - pages + (read + facts.library_bytes) / rates.bytes_per_second
+    parts = replace(parts, gpus=gpu_seconds, gpu_fork=fork, nccl=rates.nccl_seconds, pages=storing_in_pause)
+    overhead = spent_seconds + _BEFORE_AND_AFTER_SECONDS + _BEFORE_AND_AFTER_OF_PROCESS * facts.processes
+    read_bytes = facts.private_bytes + facts.gpu_bytes + facts.shared_bytes + facts.carried_bytes
+    durable = (
+        overhead
+        + parts.total
+        - storing_in_pause
+        + (read_bytes + facts.library_bytes) / rates.bytes_per_second
+    )
     return Prediction(facts, pace, rates, parts, durable)

@@ -36,7 +36,7 @@ _BUSY_SECONDS = 0.06
 """The shortest interval, in seconds, over which we measure the job's CPU use. CPU time is counted in 10 ms
 ticks, so a shorter one says little.
 """
-_KERNELS = ("[vdso", "[vvar", "[vsyscall")
+_KERNEL_MAPPINGS = ("[vdso", "[vvar", "[vsyscall")
 _GONE = (ProcessGoneError, PermissionError)
 
 Identity = tuple[int, int]
@@ -74,49 +74,53 @@ def read(tree: Tree, library_bytes: int = BUDGET) -> TreeSize:
 
     :param library_bytes: the budget for copies of mapped libraries.
     """
-    sums = _TreeTotals()
-    begun = time.monotonic()
-    cpu = _cpu_seconds(tree)
+    totals = _TreeTotals()
+    start = time.monotonic()
+    cpu_before = _cpu_seconds(tree)
     for member in tree.living:
         with suppress(*_GONE):
-            _add(sums, member.pid)
+            _add(totals, member.pid)
     try:
-        connections = sum(1 for c in tcp_connections(tree.root.pid) if c.inode in sums.sockets)
+        connections = sum(
+            1 for connection in tcp_connections(tree.root.pid) if connection.inode in totals.sockets
+        )
     except ProcessGoneError:
         connections = 0
-    libraries = predicted_copies(sums.mapped, library_bytes)
+    libraries = predicted_copies(totals.mapped, library_bytes)
     # CPU time is counted in 10 ms ticks, so a shorter interval says nothing.
-    time.sleep(max(0.0, begun + _BUSY_SECONDS - time.monotonic()))
-    passed = time.monotonic() - begun
+    time.sleep(max(0.0, start + _BUSY_SECONDS - time.monotonic()))
+    elapsed = time.monotonic() - start
     return TreeSize(
-        processes=sums.processes,
-        threads=sums.threads,
-        descriptors=sums.descriptors,
+        processes=totals.processes,
+        threads=totals.threads,
+        descriptors=totals.descriptors,
         connections=connections,
-        mappings=sums.mappings,
-        queues=sums.queues,
-        forks=tuple(sums.forks),
-        private_bytes=round(sums.private_bytes * _unique_share(sums)),
-        shared_bytes=sum(size for identity, size in sums.shared.items() if identity not in sums.carried),
-        carried_bytes=sum(sums.carried.values()) + sums.hugetlb_bytes,
-        nccl_zero_bytes=sums.nccl_zero_bytes,
+        mappings=totals.mappings,
+        queues=totals.queues,
+        forks=tuple(totals.forks),
+        private_bytes=round(totals.private_bytes * _unique_share(totals)),
+        shared_bytes=sum(size for identity, size in totals.shared.items() if identity not in totals.carried),
+        carried_bytes=sum(totals.carried.values()) + totals.hugetlb_bytes,
+        nccl_zero_bytes=totals.nccl_zero_bytes,
         library_bytes=sum(library.size for library in libraries),
-        reserved_bytes=sums.reserved_bytes,
-        page_table_bytes=sums.page_table_bytes,
-        busy=min(1.0, max(0.0, (_cpu_seconds(tree) - cpu) / (passed * len(os.sched_getaffinity(0))))),
+        reserved_bytes=totals.reserved_bytes,
+        page_table_bytes=totals.page_table_bytes,
+        busy=min(1.0, max(0.0, (_cpu_seconds(tree) - cpu_before) / (elapsed * len(os.sched_getaffinity(0))))),
     )
 
 
 def count_sockets(root: int) -> int:
     """Return how many sockets the processes of a tree hold."""
-    held: set[str] = set()
+    sockets: set[str] = set()
     with suppress(TreeGoneError):
         for member in find(root).living:
             with suppress(*_GONE):
-                held.update(
-                    d.target for d in procfs.descriptors(member.pid) if d.target.startswith("socket:[")
+                sockets.update(
+                    descriptor.target
+                    for descriptor in procfs.descriptors(member.pid)
+                    if descriptor.target.startswith("socket:[")
                 )
-    return len(held)
+    return len(sockets)
 
 
 def _cpu_seconds(tree: Tree) -> float:
@@ -128,11 +132,11 @@ def _cpu_seconds(tree: Tree) -> float:
     return total
 
 
-def _add(sums: _TreeTotals, pid: int) -> None:
+def _add(totals: _TreeTotals, pid: int) -> None:
     status = procfs.status(pid)
     descriptors = procfs.descriptors(pid)
     mappings = procfs.mappings(pid)
-    anonymous = [m for m in mappings if is_anonymous(m)]
+    anonymous = [mapping for mapping in mappings if is_anonymous(mapping)]
     private = _bytes(status, "RssAnon") + _bytes(status, "VmSwap")
     huge = _huge_bytes(pid, anonymous)
     fork = ForkSize(
@@ -142,33 +146,37 @@ def _add(sums: _TreeTotals, pid: int) -> None:
         # Pinned shared memory is not copied, but VmPin does not separate it from private memory.
         pinned_bytes=min(_bytes(status, "VmPin"), private),
     )
-    for link, seen in _copied_by_criu(pid, descriptors, mappings):
-        identity = (seen.st_dev, seen.st_ino)
-        if identity not in sums.shared:
-            zeros = nccl_zeros.zero_bytes(link, seen)
-            sums.shared[identity] = 512 * seen.st_blocks - zeros
-            sums.nccl_zero_bytes += zeros
-    found = carried_files.writable_tmpfs_files(pid, descriptors, mappings)
-    sums.carried |= {file.identity: file.stored_bytes for file in found}
-    hugetlb = sum(m.size for m in mappings if m.private and m.name.startswith("/anon_hugepage"))
-    sums.hugetlb_bytes += min(hugetlb, _bytes(status, "HugetlbPages"))
-    sums.sockets |= {int(d.target[8:-1]) for d in descriptors if d.target.startswith("socket:[")}
-    sums.anonymous[pid], sums.mapped[pid] = anonymous, mappings
-    sums.forks.append(fork)
-    sums.processes += 1
-    sums.threads += int(status.get("Threads", "1"))
-    sums.descriptors += len(descriptors)
-    sums.mappings += len(mappings)
-    sums.queues += sum(d.target.startswith(("pipe:", "socket:")) for d in descriptors)
-    sums.page_table_bytes += _bytes(status, "VmPTE")
+    for link, file_stat in _copied_by_criu(pid, descriptors, mappings):
+        identity = (file_stat.st_dev, file_stat.st_ino)
+        if identity not in totals.shared:
+            zeros = nccl_zeros.zero_bytes(link, file_stat)
+            totals.shared[identity] = 512 * file_stat.st_blocks - zeros
+            totals.nccl_zero_bytes += zeros
+    tmpfs_files = carried_files.writable_tmpfs_files(pid, descriptors, mappings)
+    totals.carried |= {file.identity: file.stored_bytes for file in tmpfs_files}
+    hugetlb = sum(
+        mapping.size for mapping in mappings if mapping.private and mapping.name.startswith("/anon_hugepage")
+    )
+    totals.hugetlb_bytes += min(hugetlb, _bytes(status, "HugetlbPages"))
+    totals.sockets |= {
+        int(descriptor.target[8:-1]) for descriptor in descriptors if descriptor.target.startswith("socket:[")
+    }
+    totals.anonymous[pid], totals.mapped[pid] = anonymous, mappings
+    totals.forks.append(fork)
+    totals.processes += 1
+    totals.threads += int(status.get("Threads", "1"))
+    totals.descriptors += len(descriptors)
+    totals.mappings += len(mappings)
+    totals.queues += sum(descriptor.target.startswith(("pipe:", "socket:")) for descriptor in descriptors)
+    totals.page_table_bytes += _bytes(status, "VmPTE")
     if not supported_categories():
-        sums.reserved_bytes += sum(m.size for m in mappings if m.private)
-    sums.private_bytes += private
+        totals.reserved_bytes += sum(mapping.size for mapping in mappings if mapping.private)
+    totals.private_bytes += private
 
 
 def is_anonymous(mapping: Mapping) -> bool:
     """Return whether a mapping is private memory without a file, which can be on huge pages."""
-    return mapping.private and not mapping.inode and not mapping.name.startswith(_KERNELS)
+    return mapping.private and not mapping.inode and not mapping.name.startswith(_KERNEL_MAPPINGS)
 
 
 def _bytes(status: dict[str, str], name: str) -> int:
@@ -177,14 +185,14 @@ def _bytes(status: dict[str, str], name: str) -> int:
 
 def _huge_bytes(pid: int, anonymous: Sequence[Mapping]) -> int:
     with Pagemap(pid) as pagemap:
-        found = 0
+        total = 0
         for mapping in anonymous:
             if mapping.size >= HUGE_BYTES:
                 runs = pagemap.huge_pages(mapping.start, mapping.end)
                 if runs is None:  # before 6.7
                     return procfs.anonymous_huge_bytes(pid)
-                found += sum(size for _, size in runs)
-        return found
+                total += sum(size for _, size in runs)
+        return total
 
 
 def _copied_by_criu(
@@ -194,32 +202,38 @@ def _copied_by_criu(
     memfds and deleted files.
     """
     base = procfs.PROC / str(pid)
-    paths = [base / "map_files" / f"{m.start:x}-{m.end:x}" for m in mappings if not m.private and m.inode] + [
-        base / "fd" / str(d.fd) for d in descriptors if d.target.endswith(" (deleted)")
+    paths = [
+        base / "map_files" / f"{mapping.start:x}-{mapping.end:x}"
+        for mapping in mappings
+        if not mapping.private and mapping.inode
+    ] + [
+        base / "fd" / str(descriptor.fd)
+        for descriptor in descriptors
+        if descriptor.target.endswith(" (deleted)")
     ]
     for path in paths:
         try:
-            seen = path.stat()
+            file_stat = path.stat()
         except OSError:  # closed or unmapped meanwhile
             continue
-        if not seen.st_nlink and stat.S_ISREG(seen.st_mode):
-            yield path, seen
+        if not file_stat.st_nlink and stat.S_ISREG(file_stat.st_mode):
+            yield path, file_stat
 
 
-def _unique_share(sums: _TreeTotals) -> float:
+def _unique_share(totals: _TreeTotals) -> float:
     """Return the fraction of the processes' summed private memory that remains when a page shared after a
     fork counts only once. Forked processes have such pages at the same addresses, so we sample every n-th
     address in all of them and compare the physical frames.
     """
-    if sums.processes < 2 or not sums.private_bytes:
+    if totals.processes < 2 or not totals.private_bytes:
         return 1.0
-    step = max(1, sums.private_bytes // PAGE_SIZE // _SAMPLES) | 1  # odd, to avoid aliasing
-    seen = 0
+    step = max(1, totals.private_bytes // PAGE_SIZE // _SAMPLES) | 1  # odd, to avoid aliasing
+    sample_count = 0
     frames = set[int]()
-    for pid, mappings in sums.anonymous.items():
+    for pid, mappings in totals.anonymous.items():
         with suppress(*_GONE), Pagemap(pid) as pagemap:
             for mapping in mappings:
-                found = pagemap.sampled_frames(mapping.start, mapping.end, step)
-                seen += len(found)
-                frames |= set(found)
-    return len(frames) / seen if seen else 1.0
+                sampled = pagemap.sampled_frames(mapping.start, mapping.end, step)
+                sample_count += len(sampled)
+                frames |= set(sampled)
+    return len(frames) / sample_count if sample_count else 1.0

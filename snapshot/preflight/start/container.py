@@ -56,15 +56,15 @@ def _check_descriptors(start: StartFacts, init: int) -> Iterator[Finding]:
     only stdout and stderr.
     """
     pid = start.placeholder
-    passed = [
+    inherited = [
         d
         for d in procfs.descriptors(pid)
         if (d.fd in (1, 2) if start.restored else _survives_exec(pid, d.fd))
     ]
-    one = ProcessInfo(_member(pid), procfs.read_stat(pid).comm, {}, passed, [], own_ipc=False)
-    yield from live_findings.findings([one])
-    yield from terminals.findings([one], stdio.output_terminals(start.container))
-    yield from socket_findings.findings(_single_process_tree(pid), [one])
+    process = ProcessInfo(_member(pid), procfs.read_stat(pid).comm, {}, inherited, [], own_ipc=False)
+    yield from live_findings.findings([process])
+    yield from terminals.findings([process], stdio.output_terminals(start.container))
+    yield from socket_findings.findings(_single_process_tree(pid), [process])
     if not start.restored:
         yield from stdio.find_streams(_single_process_tree(pid), init).findings
 

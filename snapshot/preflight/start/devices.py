@@ -68,7 +68,7 @@ def _check_plugin(start: StartFacts) -> Iterator[Finding]:
     devices beside it.
     """
     net = start.environment.get("NCCL_NET", "")
-    off = start.environment.get(_IB_DISABLE, "")
+    ib_disable = start.environment.get(_IB_DISABLE, "")
     if net.lower() != _OUR_PLUGIN:
         yield Finding(
             "rdma-fallback",
@@ -82,40 +82,42 @@ def _check_plugin(start: StartFacts) -> Iterator[Finding]:
         )
     if start.restored:  # it has been taken, and the restore checks the ports
         return
-    if off not in ("", "0", *_OUR_VALUES):
+    if ib_disable not in ("", "0", *_OUR_VALUES):
         what = "our net plugin will not start: it is told both to use RDMA and not to"
-        evidence = f"{_TRANSPORT}=rdma, {_IB_DISABLE}={off[:20]}"
+        evidence = f"{_TRANSPORT}=rdma, {_IB_DISABLE}={ib_disable[:20]}"
         yield Finding("rdma-disabled", Severity.WARNING, what, evidence, f"leave {_IB_DISABLE} unset")
-    elif start.gpu and off not in _OUR_VALUES:
+    elif start.gpu and ib_disable not in _OUR_VALUES:
         what = "NCCL may open RDMA devices itself, beside our net plugin, and then every take is refused"
         fix = f"leave {_IB_DISABLE} unset: the plugin still uses RDMA"
-        yield Finding("uverbs", Severity.WARNING, what, f"{_IB_DISABLE}={off}", fix)
+        yield Finding("uverbs", Severity.WARNING, what, f"{_IB_DISABLE}={ib_disable}", fix)
 
 
 def _check_rdma(start: StartFacts) -> Iterator[Finding]:
     environment = start.environment
     net = environment.get("NCCL_NET", "").lower()
-    off = environment.get(_IB_DISABLE, "")
+    ib_disable = environment.get(_IB_DISABLE, "")
     ours = _OUR_PLUGIN in (net or environment.get("NCCL_NET_PLUGIN", "").rpartition("/")[2])
     if net == "socket" or ours or not (device := _rdma_device(start)):
         return
-    chosen = "NCCL_NET" if net not in ("", "ib") else _IB_DISABLE if off in ("", "0") else ""
-    if chosen and not start.restored:  # one that is restored has been taken
+    overriding_variable = (
+        "NCCL_NET" if net not in ("", "ib") else _IB_DISABLE if ib_disable in ("", "0") else ""
+    )
+    if overriding_variable and not start.restored:  # one that is restored has been taken
         yield Finding(
             "uverbs",
             Severity.WARNING,
             "NCCL may open RDMA devices without our verbs library, and then every take is refused",
-            f"{device}, {chosen}={environment.get(chosen, '')}",
-            f"leave {chosen} {_KEEP_RDMA}",
+            f"{device}, {overriding_variable}={environment.get(overriding_variable, '')}",
+            f"leave {overriding_variable} {_KEEP_RDMA}",
         )
-    elif not net and off in _OUR_VALUES and (named := _plugin_variable(environment)):
+    elif not net and ib_disable in _OUR_VALUES and (variable := _plugin_variable(environment)):
         yield Finding(
             "rdma-tcp",
             Severity.WARNING,
-            f"NCCL MAY RUN ON TCP beside RDMA devices, many times slower between nodes: with {named} set, "
+            f"NCCL MAY RUN ON TCP beside RDMA devices, many times slower between nodes: with {variable} set, "
             "--gpu turns InfiniBand and RoCE off if NCCL is older than 2.30.7 (torch 2.13) or has a plugin",
             device,
-            f"leave {named} {_KEEP_RDMA}. To accept TCP, set `NCCL_NET=Socket`",
+            f"leave {variable} {_KEEP_RDMA}. To accept TCP, set `NCCL_NET=Socket`",
         )
 
 
@@ -142,8 +144,8 @@ def _first_match(start: StartFacts, folder: str, pattern: str) -> str:
     root = roots.of_process(start.placeholder) if start.container else trusted_paths.ROOT
 
     def names() -> list[str]:
-        with trusted_paths.open_path(Path(folder).absolute(), root=root) as held:
-            return os.listdir(held.path)
+        with trusted_paths.open_path(Path(folder).absolute(), root=root) as handle:
+            return os.listdir(handle.path)
 
     with suppress(OSError, CwError):
         for name in sorted(roots.as_its_user(root, names)):

@@ -46,9 +46,11 @@ def _check_gpus(start: StartFacts) -> Iterator[Finding]:
     except NoInventoryError as error:
         yield Finding(error.code, Severity.REFUSAL, error.message, fix=error.fix)
         return
-    named = environment.get("CUDA_VISIBLE_DEVICES", "").split(",")
+    visible_devices = environment.get("CUDA_VISIBLE_DEVICES", "").split(",")
     unhealthy = [gpu for gpu in gpus if gpu.failure and not gpu.mig]  # MIG may hide a GPU's memory too
-    if unhealthy and (unhealthy == gpus or any(gpu.uuid and gpu.uuid in named for gpu in unhealthy)):
+    if unhealthy and (
+        unhealthy == gpus or any(gpu.uuid and gpu.uuid in visible_devices for gpu in unhealthy)
+    ):
         what = "the job gets an unhealthy GPU, whose memory the driver can't save"
         evidence = "; ".join(gpu.describe_failure() for gpu in unhealthy)
         fix = "give the job other GPUs, or reset that GPU"

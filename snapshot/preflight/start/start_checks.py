@@ -25,29 +25,35 @@ def findings(start: StartFacts) -> list[Finding]:
     """Return the findings about a start, the worst first. A refusal means that every take or restore would be
     refused; it does not stop the start.
     """
-    found = [*_check_criu(), *platform_info.check_seccomp(), *_errors_as_warnings(devices.findings(start))]
+    all_findings = [
+        *_check_criu(),
+        *platform_info.check_seccomp(),
+        *_errors_as_warnings(devices.findings(start)),
+    ]
     if start.container:
         from cw_snapshot.snapshot.preflight.start import container
 
-        found += _errors_as_warnings(container.findings(start))
+        all_findings += _errors_as_warnings(container.findings(start))
     if start.gpu:
         from cw_snapshot.snapshot.preflight.start import gpu
 
-        found += _errors_as_warnings(gpu.findings(start))
+        all_findings += _errors_as_warnings(gpu.findings(start))
     if start.restored:
-        found = [
-            replace(one, fix=_RESTORED_PREFIX + one.fix) if one.code in _ENVIRONMENT_CODES else one
-            for one in found
+        all_findings = [
+            replace(finding, fix=_RESTORED_PREFIX + finding.fix)
+            if finding.code in _ENVIRONMENT_CODES
+            else finding
+            for finding in all_findings
         ]
-    return sorted(found, key=lambda finding: -finding.severity)
+    return sorted(all_findings, key=lambda finding: -finding.severity)
 
 
-def _errors_as_warnings(found: Iterator[Finding]) -> Iterator[Finding]:
+def _errors_as_warnings(check: Iterator[Finding]) -> Iterator[Finding]:
     """Yield a check's findings, and turn its failure into a warning, because that must not keep a job from
     starting.
     """
     try:
-        yield from found
+        yield from check
     except (CwError, OSError) as error:
         why = error.message if isinstance(error, CwError) else str(error)
         yield not_checked(why)
