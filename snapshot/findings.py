@@ -23,9 +23,11 @@ descriptors.
 TCP_OUTSIDE = "tcp-outside"
 """The code of findings about a TCP connection whose other end is not in the tree."""
 BETWEEN_STEPS = "cut-between-steps"
-"""The code of the finding that a tree was cut between two steps, without its allocator's free blocks."""
+"""The code of the finding that a tree was paused between two training steps, and saved without the free
+blocks of its GPU memory allocator.
+"""
 WITHIN_STEP = "cut-within-step"
-"""The code of the finding that a tree asked for that, and was cut like any other."""
+"""The code of the finding that a tree asked to be paused between two steps, but was taken like any other."""
 _NOTES = frozenset({"short-transfer", "gpus", BETWEEN_STEPS})
 """The codes of the warnings that healthy jobs get too. They are labelled "note" instead of "warning", since
 nothing needs fixing.

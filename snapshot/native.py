@@ -141,6 +141,7 @@ def tool(name: str, path: str | None = None) -> str:
     folders = [*(path.split(":") if path else search_path()), str(bundle_dir().absolute())]
     files = (Path(folder, name) for folder in folders)
     executables = (file for file in files if os.access(file, os.X_OK) and file.is_file())
+    # False sorts first, and min() returns the first of equals: so this is the first that is not BusyBox.
     return str(min(executables, key=lambda file: file.resolve().name == "busybox", default=name))
 
 

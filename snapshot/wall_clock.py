@@ -22,7 +22,8 @@ def parse_names(text: str) -> str:
 
     :raises UsageError: it is no list of names.
     """
-    if not _NAMES.fullmatch(names := ",".join(name.strip() for name in text.split(","))):
+    names = ",".join(name.strip() for name in text.split(","))
+    if not _NAMES.fullmatch(names):
         raise UsageError(what=f"--hide-gap takes up to 16 names, such as jaxlib or jvm,python; not {text!r}")
     return names
 
@@ -51,6 +52,7 @@ def with_library(environment: Mapping[str, str], library: Path | None = None) ->
     if {" ", ":"} & set(str(library)):  # ld.so(8): they separate entries, and can't be escaped
         raise UsageError(what=f"--hide-gap can't preload {library}: its path has a space or colon")
     user_preloads = environment.get("LD_PRELOAD", "").replace(":", " ").split()
-    # Last, because a sanitizer must come first. A job that a job starts must not get two of ours.
+    # Ours goes last, because a sanitizer must come first. A job that another job starts has ours already, and
+    # must not get it twice.
     preloads = [*(path for path in user_preloads if not path.endswith(f"/{LIBRARY}")), str(library)]
     return {**environment, "LD_PRELOAD": ":".join(preloads)}

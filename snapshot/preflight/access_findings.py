@@ -37,5 +37,8 @@ def findings(
     code = NOT_RESTORABLE if access.sandbox else "needs-trust"
     what = "the job holds a file that its owner could not open now, so a restore would be refused"
     refused = [*access.refusals(access_by_path), *recreated_files.refusals(places, access)]
-    parts = ((one.record.path, *one.why.split("; ", 1)) for one in refused)
-    return [Finding(code, Severity.WARNING, what, f"{path}: {why}", fix) for path, why, fix in parts]
+    warnings = []
+    for refusal in refused:
+        why, fix = refusal.why.split("; ", 1)
+        warnings.append(Finding(code, Severity.WARNING, what, f"{refusal.record.path}: {why}", fix))
+    return warnings

@@ -112,29 +112,23 @@ def findings(
     """
     paths = {record.path for record in files}
     outputs = outputs_of(job.stdio)
+    # Each problem is a key of _WARNINGS, with its evidence.
     problems = list[tuple[str, str]]()
     for record in primary_records(files):
         current = inspect_file(replace(record, digest=""), root)  # it was digested a moment ago
         kind = kind_of(
             record, paths=paths, outputs=outputs, sqlite=current.sqlite, hdf5=current.hdf5, locked=locked
         )
-        only_read = kind is FileKind.LOCK_TABLE or (
-            kind in (FileKind.DATABASE, FileKind.IDLE_SQLITE)
-            and not databases.is_written(record, files, job.began)
-        )
-        only_read |= (
-            record.mapped and record.mtime_ns / 1e9 < job.began and kind is FileKind.PLAIN
-        )  # a data set
+        only_read = _is_only_read(record, kind, files, job)
         problems += _check_file(record, current, kind, root, goes_on=goes_on, only_read=only_read)
         if goes_on and _may_be_deleted(record, job, mapped):
             problems.append(("own-inputs", f"{record.path}, {record.size} bytes"))
-    problems += [
-        (LEFT_BEHIND, f"{place.entries} file(s) in {place.path}")
-        for place in places
-        if place.volatile
-        and not place.listed
-        and (place.entries or missing_paths.decide(place, None)[0] is FileAction.REFUSE)
-    ]
+
+    for place in places:
+        if not place.volatile or place.listed:
+            continue
+        if place.entries or _is_refused_if_missing(place):
+            problems.append((LEFT_BEHIND, f"{place.entries} file(s) in {place.path}"))
     for place in places:
         try:
             stat_path(place.path, root)
@@ -142,10 +136,31 @@ def findings(
             problems.append((NOT_RESTORABLE, f"{place.path}: {error.strerror}"))
         except OSError:  # what the running job removes, a restore recreates or reports
             continue
-    return [
-        Finding(code.partition(":")[0], Severity.WARNING, _WARNINGS[code][0], evidence, _WARNINGS[code][1])
-        for code, evidence in problems
-    ]
+    return [_warning(key, evidence) for key, evidence in problems]
+
+
+def _warning(key: str, evidence: str) -> Finding:
+    code, _, _ = key.partition(":")
+    what, fix = _WARNINGS[key]
+    return Finding(code, Severity.WARNING, what, evidence, fix)
+
+
+def _is_only_read(
+    record: FileRecord, kind: FileKind, files: Sequence[FileRecord], job: describe.RootProcessInfo
+) -> bool:
+    """Return whether a file needs no warning about later writes, even if it is open for writing."""
+    if kind is FileKind.LOCK_TABLE:
+        return True
+    if kind in (FileKind.DATABASE, FileKind.IDLE_SQLITE):
+        return not databases.is_written(record, files, job.began)
+    # A mapped file that has not changed since the job began is taken for a data set.
+    is_data_set = record.mapped and record.mtime_ns / 1e9 < job.began
+    return is_data_set and kind is FileKind.PLAIN
+
+
+def _is_refused_if_missing(place: RequiredPath) -> bool:
+    action, *_ = missing_paths.decide(place, None)
+    return action is FileAction.REFUSE
 
 
 def _may_be_deleted(record: FileRecord, job: describe.RootProcessInfo, mapped: Collection[str]) -> bool:
@@ -163,7 +178,11 @@ def _check_file(
     """Yield a (finding code, evidence text) pair for each reason why one of the job's open files may keep its
     snapshot from being restored.
     """
-    if not (record.writable and current.exists and (goes_on or record.carried)):
+    # First, a restore on this machine as it is. A written file is not compared if the job has run on since
+    # the pause, or if the snapshot has a copy.
+    is_written = record.writable and current.exists
+    may_differ = is_written and (goes_on or record.carried)
+    if not may_differ:
         if current.mtime_ns != record.mtime_ns:
             current = inspect_file(record, root)
         if record.carried and not record.writable:  # the restore recreates the folder of an input
@@ -172,12 +191,15 @@ def _check_file(
         if decision.act is FileAction.REFUSE:
             yield NOT_RESTORABLE, f"{record.path}: {decision.why}"
             return
-    if (
-        record.volatile
-        and decide(record, CurrentFile(False), FilePolicy.REFUSE, kind).act is FileAction.REFUSE
-    ):
-        yield LEFT_BEHIND, f"{record.path}, {record.size} bytes"
-    if goes_on and record.writable and not only_read:
+
+    # Then a restore on a node that lacks the temporary files.
+    if record.volatile:
+        decision = decide(record, CurrentFile(exists=False), FilePolicy.REFUSE, kind)
+        if decision.act is FileAction.REFUSE:
+            yield LEFT_BEHIND, f"{record.path}, {record.size} bytes"
+
+    will_be_written = goes_on and record.writable and not only_read
+    if will_be_written:
         yield from _check_later_writes(record, current, kind)
 
 
@@ -185,11 +207,12 @@ def _check_later_writes(
     record: FileRecord, current: CurrentFile, kind: FileKind
 ) -> Iterator[tuple[str, str]]:
     """As :func:`_check_file`, for what the job will write to a file after the take."""
+    can_be_rewound = record.carried or record.append
     if kind in (FileKind.DATABASE, FileKind.IDLE_SQLITE):
         yield "database" if kind is FileKind.DATABASE else _IDLE_SQLITE, record.path
     elif _is_being_saved(record, kind):
         yield HALF_WRITTEN, f"{record.path}, {record.size} bytes"
-    elif kind is not FileKind.PLAIN or record.carried or record.append:
+    elif kind is not FileKind.PLAIN or can_be_rewound:
         return
     elif not record.in_place:
         yield "large-output", f"{record.path}, {record.size} bytes"
@@ -201,7 +224,8 @@ def _is_being_saved(record: FileRecord, kind: FileKind) -> bool:
     """Return whether a written file is part of a save that the snapshot does not hold whole."""
     if kind is FileKind.TEMPORARY and not record.carried:
         return True
-    if kind in (FileKind.PLAIN, FileKind.TEMPORARY) and not (record.append or record.mapped):
+    is_appended_or_mapped = record.append or record.mapped
+    if kind in (FileKind.PLAIN, FileKind.TEMPORARY) and not is_appended_or_mapped:
         # The job will rotate that folder away, with the files that it has closed there.
         return any(is_checkpoint_folder(str(folder)) for folder in Path(record.path).parents[:3])
     return kind is FileKind.IN_TEMPORARY_FOLDER
@@ -223,7 +247,7 @@ def check_container_files(held: Sequence[FileRecord]) -> list[Finding]:
     """Warn about setuid or setgid files that the job has open and that were written inside its container. A
     restore recreates them without that bit, and criu then fails because their mode differs.
     """
-    what = _WARNINGS[NOT_RESTORABLE][0]
+    what, _ = _WARNINGS[NOT_RESTORABLE]
     fix = "put the file into the image, or clear the bit with `chmod ug-s`"
     lines = [
         f"{record.path}: it would lose its setuid or setgid bit"
@@ -237,7 +261,7 @@ def check_deleted_files(images: Path, root: ContainerRoot) -> list[Finding]:
     """Warn about files that the job has open on a read-only volume of its container, and that were deleted or
     replaced from outside. A restore would fail, because criu would have to recreate them on that volume.
     """
-    what = _WARNINGS[NOT_RESTORABLE][0]
+    what, _ = _WARNINGS[NOT_RESTORABLE]
     fix = "start the job again, and don't replace files that it has open"
     warnings = []
     for ghost in ghosts.temporary_names(images, root):
@@ -275,6 +299,8 @@ def predicted_findings(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> lis
             if folder.stat().st_nlink:
                 places.append(RequiredPath(os.readlink(folder), PathKind.FOLDER))
     warnings = access_findings.findings(files, {place.path: os.X_OK for place in places}, root, facts)
+
+    # Work out which files a take would copy into the snapshot.
     mappings = {record.path: record for record in files if record.mapped}
     pids = [member.pid for member in tree.living]
     temporary = TemporaryFiles(root, pids, facts.uid, facts.began, facts.shared_folders)
@@ -292,10 +318,12 @@ def predicted_findings(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> lis
         container_areas = areas.of_container(root)
         files = [record for record in files if not container_areas.is_stored(record.path)]
         places = [place for place in places if not container_areas.is_stored(place.path)]
+
     warnings += (
         findings(files, places, root, facts, locked, goes_on=goes_on, mapped=mapped) + temporary.findings
     )
-    return [finding for finding in warnings if finding.code != NOT_RESTORABLE]  # a running job keeps changing
+    # A running job keeps changing its files, so a mismatch now says nothing about its snapshot.
+    return [finding for finding in warnings if finding.code != NOT_RESTORABLE]
 
 
 def _mark_copied(files: Sequence[FileRecord], chosen: Sequence[FileRecord]) -> list[FileRecord]:
@@ -311,19 +339,20 @@ def _open_files(pid: int, locked: set[str]) -> Iterator[FileRecord]:
     base = procfs.PROC / str(pid)
 
     def record_if_regular(name: str, link: Path, flags: int, pos: int, mapped: bool) -> Iterator[FileRecord]:
-        if (
-            name.startswith("/")
-            and not name.startswith(KERNEL_FS_PREFIXES)
-            and not name.endswith(" (deleted)")
-        ):
-            seen = link.stat()
-            if stat.S_ISREG(seen.st_mode):
-                yield with_stat(FileRecord(0, name, flags, pos, 0, 0, mapped=mapped, settled=True), seen)
+        if not name.startswith("/") or name.endswith(" (deleted)"):
+            return
+        if name.startswith(KERNEL_FS_PREFIXES):
+            return
+        file_stat = link.stat()
+        if stat.S_ISREG(file_stat.st_mode):
+            yield with_stat(FileRecord(0, name, flags, pos, 0, 0, mapped=mapped, settled=True), file_stat)
 
     for descriptor in procfs.descriptors(pid):
         with suppress(OSError):  # closed meanwhile
-            for file in record_if_regular(descriptor.target, base / "fd" / str(descriptor.fd), 0, 0, False):
-                # After the size, so that a writer is still at the end. "pos: N flags: N" (proc_pid_fdinfo(5))
+            link = base / "fd" / str(descriptor.fd)
+            for file in record_if_regular(descriptor.target, link, flags=0, pos=0, mapped=False):
+                # The position is read after the size, so that a writer is still at the file's end. The text
+                # begins with "pos: N flags: N" (proc_pid_fdinfo(5)).
                 _, pos, _, flags, *other_words = (base / "fdinfo" / str(descriptor.fd)).read_bytes().split()
                 if b"lock:" in other_words:
                     locked.add(file.path)
@@ -331,6 +360,5 @@ def _open_files(pid: int, locked: set[str]) -> Iterator[FileRecord]:
     for mapping in procfs.mappings(pid):
         with suppress(OSError):
             link = base / "map_files" / f"{mapping.start:x}-{mapping.end:x}"
-            yield from record_if_regular(
-                mapping.name, link, os.O_RDONLY, 0, not mapping.private and "w" in mapping.perms
-            )
+            writes_to_file = not mapping.private and "w" in mapping.perms
+            yield from record_if_regular(mapping.name, link, os.O_RDONLY, pos=0, mapped=writes_to_file)

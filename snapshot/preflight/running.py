@@ -43,27 +43,34 @@ def not_checked(why: str) -> Finding:
     return Finding(NOT_CHECKED, Severity.WARNING, what, why, "run `cw-snapshot take --plan` on the job")
 
 
-def after_check(before: CheckHistory, found: Iterable[Finding]) -> CheckHistory:
+def after_check(before: CheckHistory, findings: Iterable[Finding]) -> CheckHistory:
     """Return a tree's history after one more check.
 
     A finding keeps the evidence with which it was first shown, so that its readers see no change.
     """
-    now = _worth_showing(found)
-    failed = any(one.code == NOT_CHECKED for one in now)
-    if failed:  # it tells nothing about what is shown
-        now += [one for one in before.shown if one.code != NOT_CHECKED]
-    recent = _kinds(now) | _kinds(before.last)
-    kept = [one for one in before.shown if _kind(one) in recent]
-    confirmed = _kinds(before.last) - _kinds(kept)
-    shown = [*kept, *(one for one in now if _kind(one) in confirmed)]
-    return CheckHistory(tuple(sorted(shown, key=lambda one: -one.severity)), tuple(now))
+    current = _worth_showing(findings)
+    # A check that has failed is no reason to withdraw anything.
+    if any(finding.code == NOT_CHECKED for finding in current):
+        current += [finding for finding in before.shown if finding.code != NOT_CHECKED]
+
+    # A finding stays while one of the last two checks has made it.
+    recent_kinds = _kinds(current) | _kinds(before.last)
+    still_shown = [finding for finding in before.shown if _kind(finding) in recent_kinds]
+    # A new finding appears when both have made it.
+    unconfirmed_kinds = _kinds(before.last) - _kinds(still_shown)
+    newly_shown = [finding for finding in current if _kind(finding) in unconfirmed_kinds]
+
+    shown = sorted(still_shown + newly_shown, key=lambda finding: -finding.severity)
+    return CheckHistory(tuple(shown), tuple(current))
 
 
-def _worth_showing(found: Iterable[Finding]) -> list[Finding]:
-    wanted = [one for one in found if one.severity is Severity.REFUSAL or _is_shown_warning(one)]
-    by_kind = {_kind(one): one for one in map(_shortened, merge_similar(wanted))}
+def _worth_showing(findings: Iterable[Finding]) -> list[Finding]:
+    relevant = [
+        finding for finding in findings if finding.severity is Severity.REFUSAL or _is_shown_warning(finding)
+    ]
+    by_kind = {_kind(finding): finding for finding in map(_shortened, merge_similar(relevant))}
     # In a fixed order, so that two checks of the same job choose the same.
-    ordered = sorted(by_kind.values(), key=lambda one: (-one.severity, _kind(one)))
+    ordered = sorted(by_kind.values(), key=lambda finding: (-finding.severity, _kind(finding)))
     return ordered[:MOST_FINDINGS]
 
 

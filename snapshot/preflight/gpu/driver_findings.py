@@ -37,7 +37,8 @@ def check_health(
     job_contexts = [context for context in running if context.pid in pids]
     evidence = "; ".join(gpu.describe_failure() for gpu in unhealthy)
     restore = "restore the job's last snapshot on other GPUs"
-    if not healthy or any(one.uuid == gpu.uuid for one in job_contexts for gpu in unhealthy):
+    unhealthy_uuids = {gpu.uuid for gpu in unhealthy}
+    if not healthy or any(context.uuid in unhealthy_uuids for context in job_contexts):
         what = "the job uses an unhealthy GPU, whose memory the driver can't save"
         yield refusal(UNHEALTHY_CODE, what, evidence, restore)
     elif not job_contexts or any(_has_unlisted_context(process, job_contexts) for process in facts):
@@ -68,7 +69,10 @@ def check_breakpoints(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
     """
     pids = CudaBackend.find(facts)
     for process in facts:
-        if process.member.pid in pids and (library := _library_with_breakpoint(process)):
+        if process.member.pid not in pids:
+            continue
+        library = _library_with_breakpoint(process)
+        if library:
             evidence = f"pid {process.member.pid} ({process.comm}) {library}"
             fix = "turn off the tracer on this node, such as Datadog's GPU monitoring, and take again"
             what = "a tracer has put breakpoints into CUDA's library"
@@ -80,7 +84,8 @@ def check_breakpoints(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
 
 def _library_with_breakpoint(process: ProcessInfo) -> str:
     for mapping in process.mappings:
-        if mapping.perms[2] == "x" and mapping.name.rpartition("/")[2].startswith("libcuda"):
+        _, _, file_name = mapping.name.rpartition("/")
+        if "x" in mapping.perms and file_name.startswith("libcuda"):
             # The process or the mapping may be gone. Other checks refuse a process that we may not read.
             with suppress(OSError, procfs.ProcessGoneError):
                 if _has_breakpoint(process.member.pid, mapping):
@@ -106,10 +111,10 @@ def _has_breakpoint(pid: int, code: procfs.Mapping) -> bool:
         for start, size in written:
             in_memory = os.pread(memory.fileno(), size, start)
             original = os.pread(file.fileno(), size, code.offset + start - code.start)
-            if in_memory != original and any(
-                in_memory[at : at + width] in breakpoints
-                and in_memory[at : at + width] != original[at : at + width]
-                for at in range(0, len(original), width)
-            ):
-                return True
+            if in_memory == original:
+                continue
+            for offset in range(0, len(original), width):
+                instruction = in_memory[offset : offset + width]
+                if instruction in breakpoints and instruction != original[offset : offset + width]:
+                    return True
     return False

@@ -76,9 +76,10 @@ def findings(
             "disable MIG",
         )
         for gpu in gpus
-        if gpu.mig and (gpu.pids is None or gpu.pids)
+        if gpu.mig and _job_may_use(gpu)
     ]
-    if gpu_processes and (server := mps_server(pids, serves=lambda server: _may_serve(server, gpus))):
+    server = mps_server(pids, serves=lambda pid: _may_serve(pid, gpus)) if gpu_processes else None
+    if server:
         all_findings.append(
             refusal(
                 "gpu-mps",
@@ -104,6 +105,11 @@ def findings(
         )
     )
     return all_findings
+
+
+def _job_may_use(gpu: GpuDevice) -> bool:
+    """Return whether the job has memory on a GPU, or the driver does not say."""
+    return gpu.pids is None or bool(gpu.pids)
 
 
 def check_driver() -> Iterator[Finding]:
@@ -136,11 +142,13 @@ def check_non_cuda_processes(facts: Sequence[ProcessInfo], pids: Collection[int]
         fix = monitors.switch_for(process.member.pid)
         if not forks.has_library(process):
             fix = f"{_NO_LIBRARY_FIX}; or {fix}"
-        elif why := monitors.why_kept(process.member.pid):
-            evidence += f": {why}"
         else:
-            continue
+            why = monitors.why_kept(process.member.pid)
+            if not why:
+                continue
+            evidence += f": {why}"
         parent = int(process.status.get("PPid", 0))
+        # A child of a CUDA process may have inherited the files.
         if parent in gpu_pids and parent not in pids:
             evidence += f", a child of pid {parent}"
             if forks.has_not_executed(process.member.pid):
@@ -157,7 +165,7 @@ def check_non_cuda_processes(facts: Sequence[ProcessInfo], pids: Collection[int]
 
 
 def _check_process(process: ProcessInfo, gpus: Sequence[GpuDevice], copied: int) -> Iterator[Finding]:
-    who = f"pid {process.member.pid} ({process.comm})"
+    who = process.who
     thread_names = set()
     with suppress(procfs.ProcessGoneError):
         thread_names = {procfs.read_stat(tid).comm for tid in procfs.thread_ids(process.member.pid)}
@@ -172,12 +180,13 @@ def _check_process(process: ProcessInfo, gpus: Sequence[GpuDevice], copied: int)
             "NCCL as a shared library, and agents of this version",
             pid=process.member.pid,
         )
+
     environment = initial_environment(process.member.pid)
     if any(name.startswith("pt_nccl") for name in thread_names):
         yield from _check_watchdog(environment, who, copied)
-    if any("/libnccl.so" in mapping.name for mapping in process.mappings) and (
-        wrong := settings_that_break_restore(environment)
-    ):
+    has_nccl = any("/libnccl.so" in mapping.name for mapping in process.mappings)
+    wrong = settings_that_break_restore(environment) if has_nccl else []
+    if wrong:
         yield Finding(
             "nccl-environment",
             Severity.WARNING,
@@ -186,6 +195,7 @@ def _check_process(process: ProcessInfo, gpus: Sequence[GpuDevice], copied: int)
             _START_FIX,
             pid=process.member.pid,
         )
+
     yield from sharing_findings.findings(process)
     # The next two signs are side effects. They also show in a process that has not loaded our library.
     ipc = [name for name in process.files if name.startswith(_IPC)]
@@ -199,7 +209,8 @@ def _check_process(process: ProcessInfo, gpus: Sequence[GpuDevice], copied: int)
         )
     # Each CUDA context maps this device once.
     mapped = sum(mapping.name == _UVM for mapping in process.mappings)
-    if mapped > (contexts := _contexts(process, gpus)):
+    contexts = _contexts(process, gpus)
+    if mapped > contexts:
         yield refusal(
             "managed-memory",
             "the job seems to use managed memory, which the driver can't checkpoint",
@@ -224,7 +235,7 @@ def _check_watchdog(environment: Mapping[str, str], who: str, copied: int) -> It
     """
     heartbeat = environment.get(_HEARTBEAT, "")
     limit = int(heartbeat) if heartbeat.isdigit() else _HEARTBEAT_SECONDS
-    pause = 2 * copied / _COPY_BYTES_PER_SECOND
+    pause = 2 * copied / _COPY_BYTES_PER_SECOND  # to the host and back
     if environment.get("TORCH_NCCL_ENABLE_MONITORING") != "0" and pause > limit:
         yield Finding(
             "gpu-watchdog",
@@ -247,10 +258,12 @@ def _may_serve(server: int, gpus: Sequence[GpuDevice]) -> bool:
     """Return whether the job may be a client of this server of NVIDIA's Multi-Process Service (MPS). A server
     has memory on its clients' GPUs, so a job that is alone on its GPUs is no client.
     """
-    doubtful = [gpu for gpu in gpus if gpu.pids is None or (gpu.pids and gpu.shared)]
-    return bool(doubtful) and any(
-        gpu.uuid == its.uuid for its in may_open([server], CudaBackend.inventory()) for gpu in doubtful
-    )
+    unreported = {gpu.uuid for gpu in gpus if gpu.pids is None}
+    shared_with_others = {gpu.uuid for gpu in gpus if gpu.pids and gpu.shared}
+    candidates = unreported | shared_with_others
+    if not candidates:
+        return False
+    return any(gpu.uuid in candidates for gpu in may_open([server], CudaBackend.inventory()))
 
 
 def mps_server(
@@ -272,8 +285,9 @@ def mps_server(
     users = {b"0", *(uid_of(processes / str(pid)) for pid in clients)} - {None}
     for path in processes.glob("[0-9]*/comm"):
         with suppress(OSError):
-            named = path.read_bytes().startswith(b"nvidia-cuda-mps")
-            if named and uid_of(path.parent) in users and serves(int(path.parent.name)):
+            if not path.read_bytes().startswith(b"nvidia-cuda-mps"):
+                continue
+            if uid_of(path.parent) in users and serves(int(path.parent.name)):
                 return int(path.parent.name)
     return None
 
@@ -286,14 +300,16 @@ def check_arena_memory(
     job's too.
     """
     shared = [group for group in ours if group.place in {job_group.place for job_group in jobs}]
-    found = check_host_memory(copied, 0, ours)
-    if found.severity is Severity.OK and shared:
-        found = max(found, check_host_memory(copied, rewritable, shared), key=lambda one: one.severity)
+    worst = check_host_memory(copied, 0, ours)
+    if worst.severity is Severity.OK and shared:
+        with_rewrites = check_host_memory(copied, rewritable, shared)
+        if with_rewrites.severity > worst.severity:
+            worst = with_rewrites
     fix = (
         "free memory, or raise the memory limit of this command or of the agent: the buffers for GPU "
         "memory count towards that limit"
     )
-    return found if found.severity is Severity.OK else replace(found, fix=fix)
+    return worst if worst.severity is Severity.OK else replace(worst, fix=fix)
 
 
 def check_host_memory(copied: int, rewritable: int, groups: Sequence[cgroups.MemoryGroup]) -> Finding:

@@ -63,20 +63,21 @@ def before_teardown(findings: Sequence[Finding], statuses: Sequence[NcclStatus])
     """Return a tree's preflight findings without those that destroying its NCCL communicators will resolve,
     and with the refusals that our NCCL wrapper, libcwnccl.so, reports.
     """
-    closing, beside = _rdma_users(findings, statuses)
-    resolved = _RESOLVED_BY_TEARDOWN | _JUDGED_BY_STATUS
-    going = {
-        status["pid"]: resolved | ({_RDMA} if status["pid"] in closing else set()) for status in statuses
-    }
+    closing_pids, rdma_refusals = _rdma_users(findings, statuses)
+    rank_pids = {status["pid"] for status in statuses}
 
-    def goes(finding: Finding) -> bool:
-        mine = going.get(finding.pid, ())
-        code = _RDMA if _is_about_rdma(finding) else finding.code
-        return code in mine or (code == _CONNECTIONS and bool(statuses))
+    def is_resolved(finding: Finding) -> bool:
+        if _is_about_rdma(finding):
+            return finding.pid in closing_pids
+        # NCCL's connections close with its communicators. after_teardown() counts the rest.
+        if finding.code == _CONNECTIONS:
+            return bool(statuses)
+        return finding.pid in rank_pids and finding.code in _RESOLVED_BY_TEARDOWN | _JUDGED_BY_STATUS
 
     refused = [_feature_refusal(status, name) for status in statuses for name in refusals_of(status)]
     reported = [*nccl_settings.findings(statuses), *network_findings.findings(statuses)]
-    return [*refused, *beside, *reported, *(one for one in findings if not goes(one))]
+    remaining = [finding for finding in findings if not is_resolved(finding)]
+    return [*refused, *rdma_refusals, *reported, *remaining]
 
 
 def split_for_keeping(
@@ -93,10 +94,13 @@ def split_for_keeping(
 
 
 def predict_not_kept(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
-    """Yield a plan's warning about a tree's obstacles to keeping. With graphs, a refusal names them."""
+    """Yield the warning of `take --plan` if ranks can't keep their communicators. Ranks that are refused are
+    left out: the refusal of a CUDA graph names the obstacle itself.
+    """
     first_pid_by_obstacle: dict[str, int] = {}
     for status in statuses:
-        if "keep" in status and not can_keep(status) and not refusals_of(status):
+        has_obstacle = "keep" in status and not can_keep(status)
+        if has_obstacle and not refusals_of(status):
             first_pid_by_obstacle.setdefault(status["keep"]["obstacle"][:200], status["pid"])
     return check_kept([f"pid {pid}: {obstacle}" for obstacle, pid in first_pid_by_obstacle.items()])
 
@@ -151,17 +155,18 @@ def _rdma_users(
     refusal for each in which NCCL has also opened them itself, beside the plugin. It never closes those.
     """
     closing = {status["pid"] for status in statuses if status["verbs"]}
-    others = {one.pid for one in findings if one.code == _RDMA} & {
-        status["pid"] for status in statuses
-    } - closing
-    with_plugin = sorted(pid for pid in others if plugin_control.rdma_rails(pid))
+    rank_pids = {status["pid"] for status in statuses}
+    rdma_pids = {finding.pid for finding in findings if finding.code == _RDMA}
+    without_verbs = (rdma_pids & rank_pids) - closing
+    with_plugin = sorted(pid for pid in without_verbs if plugin_control.rdma_rails(pid))
     what = "NCCL has opened RDMA devices itself, beside our net plugin, and never closes them"
     fix = "start the job with `run --gpu`, and leave NCCL_IB_DISABLE unset: the plugin still uses RDMA"
-    return closing.union(with_plugin), [
+    refusals = [
         Finding(_RDMA, Severity.REFUSAL, what, f"pid {pid} has the thread {_IB_THREAD}", fix)
         for pid in with_plugin
         if any(name.startswith(_IB_THREAD) for name in _thread_names(pid))
     ]
+    return closing.union(with_plugin), refusals
 
 
 def _thread_names(pid: int) -> Iterator[str]:
@@ -222,7 +227,7 @@ def after_teardown(tree: Tree) -> list[Finding]:
     facts = forks.wait_for_forked_children(tree)
     refusals = [finding for finding in socket_findings.findings(tree, facts) if finding.code == _CONNECTIONS]
     for process in facts:
-        who = f"pid {process.member.pid} ({process.comm})"
+        who = process.who
         refusals += _leftovers(process, who)
         for name in _thread_names(process.member.pid):
             if name.startswith("NCCL") and not name.startswith(_STAYING_THREADS):
@@ -255,8 +260,7 @@ def after_release(tree: Tree) -> list[Finding]:
     facts = forks.wait_for_forked_children(tree)
     refusals = [finding for finding in socket_findings.findings(tree, facts) if finding.code == _CONNECTIONS]
     for process in facts:
-        who = f"pid {process.member.pid} ({process.comm})"
-        refusals += [finding for finding in _leftovers(process, who) if finding.code == _RDMA]
+        refusals += [finding for finding in _leftovers(process, process.who) if finding.code == _RDMA]
     return refusals
 
 

@@ -53,7 +53,9 @@ def findings(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
                     "start the job again with NCCL_NET_PLUGIN_REF_COUNT=1, or with NCCL 2.30.3 or newer. "
                     "`--gpu` sets that variable unless you have set it",
                 )
-        if any(comm["size"] > 1 for comm in status["comms"]) and (why := _why_unconnected(status, settings)):
+        has_peers = any(comm["size"] > 1 for comm in status["comms"])
+        why = _why_unconnected(status, settings) if has_peers else ""
+        if why:
             yield Finding(
                 "nccl-connect",
                 Severity.WARNING,
@@ -85,9 +87,8 @@ def check_environment(environment: Mapping[str, str], who: str = "") -> Iterator
 def start_findings(environment: Mapping[str, str]) -> Iterator[Finding]:
     """Warn about NCCL settings when a job starts. NCCL is not loaded yet, so its version is unknown."""
     name = "NCCL_NET_PLUGIN_REF_COUNT"
-    if _plugin_names(environment.get("NCCL_NET_PLUGIN", "")) and not _POSITIVE.match(
-        environment.get(name, "")
-    ):
+    plugins = _plugin_names(environment.get("NCCL_NET_PLUGIN", ""))
+    if plugins and not _POSITIVE.match(environment.get(name, "")):
         what = (
             "NCCL 2.28 and 2.29 would forget the job's net plugin in a take, so with these releases every "
             "take is refused"
@@ -130,14 +131,19 @@ def _lost_plugin(
         plugin = _named_plugin(files, settings.get("NCCL_NET_PLUGIN", ""))
     if not plugin:
         return ""
+
     release = status.get("release", 0)
     for path, mapping in files.items():
         if not release and path.name.startswith("libnccl.so"):
             key = mapping.device, mapping.inode
-            release = releases[key] = releases[key] if key in releases else _release_of(pid, mapping)
-    # If the release is unknown, it may be one of those.
-    loses = not release or (release in _FORGETS_ITS_PLUGIN and (ref_count or release >= _UNLOADS_BY_DEFAULT))
-    return plugin if loses else ""
+            if key not in releases:
+                releases[key] = _release_of(pid, mapping)
+            release = releases[key]
+    if not release:  # an unknown release may be one that forgets its plugin
+        return plugin
+    # Here the variable is unset or not positive. Releases before 2.28 unload only if it is set.
+    unloads = bool(ref_count) or release >= _UNLOADS_BY_DEFAULT
+    return plugin if unloads and release in _FORGETS_ITS_PLUGIN else ""
 
 
 def _plugin_names(variable: str) -> list[str]:
@@ -150,7 +156,12 @@ def _plugin_names(variable: str) -> list[str]:
 
 def _named_plugin(files: Collection[PurePosixPath], variable: str) -> str:
     names = _plugin_names(variable)
-    return next((str(path) for path in files if names and path.name.startswith(("libnccl-net", *names))), "")
+    if not names:
+        return ""
+    for path in files:
+        if path.name.startswith(("libnccl-net", *names)):
+            return str(path)
+    return ""
 
 
 def _plugin_named_later(pid: int, files: Collection[PurePosixPath], settings: Mapping[str, str]) -> str:
@@ -170,7 +181,8 @@ def _plugin_named_later(pid: int, files: Collection[PurePosixPath], settings: Ma
 def _release_of(pid: int, mapping: procfs.Mapping) -> int:
     path = procfs.PROC / str(pid) / "map_files" / f"{mapping.start:x}-{mapping.end:x}"
     with suppress(OSError):
-        # Not by its name, which may be another file's by now. A job can map a device too.
+        # The library is opened through map_files, since its name may be another file's by now. It must be a
+        # regular file, since a job can map a device too.
         if path.is_file():
             with path.open("rb") as file:
                 return release_in(file)
@@ -188,6 +200,7 @@ def release_in(library: BinaryIO) -> int:
             break
         match = _RELEASE.search(tail + block)
         if match:
-            return int(match[1]) * 10000 + int(match[2]) * 100 + int(match[3])
-        tail = block[-_OVERLAP:]
+            major, minor, patch = map(int, match.groups())
+            return major * 10000 + minor * 100 + patch
+        tail = block[-_OVERLAP:]  # the text may span two blocks
     return 0

@@ -12,6 +12,7 @@ _LONGEST_CAUSE = 600
 
 def findings(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
     """Yield a warning for each cause that the ranks report. The ranks of a node mostly have the same."""
+    # In reverse, so that each cause is left with the first rank that reports it.
     pids = {status.get("why_no_rdma", "")[:_LONGEST_CAUSE]: status["pid"] for status in reversed(statuses)}
     for cause, pid in pids.items():
         if cause:

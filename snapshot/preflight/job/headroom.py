@@ -121,7 +121,8 @@ def check_memory(need: TakeOverhead, groups: Sequence[MemoryGroup], *, goes_on: 
     it lives: at most the job's private memory. For groups with memory.oom.group, see :mod:`.shadow_budget`.
     """
     tightest = min(groups, key=lambda group: group.headroom)
-    if goes_on and not tightest.kills_all and tightest.headroom < need.rewritable:
+    rewrite_exceeds_limit = not tightest.kills_all and tightest.headroom < need.rewritable
+    if goes_on and rewrite_exceeds_limit:
         yield Finding(
             "memory-headroom",
             Severity.WARNING,

@@ -46,12 +46,17 @@ def findings(tree: Tree, *, contained: bool = False) -> Iterator[Finding]:
     yield from _check_freezers(tree)
     yield from _check_seccomp(tree)
     with suppress(*unreadable):
-        if contained and (obstacles := preflight_checks.hard_refusals(tree.root.pid)):
-            yield from obstacles
-            return
-        if not contained and (why := mount_checks.why_untrusted(tree.root.pid)):
-            yield mount_checks.untrusted_namespace_finding(tree.root.pid, why)
-            return
+        if contained:
+            obstacles = preflight_checks.hard_refusals(tree.root.pid)
+            if obstacles:
+                yield from obstacles
+                return
+        else:
+            why = mount_checks.why_untrusted(tree.root.pid)
+            if why:
+                yield mount_checks.untrusted_namespace_finding(tree.root.pid, why)
+                return
+
     if not contained:
         with suppress(*unreadable):
             yield from _check_init(tree.root)
@@ -145,6 +150,7 @@ def _check_parent(root: TreeProcess) -> Iterator[Finding]:
     # When it waits for this very command, the job is not in its foreground.
     if not parent or parent in procfs.ancestors(os.getpid()):
         return
+    # The parent may know the root process by its pid in any of the nested pid namespaces.
     root_pids = {int(pid) for pid in procfs.status(root.pid)["NSpid"].split()}
     for tid in procfs.thread_ids(parent):
         with suppress(OSError):
@@ -168,15 +174,19 @@ def waits_for_stops(call: str, pids: set[int]) -> bool:
     if len(words) < 7 or not words[0].isdigit():
         return False  # it runs
     number = int(words[0])
+    # The arguments that matter are ints, so only the low 32 bits of their registers count.
     args = [int(word, 16) for word in words[1:7]]
     if number == _WAIT4:
-        chosen = args[0] & 0xFFFFFFFF
-        one = args[0] >> 31 & 1 == 0 and args[0] != 0
-        options = args[2]
+        awaited_id, _status, options, *_ = args
+        # 0 and negative pids stand for a process group, or for any child.
+        is_negative = awaited_id & (1 << 31)
+        waits_for_single_pid = awaited_id != 0 and not is_negative
     elif number == _WAITID:
-        chosen = args[1] & 0xFFFFFFFF
-        one = args[0] & 0xFFFFFFFF == _P_PID
-        options = args[3]
+        id_type, awaited_id, _info, options, *_ = args
+        waits_for_single_pid = (id_type & 0xFFFFFFFF) == _P_PID
     else:
         return False
-    return bool(options & _WUNTRACED) and (not one or chosen in pids)
+
+    if not options & _WUNTRACED:
+        return False
+    return not waits_for_single_pid or (awaited_id & 0xFFFFFFFF) in pids

@@ -171,11 +171,9 @@ def _check_guard_regions(process: ProcessInfo, who: str, criu: Criu) -> Iterator
     try:
         with Pagemap(process.member.pid) as pagemap:
             for mapping in process.mappings:
-                if (
-                    mapping.private
-                    and mapping.name != "[vsyscall]"
-                    and pagemap.guards(mapping.start, mapping.end)
-                ):
+                if not mapping.private or mapping.name == "[vsyscall]":
+                    continue
+                if pagemap.guards(mapping.start, mapping.end):
                     yield refusal(
                         "guard-region",
                         f"guard regions (MADV_GUARD_INSTALL) are lost by criu {criu.version_text}",
@@ -195,10 +193,12 @@ def _check_root(tree: Tree) -> Iterator[Finding]:
             f"pid {os.getpid()} below pid {tree.root.pid}",
             "name the job's root process, or run the command from another session",
         )
-    # Kernel threads have no memory; pid 1 holds the machine (or the container) together.
+
     status = procfs.status(tree.root.pid)
-    is_kernel_thread = status.get("Kthread", "0" if "VmSize" in status else "1")  # the field is new in 6.7
-    if tree.root.pid <= 2 or is_kernel_thread == "1":
+    # The field Kthread is new in Linux 6.7. Before, a kernel thread is known by having no memory.
+    is_kernel_thread = status["Kthread"] == "1" if "Kthread" in status else "VmSize" not in status
+    # The machine (or the container) can't run without pid 1, and a machine's pid 2 is kthreadd.
+    if tree.root.pid <= 2 or is_kernel_thread:
         yield refusal(
             "not-a-job",
             "the named process is init or a kernel thread",
@@ -218,9 +218,11 @@ def _check_main_threads(tree: Tree) -> Iterator[Finding]:
     for member in tree.living:
         with suppress(ProcessGoneError):
             stat = procfs.read_stat(member.pid)
-            while stat.state in "ZX" and not procfs.has_ended(member.pid) and time.monotonic() < deadline:
+            if stat.state not in "ZX":
+                continue
+            while not procfs.has_ended(member.pid) and time.monotonic() < deadline:
                 time.sleep(_POLL.total_seconds())
-            if stat.state in "ZX" and not procfs.has_ended(member.pid):
+            if not procfs.has_ended(member.pid):
                 yield refusal(
                     "main-thread-exited",
                     "the main thread has ended while other threads run; criu can't dump that",

@@ -50,13 +50,15 @@ def after_dump(metadata: Mapping[str, Any], root: Root, pid: int) -> list[Findin
             restore_findings = restore.findings(
                 decide(file, kernel_view) for file in open_files.from_metadata(metadata)
             )
-            procfs.read_stat(pid)
+            procfs.read_stat(pid)  # raises if the job has ended during the check
     except (OSError, procfs.ProcessGoneError):  # the job has ended, and its namespaces and cgroup with it
         return []
     what = "the job holds a file of /proc or /sys that no restore could open again"
-    return [
-        Finding(NOT_RESTORABLE, Severity.WARNING, what, one.evidence, "close the file, and take again")
-        if one.code == restore.CODE
-        else replace(one, severity=Severity.WARNING)
-        for one in restore_findings
-    ]
+    warnings = []
+    for finding in restore_findings:
+        if finding.code == restore.CODE:
+            fix = "close the file, and take again"
+            warnings.append(Finding(NOT_RESTORABLE, Severity.WARNING, what, finding.evidence, fix))
+        else:
+            warnings.append(replace(finding, severity=Severity.WARNING))
+    return warnings

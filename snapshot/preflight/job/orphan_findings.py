@@ -46,11 +46,23 @@ def session_can_be_rebuilt(process: ProcessStat, tree: Mapping[int, ProcessStat]
     """
     session = process.session
     parent = tree.get(process.ppid)
-    if session == process.pid or parent is None or parent.pid == root.pid or parent.session == session:
+    if session == process.pid:  # it starts the session itself
         return True
-    while parent.pid != session and parent.ppid in tree and parent.ppid != root.pid:
-        parent = tree[parent.ppid]
-    return session == root.pid if session == root.session else session in (parent.pid, parent.session)
+    if parent is None or parent.pid == root.pid:  # criu creates a temporary leader
+        return True
+    if parent.session == session:  # it inherits the session
+        return True
+    # The root's session reaches it only if the root is the leader.
+    if session == root.session:
+        return session == root.pid
+
+    # Climb to the session's leader, or else to the highest ancestor below the root.
+    ancestor = parent
+    while ancestor.pid != session:
+        if ancestor.ppid not in tree or ancestor.ppid == root.pid:
+            break
+        ancestor = tree[ancestor.ppid]
+    return session in (ancestor.pid, ancestor.session)
 
 
 def escaped_processes(tree: Tree) -> Iterator[Finding]:
@@ -69,7 +81,11 @@ def escaped_processes(tree: Tree) -> Iterator[Finding]:
         for pid in orphans.children_by_age(parent):
             with suppress(ProcessGoneError):
                 stat = procfs.read_stat(pid)
-                if pid != root and (init or root in (stat.session, stat.pgrp)) and orphans.living([pid]):
+                if pid == root:
+                    continue
+                # The job's own init has only the job's orphans. Other ancestors have unrelated children too.
+                belongs_to_job = init or root in (stat.session, stat.pgrp)
+                if belongs_to_job and orphans.living([pid]):
                     yield Finding(
                         "orphan",
                         Severity.REFUSAL if init else Severity.WARNING,

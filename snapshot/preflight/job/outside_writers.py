@@ -63,8 +63,9 @@ def _files(process: ProcessInfo) -> Iterator[tuple[str, Path]]:
         if mapping.name not in executables
     ]
     for path, link in links:
-        named = path.startswith("/") and not path.endswith(" (deleted)")
-        if named and not path.startswith(KERNEL_FS_PREFIXES) and not daemon_caches.is_cache(path):
+        if not path.startswith("/") or path.endswith(" (deleted)"):
+            continue
+        if not path.startswith(KERNEL_FS_PREFIXES) and not daemon_caches.is_cache(path):
             yield path, base / link
 
 

@@ -76,10 +76,12 @@ def limit_to_add(group: MemoryGroup, demand: MemoryDemand) -> int:
     """Return by how many bytes a cgroup's memory limit must rise for the shadows to fit, so that no pages
     have to be stored during the pause. The safety margins grow with the limit.
     """
-    more = 0
-    while lacking := excess(replace(group, limit=group.limit + more), demand):
-        more += lacking + -lacking % _MIB
-    return more
+    increase = 0
+    while True:
+        shortfall = excess(replace(group, limit=group.limit + increase), demand)
+        if not shortfall:
+            return increase
+        increase += shortfall + -shortfall % _MIB  # rounded up to whole MiB
 
 
 def tasks_to_add(group: PidsGroup, processes: int) -> int:
@@ -115,10 +117,11 @@ class ShadowBudget:
         self._needs = headroom.overhead(facts)
         self._folders = cgroups.folders(pids, "memory")
         self._groups = self._oom_groups()
+        # The cgroups that this process is in, and the bytes that it needs there.
         self._shared = {group.place for group in cgroups.memory_of([os.getpid()])}
         to_store = facts.private_bytes + facts.gpu_bytes + facts.shared_bytes + facts.carried_bytes
         self._ours = min(buffers, 2 * to_store) + self._needs.images + facts.carried_bytes
-        self._crowded = [group for group in _task_limits(pids) if tasks_to_add(group, facts.processes)]
+        self._short_of_tasks = [group for group in _task_limits(pids) if tasks_to_add(group, facts.processes)]
         self._gpu_copy = 0
 
     def _oom_groups(self) -> list[MemoryGroup]:
@@ -128,8 +131,8 @@ class ShadowBudget:
         return self._ours if group.place in self._shared else 0
 
     def _demand(self, group: MemoryGroup) -> MemoryDemand:
-        copy = self._facts.gpu_bytes + (self._arenas if group.place in self._shared else 0)
-        return MemoryDemand(self._needs.rewritable, self._needs.clone + copy, self._own_bytes_in(group))
+        gpu_copy = self._facts.gpu_bytes + (self._arenas if group.place in self._shared else 0)
+        return MemoryDemand(self._needs.rewritable, self._needs.clone + gpu_copy, self._own_bytes_in(group))
 
     # -- before the pause ---------------------------------------------------------------
 
@@ -139,21 +142,21 @@ class ShadowBudget:
         limits leave no room to keep them in shadows while it runs.
         """
         everything = self._facts.private_bytes + self._facts.gpu_bytes
-        most = max((excess(group, self._demand(group)) for group in self._groups), default=0)
-        return everything if self._crowded else min(most, everything)
+        largest_excess = max((excess(group, self._demand(group)) for group in self._groups), default=0)
+        return everything if self._short_of_tasks else min(largest_excess, everything)
 
     @property
     def spare_bytes(self) -> int:
         """The bytes that our buffers may use beyond `buffers` without costing the shadows anything: half of
         what our cgroups and the machine have left if the job rewrites all of its memory.
         """
-        jobs = {group.place for group in cgroups.memory_groups(self._folders)}
-        apart = MemoryDemand(rewritable=0, coming=self._arenas, ours=self._ours)
-        left = []
+        job_places = {group.place for group in cgroups.memory_groups(self._folders)}
+        demand_without_job = MemoryDemand(rewritable=0, coming=self._arenas, ours=self._ours)
+        spare_by_group = []
         for group in cgroups.memory_of([os.getpid()]):
-            demand = self._demand(group) if group.place in jobs else apart
-            left.append(room(group, demand.ours) - demand.coming - demand.rewritable)
-        return max(0, min(left)) // 2
+            demand = self._demand(group) if group.place in job_places else demand_without_job
+            spare_by_group.append(room(group, demand.ours) - demand.coming - demand.rewritable)
+        return max(0, min(spare_by_group)) // 2
 
     def findings(self, *, goes_on: bool) -> Iterator[Finding]:
         """Yield a warning for each cgroup limit on memory or tasks that lengthens the pause because the
@@ -172,7 +175,9 @@ class ShadowBudget:
                     "raise the limit; a take from outside of that control group, or with a lower "
                     "`--limit-memory`, needs less memory",
                 )
-            elif goes_on and (more := limit_to_add(group, self._demand(group))):
+                continue
+            increase = limit_to_add(group, self._demand(group)) if goes_on else 0
+            if increase:
                 yield Finding(
                     "oom-group",
                     Severity.WARNING,
@@ -180,9 +185,12 @@ class ShadowBudget:
                     "stored fits into its memory limit. With memory.oom.group, running out of memory would "
                     "kill the whole job",
                     f"{group}; private memory {self._needs.rewritable // _MIB} MiB",
-                    f"for a short pause, raise that limit by at least {more // _MIB} MiB",
+                    f"for a short pause, raise that limit by at least {increase // _MIB} MiB",
                 )
-        for crowded in self._crowded if goes_on else ():
+
+        if not goes_on:
+            return
+        for crowded in self._short_of_tasks:
             yield Finding(
                 "pids-max",
                 Severity.WARNING,
@@ -199,15 +207,16 @@ class ShadowBudget:
         job runs.
         """
         for group in self._groups:
-            more = limit_to_add(group, self._demand(group))
-            if more:
+            increase = limit_to_add(group, self._demand(group))
+            if increase:
                 yield Finding(
                     "oom-group",
                     Severity.REFUSAL,
                     "memory.oom.group is set: if memory ran out, the kernel would kill the job together with "
                     "its shadows",
                     f"{group}; private memory {self._needs.rewritable // _MIB} MiB",
-                    f"raise that limit by at least {more // _MIB} MiB, or use `take --stop` and `restore`",
+                    f"raise that limit by at least {increase // _MIB} MiB, "
+                    "or use `take --stop` and `restore`",
                 )
 
     # -- in the pause -------------------------------------------------------------------
@@ -217,14 +226,16 @@ class ShadowBudget:
         before any page is stored. Call it in the pause, once the shadows exist.
         """
         if not self._groups:
-            return not self._crowded
-        # Pages that forked processes share count once in the facts; all that has come since counts in full.
-        grown = -self._facts.small_pages * procfs.PAGE_SIZE - self._facts.huge_pages * HUGE_BYTES
+            return not self._short_of_tasks
+        measured_bytes = self._facts.small_pages * procfs.PAGE_SIZE + self._facts.huge_pages * HUGE_BYTES
+        present_bytes = 0
         for member in stopped.living:
             with suppress(procfs.ProcessGoneError):
-                grown += procfs.status_bytes(procfs.status(member.pid), "RssAnon", "VmSwap")
-        self._gpu_copy = min(max(0, grown), self._facts.gpu_bytes)
-        return self.fits(self._facts.private_bytes + max(0, grown))
+                present_bytes += procfs.status_bytes(procfs.status(member.pid), "RssAnon", "VmSwap")
+        # Pages that forked processes share count once in `private_bytes`. The growth since counts in full.
+        growth = present_bytes - measured_bytes
+        self._gpu_copy = min(max(0, growth), self._facts.gpu_bytes)
+        return self.fits(self._facts.private_bytes + max(0, growth))
 
     def fits(self, held: int) -> bool:
         """Return whether the job may resume, without risk of exceeding its cgroup limits, while the shadows
@@ -232,4 +243,4 @@ class ShadowBudget:
         cgroup's usage includes it already, and the job frees it before it computes again.
         """
         rooms = (room(group, self._own_bytes_in(group)) for group in self._oom_groups())
-        return not self._crowded and all(held - self._gpu_copy <= left for left in rooms)
+        return not self._short_of_tasks and all(held - self._gpu_copy <= free_bytes for free_bytes in rooms)

@@ -26,6 +26,7 @@ _FLAGS_ARGUMENT = {
     call_number(name): index
     for name, index in {"sendto": 3, "recvfrom": 3, "sendmsg": 2, "recvmsg": 2}.items()
 }
+"""By the number of a system call: the index of its argument `flags`."""
 
 
 def findings(process: ProcessInfo) -> Iterator[Finding]:
@@ -38,9 +39,14 @@ def findings(process: ProcessInfo) -> Iterator[Finding]:
         for descriptor in process.descriptors
         if descriptor.target.startswith(("socket:[", "pipe:["))
     }
-    for tid, (number, *arguments) in procfs.blocked_calls(pid) if streams else ():
-        fd = arguments[0] & 0xFFFFFFFF
-        if fd in streams and (call := _transfer(number, arguments, streams[fd])) and _blocks(pid, fd):
+    if not streams:
+        return
+    for tid, (number, *arguments) in procfs.blocked_calls(pid):
+        fd = arguments[0] & 0xFFFFFFFF  # an int is the low half of its register
+        if fd not in streams:
+            continue
+        call = _transfer(number, arguments, streams[fd])
+        if call and _blocks(pid, fd):
             yield Finding(
                 "short-transfer",
                 Severity.WARNING,
@@ -53,12 +59,14 @@ def findings(process: ProcessInfo) -> Iterator[Finding]:
 
 
 def _transfer(number: int, arguments: list[int], target: str) -> str:
+    """Return the name of a system call if a signal could cut it short; else ""."""
     flags = arguments[_FLAGS_ARGUMENT[number]] if number in _FLAGS_ARGUMENT else 0
     if flags & socket.MSG_DONTWAIT:
         return ""
     if number in _RECEIVES:
         return f"{_RECEIVES[number]} with MSG_WAITALL" if flags & socket.MSG_WAITALL else ""
     call = _SENDS.get(number, "")
+    # Up to PIPE_BUF bytes are written to a pipe wholly or not at all (pipe(7)).
     atomic = call == "write" and target.startswith("pipe:") and arguments[2] <= select.PIPE_BUF
     return "" if atomic else call
 

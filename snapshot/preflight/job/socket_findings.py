@@ -64,12 +64,13 @@ def findings(tree: Tree, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
     """
     for process in facts:
         yield from mptcp.findings(process.who, process.member.pid, process.descriptors)
-    holder_by_inode = {
-        int(d.target[8:-1]): f"{one.who} fd {d.fd}"
-        for one in facts
-        for d in one.descriptors
-        if d.target.startswith("socket:[")
-    }
+
+    holder_by_inode = {}
+    for process in facts:
+        for descriptor in process.descriptors:
+            if descriptor.target.startswith("socket:["):
+                inode = int(descriptor.target.removeprefix("socket:[").removesuffix("]"))
+                holder_by_inode[inode] = f"{process.who} fd {descriptor.fd}"
     connected = sum(1 for connection in tcp_connections(tree.root.pid) if connection.inode in holder_by_inode)
     _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     if connected + _OTHER_DESCRIPTORS > limit:

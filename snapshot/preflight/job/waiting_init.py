@@ -1,4 +1,4 @@
-"""Preflight check for a container's pid 1 that could take a shadow's end for the end of its command.
+"""Preflight check for a container's pid 1 that could mistake a shadow's exit for that of its command.
 
 The kernel makes pid 1 the parent of every shadow in its container. A program that calls wait(2) once and then
 exits, as `setsid -w` does, would so end the container. We can't see what a program does with the result of
@@ -49,5 +49,7 @@ def waits_for_any_child(call: Sequence[int]) -> bool:
     number, first_argument, *_ = call
     if number == call_number("wait4"):
         pid = first_argument & _PID_BITS
-        return not 0 < pid <= _PID_BITS // 2  # 0 and negative numbers name groups, or all
+        # The pid is a signed 32-bit number. 0 and negative ones stand for a process group, or any child.
+        is_positive = 0 < pid <= _PID_BITS // 2
+        return not is_positive
     return number == call_number("waitid") and first_argument in (os.P_ALL, os.P_PGID)

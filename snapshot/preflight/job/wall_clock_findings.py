@@ -38,10 +38,9 @@ def findings(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
         for runtime in _RUNTIMES:
             libraries = [path for path in mapped if runtime.library in path]
             libraries = [path for path in libraries if wall_clock.is_named(path, [runtime.library])]
-            if not (
-                libraries
-                and any(runtime.sign.search(name) for name in chain(process.files, _threads(process)))
-            ):
+            if not libraries:
+                continue
+            if not any(runtime.sign.search(name) for name in chain(process.files, _threads(process))):
                 continue
             has_library = any(f"/{wall_clock.LIBRARY}" in path for path in mapped)
             hidden_from = _hidden_from(process.member.pid) if has_library else []
@@ -69,6 +68,7 @@ def _threads(process: ProcessInfo) -> Iterator[str]:
 
 
 def _hidden_from(pid: int) -> list[str]:
+    """Return the names of the libraries that `--hide-gap` was given for a process."""
     prefix = f"{wall_clock.VARIABLE}="
     with suppress(OSError):
         for variable in (procfs.PROC / f"{pid}/environ").read_text(errors="replace").split("\0"):

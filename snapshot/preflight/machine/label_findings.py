@@ -31,7 +31,9 @@ def of_container(pid: int) -> list[Finding]:
     :raises ProcessGoneError: it has exited.
     """
     label = lsm.label_of(pid)
-    if label is None or not label.name or lsm.must_inherit(label):
+    if label is None or not label.name:  # the container is not confined
+        return []
+    if lsm.must_inherit(label):  # the job gets the label from us, so criu need not set it
         return []
     why = lsm.hidden_from_criu(label.module)
     if not why:
@@ -48,18 +50,19 @@ def of_machine() -> Iterator[Finding]:
     in a container that sees only its own processes.
     """
     with suppress(OSError):
-        if namespaces.running_in_container() and procfs.namespace(1, "mnt") == procfs.namespace(
-            os.getpid(), "mnt"
-        ):
-            return
+        if namespaces.running_in_container():
+            pid_1_is_in_our_container = procfs.namespace(1, "mnt") == procfs.namespace(os.getpid(), "mnt")
+            if pid_1_is_in_our_container:
+                return
     our_label = lsm.label_of(os.getpid())
-    if our_label is None or (
-        our_label.module != lsm.APPARMOR and not our_label.name
-    ):  # SELinux without a policy
+    if our_label is None:
+        return
+    if our_label.module != lsm.APPARMOR and not our_label.name:  # SELinux without a policy
         return
     why = lsm.hidden_from_criu(our_label.module)
     if why:
-        # With AppArmor, runtimes give every unprivileged container a profile. SELinux they must be asked for.
+        # With AppArmor, runtimes give every unprivileged container a profile. With SELinux, they confine a
+        # container only if asked to.
         severity = Severity.REFUSAL if our_label.module == lsm.APPARMOR else Severity.WARNING
         what = f"no job can be restored into a container that {our_label.module} confines"
         yield Finding(_CODE, severity, what, why, _FIXES[our_label.module])

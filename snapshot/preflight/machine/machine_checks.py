@@ -86,7 +86,8 @@ def _fail(code: str, what: str, evidence: str = "", fix: str = "") -> Finding:
 
 def check_root() -> Finding:
     uid_map = Path("/proc/self/uid_map")
-    if uid_map.exists() and (words := uid_map.read_text().split()) != _ALL_UIDS:
+    words = uid_map.read_text().split() if uid_map.exists() else _ALL_UIDS
+    if words != _ALL_UIDS:
         what = "cw-snapshot runs in a user namespace, whose root can't take or restore jobs"
         return _fail("root", what, f"{uid_map}: {' '.join(words)}", _FROM_THE_NODE)
     if os.geteuid() == 0:
@@ -105,7 +106,7 @@ def _missing_capabilities() -> dict[str, str]:
         name: consequence for name, (bit, consequence) in CAPABILITIES.items() if not effective >> bit & 1
     }
     if "sys_admin" not in missing:
-        missing.pop("checkpoint_restore", None)  # a part of it: capabilities(7)
+        missing.pop("checkpoint_restore", None)  # CAP_SYS_ADMIN includes it (capabilities(7))
     return missing
 
 
@@ -284,6 +285,7 @@ def check_limits() -> Iterable[Finding]:
         )
     else:
         yield _ok("pid-max", f"kernel.pid_max is {pids}")
+
     overcommit = Path("/proc/sys/vm/overcommit_memory").read_text().strip()
     if overcommit == "2":
         yield _warn(
@@ -295,6 +297,7 @@ def check_limits() -> Iterable[Finding]:
         )
     else:
         yield _ok("overcommit", f"vm.overcommit_memory is {overcommit}")
+
     shm = shutil.disk_usage("/dev/shm")
     why = why_unsafe()
     if why:
@@ -309,6 +312,7 @@ def check_limits() -> Iterable[Finding]:
         )
     else:
         yield _ok("tmpfs", f"/dev/shm has {shm.free >> 20} MiB free")
+
     available = procfs.meminfo()["MemAvailable"]
     yield _ok(
         "memory",
@@ -318,7 +322,9 @@ def check_limits() -> Iterable[Finding]:
 
 def check_gpus() -> Iterable[Finding]:
     """Check the GPU driver; no findings on a machine without one."""
-    for backend in (backend for backend, sign in _DRIVERS.items() if sign.exists()):
+    for backend, driver_path in _DRIVERS.items():
+        if not driver_path.exists():
+            continue
         why, fix = backend.missing_support(DriverFeature.CHECKPOINTS)
         if why:
             what = "jobs that use GPUs can't be taken: the driver can't checkpoint them"
@@ -354,6 +360,8 @@ def all_checks() -> list[Finding]:
     ]
     findings: list[Finding] = []
     for check in checks:
-        result = check() if os.geteuid() == 0 or check not in need_root else ()
-        findings += [result] if isinstance(result, Finding) else list(result)
+        if os.geteuid() != 0 and check in need_root:
+            continue
+        outcome = check()
+        findings += [outcome] if isinstance(outcome, Finding) else list(outcome)
     return findings

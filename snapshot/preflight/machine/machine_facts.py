@@ -21,9 +21,18 @@ def _text(path: str | Path) -> str | None:
         return None
 
 
+def _value_in(text: str, prefix: str, separator: str) -> str | None:
+    """Return what follows `separator` in the first line that starts with `prefix`."""
+    for line in text.splitlines():
+        if line.startswith(prefix):
+            return line.partition(separator)[2]
+    return None
+
+
 def cgroup_kind(mounts: str) -> str:
     """Return which cgroup versions are mounted, given the text of /proc/self/mounts."""
-    kinds = {fields[2] for line in mounts.splitlines() if len(fields := line.split()) > 2}
+    rows = (line.split() for line in mounts.splitlines())
+    kinds = {fields[2] for fields in rows if len(fields) > 2}  # the third field is the file system's type
     mounted_versions = [name for kind, name in (("cgroup", "v1"), ("cgroup2", "v2")) if kind in kinds]
     return " and ".join(mounted_versions) or "none"
 
@@ -31,11 +40,10 @@ def cgroup_kind(mounts: str) -> str:
 def machine() -> dict[str, Any]:
     """Describe the CPU, memory, cgroups and the kernel settings that affect takes and restores."""
     cpuinfo = _text("/proc/cpuinfo") or ""
+    model = _value_in(cpuinfo, "model name", ":")
     memory = procfs.meminfo()
     return {
-        "cpu": next(
-            (x.partition(":")[2].strip() for x in cpuinfo.splitlines() if x[:10] == "model name"), None
-        ),
+        "cpu": None if model is None else model.strip(),
         "cpu_instructions": sorted(cpu_instructions()),
         "hypervisor": " hypervisor" in cpuinfo,
         "cores": os.cpu_count(),
@@ -56,15 +64,14 @@ def machine() -> dict[str, Any]:
 
 def versions() -> dict[str, str | None]:
     """Return the versions of everything that takes and restores depend on, except cw-snapshot itself."""
-    release = (_text("/etc/os-release") or "").splitlines()
-    pretty = next((x.partition("=")[2].strip('"') for x in release if x.startswith("PRETTY_NAME=")), None)
+    distribution = _value_in(_text("/etc/os-release") or "", "PRETTY_NAME=", "=")
     criu = find_criu()
     return {
         "criu": criu.version_text,
         "criu_binary": str(criu.binary),
         "kernel": os.uname().release,
         "kernel_build": os.uname().version,
-        "distribution": pretty,
+        "distribution": None if distribution is None else distribution.strip('"'),
         "debian": _text("/etc/debian_version"),
         "python": platform.python_version(),
         "glibc": platform.libc_ver()[1] or None,

@@ -20,8 +20,8 @@ _LEAST_LOCKED = 1 << 30
 def check_transport() -> Iterator[Finding]:
     """Suggest the RDMA transport where there are devices; no findings on a machine without any.
 
-    What it lacks is a warning only if the environment chooses it: nobody has to use it, and a container
-    brings its own library and limits.
+    A missing requirement is a warning only if the environment chooses that transport. Nobody has to use it,
+    and a container brings its own library and limits.
     """
     transport = os.environ.get("CWSNAP_NET_TRANSPORT", "")
     if transport not in ("", "tcp", "rdma"):

@@ -113,11 +113,8 @@ def populated_ranges(runs: Runs, start: int, end: int) -> list[int]:
             stop = min(base + HUGE_BYTES, begin + size)
             pages[base] += (stop - address) // PAGE_SIZE
             address = stop
-    return [
-        base
-        for base, count in sorted(pages.items())
-        if count >= LEAST_PAGES and start <= base and base + HUGE_BYTES <= end
-    ]
+    populated = [base for base, count in sorted(pages.items()) if count >= LEAST_PAGES]
+    return [base for base in populated if start <= base and base + HUGE_BYTES <= end]
 
 
 def planned(candidates: Sequence[CollapseCandidate]) -> CollapseResult:
@@ -168,7 +165,9 @@ def _collapse_range(pidfd: int, start: int) -> int:
         ctypes.c_int(_MADV_COLLAPSE),
         ctypes.c_uint(0),
     )
-    return 0 if advised_bytes == HUGE_BYTES else ctypes.get_errno() or errno.EAGAIN
+    if advised_bytes == HUGE_BYTES:
+        return 0
+    return ctypes.get_errno() or errno.EAGAIN
 
 
 def collapse(
@@ -176,12 +175,12 @@ def collapse(
     *,
     headroom: int,
     limit: timedelta,
-    one: Callable[[int, int], int] = _collapse_range,
+    collapse_range: Callable[[int, int], int] = _collapse_range,
 ) -> CollapseResult:
     """Turn the candidate 2 MiB ranges into huge pages, until all are done, or time or spare memory runs out.
 
     :param headroom: bytes by which the job may grow.
-    :param one: collapses the range at an address of a process (pidfd); tests replace it.
+    :param collapse_range: collapses the range at an address of a process (pidfd); tests replace it.
     """
     begin = time.monotonic()
     waiting = list(candidates)
@@ -195,19 +194,22 @@ def collapse(
             for candidate in (candidate for candidate in waiting if candidate.pid == pid):
                 if time.monotonic() - begin > limit.total_seconds():
                     outcome.stopped = f"the time limit of {limit.total_seconds():.0f} s was reached"
-                elif outcome.growth_bytes + candidate.growth_bytes > headroom:
-                    outcome.stopped = "memory is short"
-                elif (error := one(pidfd, candidate.start)) == errno.EPERM:
-                    outcome.stopped = "not permitted: CAP_SYS_NICE and CAP_SYS_PTRACE are needed"
-                elif error == errno.ESRCH:
                     break
-                elif error:
+                if outcome.growth_bytes + candidate.growth_bytes > headroom:
+                    outcome.stopped = "memory is short"
+                    break
+
+                error = collapse_range(pidfd, candidate.start)
+                if error == errno.EPERM:
+                    outcome.stopped = "not permitted: CAP_SYS_NICE and CAP_SYS_PTRACE are needed"
+                    break
+                if error == errno.ESRCH:  # this process has exited; go on with the next
+                    break
+                if error:
                     outcome.failed[errno.errorcode.get(error, str(error))] += 1
                 else:
                     outcome.collapsed += 1
                     outcome.growth_bytes += candidate.growth_bytes
-                if outcome.stopped:
-                    break
         finally:
             os.close(pidfd)
         if outcome.stopped:

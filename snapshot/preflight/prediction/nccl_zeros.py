@@ -26,10 +26,13 @@ def zero_bytes(link: Path, file_stat: os.stat_result) -> int:
             return 0
         fd = os.open(link, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)  # never wait for a lease
         try:
-            starts = (file_stat.st_size * n // _SAMPLES // len(_BLOCK) * len(_BLOCK) for n in range(_SAMPLES))
+            offsets = (file_stat.st_size * index // _SAMPLES for index in range(_SAMPLES))
+            starts = (offset - offset % len(_BLOCK) for offset in offsets)
             with_data = sum(os.pread(fd, len(_BLOCK), start) != _BLOCK for start in starts)
         finally:
             os.close(fd)
     except OSError:  # closed or unmapped meanwhile
         return 0
-    return max(0, 512 * file_stat.st_blocks - file_stat.st_size * with_data // _SAMPLES)
+    allocated_bytes = 512 * file_stat.st_blocks
+    data_bytes = file_stat.st_size * with_data // _SAMPLES
+    return max(0, allocated_bytes - data_bytes)

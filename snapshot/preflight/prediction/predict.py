@@ -388,9 +388,12 @@ def pause_parts(facts: TreeSize, pace: Calibration) -> PauseParts:
     """
     forks = [fork.seconds(pace) for fork in facts.forks]
     total = sum(map(sum, forks))
-    # Each kind's share of the time that the forks take together.
-    together = parallel([sum(fork) for fork in forks], pace.cores) / total if total else 0.0
-    small, huge, pinned = (together * sum(fork[kind] for fork in forks) for kind in range(3))
+    # The forks overlap, so the time for each kind of page shrinks by the same factor as their total.
+    overlap = parallel([sum(fork) for fork in forks], pace.cores) / total if total else 0.0
+    small = overlap * sum(seconds for seconds, _, _ in forks)
+    huge = overlap * sum(seconds for _, seconds, _ in forks)
+    pinned = overlap * sum(seconds for _, _, seconds in forks)
+
     slowdown = pace.factor * (1 + _BUSY * facts.busy)
     return PauseParts(
         base=slowdown * _BASE_SECONDS,
@@ -431,12 +434,10 @@ def predict(
         gpu_seconds += pace.factor * _GPU_MAPPING_SECONDS * facts.mappings
     fork = _gpu_fork_seconds(facts, pace)
     parts = replace(parts, gpus=gpu_seconds, gpu_fork=fork, nccl=rates.nccl_seconds, pages=storing_in_pause)
+
     overhead = spent_seconds + _BEFORE_AND_AFTER_SECONDS + _BEFORE_AND_AFTER_OF_PROCESS * facts.processes
     read_bytes = facts.private_bytes + facts.gpu_bytes + facts.shared_bytes + facts.carried_bytes
-    durable = (
-        overhead
-        + parts.total
-        - storing_in_pause
-        + (read_bytes + facts.library_bytes) / rates.bytes_per_second
-    )
+    storing = (read_bytes + facts.library_bytes) / rates.bytes_per_second
+    # What is stored in the pause is part of both the pause and `storing`, and must count once.
+    durable = overhead + parts.total - storing_in_pause + storing
     return Prediction(facts, pace, rates, parts, durable)

@@ -146,6 +146,7 @@ def _add(totals: _TreeTotals, pid: int) -> None:
         # Pinned shared memory is not copied, but VmPin does not separate it from private memory.
         pinned_bytes=min(_bytes(status, "VmPin"), private),
     )
+
     for link, file_stat in _copied_by_criu(pid, descriptors, mappings):
         identity = (file_stat.st_dev, file_stat.st_ino)
         if identity not in totals.shared:
@@ -159,9 +160,13 @@ def _add(totals: _TreeTotals, pid: int) -> None:
     )
     totals.hugetlb_bytes += min(hugetlb, _bytes(status, "HugetlbPages"))
     totals.sockets |= {
-        int(descriptor.target[8:-1]) for descriptor in descriptors if descriptor.target.startswith("socket:[")
+        int(descriptor.target.removeprefix("socket:[").removesuffix("]"))
+        for descriptor in descriptors
+        if descriptor.target.startswith("socket:[")
     }
-    totals.anonymous[pid], totals.mapped[pid] = anonymous, mappings
+
+    totals.anonymous[pid] = anonymous
+    totals.mapped[pid] = mappings
     totals.forks.append(fork)
     totals.processes += 1
     totals.threads += int(status.get("Threads", "1"))
@@ -202,15 +207,10 @@ def _copied_by_criu(
     memfds and deleted files.
     """
     base = procfs.PROC / str(pid)
-    paths = [
-        base / "map_files" / f"{mapping.start:x}-{mapping.end:x}"
-        for mapping in mappings
-        if not mapping.private and mapping.inode
-    ] + [
-        base / "fd" / str(descriptor.fd)
-        for descriptor in descriptors
-        if descriptor.target.endswith(" (deleted)")
-    ]
+    shared = [mapping for mapping in mappings if not mapping.private and mapping.inode]
+    deleted = [descriptor for descriptor in descriptors if descriptor.target.endswith(" (deleted)")]
+    paths = [base / "map_files" / f"{mapping.start:x}-{mapping.end:x}" for mapping in shared]
+    paths += [base / "fd" / str(descriptor.fd) for descriptor in deleted]
     for path in paths:
         try:
             file_stat = path.stat()

@@ -56,11 +56,11 @@ def _check_descriptors(start: StartFacts, init: int) -> Iterator[Finding]:
     only stdout and stderr.
     """
     pid = start.placeholder
-    inherited = [
-        d
-        for d in procfs.descriptors(pid)
-        if (d.fd in (1, 2) if start.restored else _survives_exec(pid, d.fd))
-    ]
+    descriptors = procfs.descriptors(pid)
+    if start.restored:
+        inherited = [descriptor for descriptor in descriptors if descriptor.fd in (1, 2)]
+    else:
+        inherited = [descriptor for descriptor in descriptors if _survives_exec(pid, descriptor.fd)]
     process = ProcessInfo(_member(pid), procfs.read_stat(pid).comm, {}, inherited, [], own_ipc=False)
     yield from live_findings.findings([process])
     yield from terminals.findings([process], stdio.output_terminals(start.container))

@@ -42,7 +42,11 @@ def findings(start: StartFacts) -> Iterator[Finding]:
         yield from _check_plugin(start)
     elif start.gpu:
         yield from _check_rdma(start)
-    if not start.gpu and not start.restored and (gpus := _gpus(start)):
+
+    if start.gpu or start.restored:
+        return
+    gpus = _gpus(start)
+    if gpus:
         yield Finding(
             "gpu",
             Severity.WARNING,
@@ -80,7 +84,7 @@ def _check_plugin(start: StartFacts) -> Iterator[Finding]:
             f"{_TRANSPORT}=rdma, NCCL_NET is {net[:40] or 'unset'}",
             f"start the job with `{_USE_PLUGIN}`; NCCL then fails instead of using TCP",
         )
-    if start.restored:  # it has been taken, and the restore checks the ports
+    if start.restored:  # a take of this job has worked, and the restore checks the ports
         return
     if ib_disable not in ("", "0", *_OUR_VALUES):
         what = "our net plugin will not start: it is told both to use RDMA and not to"
@@ -96,13 +100,21 @@ def _check_rdma(start: StartFacts) -> Iterator[Finding]:
     environment = start.environment
     net = environment.get("NCCL_NET", "").lower()
     ib_disable = environment.get(_IB_DISABLE, "")
-    ours = _OUR_PLUGIN in (net or environment.get("NCCL_NET_PLUGIN", "").rpartition("/")[2])
-    if net == "socket" or ours or not (device := _rdma_device(start)):
+    _, _, plugin_file = environment.get("NCCL_NET_PLUGIN", "").rpartition("/")
+    uses_our_plugin = _OUR_PLUGIN in (net or plugin_file)
+    if net == "socket" or uses_our_plugin:
         return
-    overriding_variable = (
-        "NCCL_NET" if net not in ("", "ib") else _IB_DISABLE if ib_disable in ("", "0") else ""
-    )
-    if overriding_variable and not start.restored:  # one that is restored has been taken
+    device = _rdma_device(start)
+    if not device:
+        return
+
+    overriding_variable = ""
+    if net not in ("", "ib"):
+        overriding_variable = "NCCL_NET"
+    elif ib_disable in ("", "0"):
+        overriding_variable = _IB_DISABLE
+    # A job that is being restored has shown that it can be taken.
+    if overriding_variable and not start.restored:
         yield Finding(
             "uverbs",
             Severity.WARNING,
@@ -110,7 +122,11 @@ def _check_rdma(start: StartFacts) -> Iterator[Finding]:
             f"{device}, {overriding_variable}={environment.get(overriding_variable, '')}",
             f"leave {overriding_variable} {_KEEP_RDMA}",
         )
-    elif not net and ib_disable in _OUR_VALUES and (variable := _plugin_variable(environment)):
+        return
+
+    user_chose_network = net or ib_disable not in _OUR_VALUES
+    variable = _plugin_variable(environment)
+    if variable and not user_chose_network:
         yield Finding(
             "rdma-tcp",
             Severity.WARNING,
@@ -133,7 +149,9 @@ def _rdma_device(start: StartFacts) -> str:
     """Return the path of an RDMA device that the job can use, or "". For a container, look in
     /dev/infiniband, because its /sys also shows the node's devices that it can't use.
     """
-    sysfs = (os.environ if start.ordinary_user else start.environment).get("SYSFS_PATH")  # as libibverbs
+    # libibverbs heeds SYSFS_PATH. But we are root, and must not open a path that an ordinary user has chosen.
+    environment = os.environ if start.ordinary_user else start.environment
+    sysfs = environment.get("SYSFS_PATH")
     if start.container and not sysfs:
         return _first_match(start, "/dev/infiniband", r"uverbs\d+")
     return _first_match(start, f"{sysfs or '/sys'}/class/infiniband_verbs", r"uverbs\d+")

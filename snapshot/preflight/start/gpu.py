@@ -31,7 +31,11 @@ def findings(start: StartFacts) -> Iterator[Finding]:
         evidence, _, fix = why.rpartition("; ")
         what = "libcwnccl.so can't be preloaded, so a job with NCCL can't be taken"
         yield Finding("no-preload", Severity.REFUSAL, what, evidence, fix)
-    yield from list(gpu_findings.check_driver()) or _check_gpus(start)
+    driver_refusals = list(gpu_findings.check_driver())
+    if driver_refusals:
+        yield from driver_refusals
+    else:
+        yield from _check_gpus(start)
 
 
 def _check_gpus(start: StartFacts) -> Iterator[Finding]:
@@ -48,16 +52,17 @@ def _check_gpus(start: StartFacts) -> Iterator[Finding]:
         return
     visible_devices = environment.get("CUDA_VISIBLE_DEVICES", "").split(",")
     unhealthy = [gpu for gpu in gpus if gpu.failure and not gpu.mig]  # MIG may hide a GPU's memory too
-    if unhealthy and (
-        unhealthy == gpus or any(gpu.uuid and gpu.uuid in visible_devices for gpu in unhealthy)
-    ):
+    all_are_unhealthy = bool(unhealthy) and unhealthy == gpus
+    selects_unhealthy = any(gpu.uuid and gpu.uuid in visible_devices for gpu in unhealthy)
+    if all_are_unhealthy or selects_unhealthy:
         what = "the job gets an unhealthy GPU, whose memory the driver can't save"
         evidence = "; ".join(gpu.describe_failure() for gpu in unhealthy)
         fix = "give the job other GPUs, or reset that GPU"
         yield Finding(driver_findings.UNHEALTHY_CODE, Severity.REFUSAL, what, evidence, fix)
     if all(gpu.mig for gpu in gpus) or "MIG-" in environment.get("CUDA_VISIBLE_DEVICES", ""):
         yield from refusals(gpu_findings.findings((), gpus))
-    if "CUDA_MPS_PIPE_DIRECTORY" in environment and (server := gpu_findings.mps_server([pid])):
+    server = gpu_findings.mps_server([pid]) if "CUDA_MPS_PIPE_DIRECTORY" in environment else None
+    if server:
         what = "the job is set up for MPS, and the driver can't checkpoint its clients"
         evidence = f"CUDA_MPS_PIPE_DIRECTORY is set, pid {server} (nvidia-cuda-mps)"
         yield Finding("gpu-mps", Severity.REFUSAL, what, evidence, "give the job whole GPUs, without MPS")

@@ -56,7 +56,7 @@ def answers(*errors: int) -> object:
 
 def test_what_the_kernel_refuses_is_counted() -> None:
     one = answers(0, errno.EAGAIN, errno.EINVAL, errno.EAGAIN)
-    done = collapse(CANDIDATES, headroom=1 << 30, limit=MINUTE, one=one)  # type: ignore[arg-type]
+    done = collapse(CANDIDATES, headroom=1 << 30, limit=MINUTE, collapse_range=one)  # type: ignore[arg-type]
     assert (done.candidates, done.collapsed, done.growth_bytes) == (4, 1, GROWTH)
     assert done.failed == {"EAGAIN": 2, "EINVAL": 1}
     assert not done.stopped
@@ -72,7 +72,7 @@ def test_what_the_kernel_refuses_is_counted() -> None:
 )
 def test_it_ends_early(headroom: int, limit: timedelta, error: int, collapsed: int, why: str) -> None:
     one = answers(*[error] * 4)
-    done = collapse(CANDIDATES, headroom=headroom, limit=limit, one=one)  # type: ignore[arg-type]
+    done = collapse(CANDIDATES, headroom=headroom, limit=limit, collapse_range=one)  # type: ignore[arg-type]
     assert done.collapsed == collapsed
     assert why in done.stopped
 
@@ -85,6 +85,6 @@ def test_a_process_that_has_ended() -> None:
         asked.append(start)
         return errno.ESRCH if start == 0 else 0
 
-    done = collapse([gone, *CANDIDATES], headroom=1 << 30, limit=MINUTE, one=one)
+    done = collapse([gone, *CANDIDATES], headroom=1 << 30, limit=MINUTE, collapse_range=one)
     assert asked == [0]  # the rest of that process is left alone
     assert (done.collapsed, done.stopped, dict(done.failed)) == (0, "", {})
