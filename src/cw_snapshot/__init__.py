@@ -31,7 +31,7 @@ __all__ = [
     "take",
 ]
 
-_HOMES = {
+_NAMES_BY_MODULE = {
     "_calls": (
         "cluster_status",
         "drain",
@@ -74,7 +74,7 @@ else:  # a type checker that saw __getattr__ would accept any name
     def __getattr__(name: str) -> object:
         from importlib import import_module
 
-        for module, names in _HOMES.items():
+        for module, names in _NAMES_BY_MODULE.items():
             if name in names:
                 if name not in __dir__():
                     raise ImportError(
@@ -89,4 +89,4 @@ else:  # a type checker that saw __getattr__ would accept any name
     def __dir__() -> list[str]:
         from cw_snapshot._system.distribution import LIBRARY_ONLY
 
-        return [*_HOMES["errors"], *_HOMES["storage.errors"]] if LIBRARY_ONLY else __all__
+        return [*_NAMES_BY_MODULE["errors"], *_NAMES_BY_MODULE["storage.errors"]] if LIBRARY_ONLY else __all__

@@ -60,7 +60,7 @@ def take(
     :raises CwError: its `exit_code` says what became of the job.
     """
     words = _flags(stop=stop, gpu=gpu, collapse=collapse, force=force) + _values(pid=pid, name=name)
-    return cast("TakeReport", _call("take", words, _id(job), settings))
+    return cast("TakeReport", _call("take", words, _job_id(job), settings))
 
 
 def restore(
@@ -100,12 +100,12 @@ def snapshots(job: str | Job | None = None, **settings: Unpack[Options]) -> list
     :raises CwError: the repository can't be read.
     """
     try:
-        document = _call("list", [], _id(job), settings)
+        document = _call("list", [], _job_id(job), settings)
     except SnapshotNotFoundError:
         return []
     for problem in document["damaged"]:
         _log.warning("%s", problem)
-    return [_row(Snapshot, one, "created") for one in document["snapshots"]]
+    return [_parse_row(Snapshot, row, "created") for row in document["snapshots"]]
 
 
 def jobs(*, ended: bool = False, **settings: Unpack[Options]) -> list[Job]:
@@ -115,7 +115,7 @@ def jobs(*, ended: bool = False, **settings: Unpack[Options]) -> list[Job]:
     :raises CwError: the state directory can't be read.
     """
     document = _call("ps", _flags(all=ended), None, settings)
-    return [_row(Job, one, "started") for one in (*document["jobs"], *document["cluster_jobs"])]
+    return [_parse_row(Job, row, "started") for row in (*document["jobs"], *document["cluster_jobs"])]
 
 
 def run(
@@ -156,7 +156,7 @@ def stop(job: str | Job, *, assume_dead: Sequence[str] = (), **settings: Unpack[
     :param assume_dead: unreachable nodes on which the job is known not to run.
     :raises CwError: the job is unknown, or may still run.
     """
-    return dict(_call("stop", _assumed_dead(assume_dead), _id(job), settings))
+    return dict(_call("stop", _assumed_dead(assume_dead), _job_id(job), settings))
 
 
 def migrate(
@@ -179,7 +179,7 @@ def migrate(
     _refuse_strings(sources=sources, destinations=destinations)
     words = _flags(gpu=gpu, force=force, plan=plan)
     words += _values(**{"from": _joined(sources), "to": _joined(destinations)})
-    return dict(_call("migrate", words, _id(job), settings))
+    return dict(_call("migrate", words, _job_id(job), settings))
 
 
 def recover(
@@ -199,7 +199,7 @@ def recover(
     """
     _refuse_strings(spares=spares)
     words = _flags(plan=plan) + _values(spares=_joined(spares)) + _assumed_dead(assume_dead)
-    return dict(_call("recover", words, _id(job), settings))
+    return dict(_call("recover", words, _job_id(job), settings))
 
 
 def drain(nodes: Sequence[str], *, reason: str | None = None, **settings: Unpack[Options]) -> dict[str, Any]:
@@ -237,7 +237,7 @@ def _assumed_dead(nodes: Sequence[str]) -> list[str]:
     return [f"--assume-dead={node}" for node in nodes]
 
 
-def _id(job: str | Job | None) -> str | None:
+def _job_id(job: str | Job | None) -> str | None:
     return job.id if isinstance(job, Job) else job
 
 
@@ -246,26 +246,26 @@ def _option(name: str) -> str:
 
 
 def _flags(**flags: bool) -> list[str]:
-    return [_option(name) for name, given in flags.items() if given]
+    return [_option(name) for name, is_set in flags.items() if is_set]
 
 
 def _values(**values: object) -> list[str]:
     return [f"{_option(name)}={value}" for name, value in values.items() if value is not None]
 
 
-def _row(kind: type[_Row], document: Mapping[str, Any], time: str) -> _Row:
-    values = {known.name: document[known.name] for known in fields(kind) if known.name in document}
-    values[time] = datetime.fromisoformat(values[time])
-    return kind(**values)
+def _parse_row(row_type: type[_Row], document: Mapping[str, Any], time_field: str) -> _Row:
+    values = {field.name: document[field.name] for field in fields(row_type) if field.name in document}
+    values[time_field] = datetime.fromisoformat(values[time_field])
+    return row_type(**values)
 
 
 def _environment(settings: Options) -> dict[str, str]:
     """Return the environment for the child process that runs a command, with the call's settings as
     CW_SNAPSHOT_* variables. On a command line, any user could read them.
     """
-    found = dict(os.environ)
-    if "OPENBLAS_NUM_THREADS" not in found:  # as in cli/entry.py, so that no job inherits the limit
-        found |= {"OPENBLAS_NUM_THREADS": "1", "CW_SNAPSHOT_OWN_OPENBLAS": "1"}
+    environment = dict(os.environ)
+    if "OPENBLAS_NUM_THREADS" not in environment:  # as in cli/entry.py, so that no job inherits the limit
+        environment |= {"OPENBLAS_NUM_THREADS": "1", "CW_SNAPSHOT_OWN_OPENBLAS": "1"}
     for name, value in settings.items():
         if name not in Options.__annotations__:
             raise TypeError(f"unexpected keyword argument {name!r}")
@@ -274,8 +274,8 @@ def _environment(settings: Options) -> dict[str, str]:
         elif isinstance(value, os.PathLike):
             value = os.fspath(value)
         if value is not None:
-            found[f"CW_SNAPSHOT_{name.upper()}"] = str(value)
-    return found
+            environment[f"CW_SNAPSHOT_{name.upper()}"] = str(value)
+    return environment
 
 
 def _memory_file() -> BinaryIO:

@@ -92,10 +92,11 @@ class CertificateAuthority(KeyPair):
         """
         certificate = x509.load_pem_x509_certificates(certificate_pem)[0]
         key = load_key(key_pem)
-        signs = any(
-            isinstance(one.value, x509.BasicConstraints) and one.value.ca for one in certificate.extensions
+        is_authority = any(
+            isinstance(extension.value, x509.BasicConstraints) and extension.value.ca
+            for extension in certificate.extensions
         )
-        if not signs or certificate.issuer != certificate.subject:
+        if not is_authority or certificate.issuer != certificate.subject:
             raise ValueError("it is not a self-signed CA certificate")
         if key.public_key() != certificate.public_key():
             raise ValueError("its private key belongs to another certificate")
@@ -130,18 +131,18 @@ class CertificateAuthority(KeyPair):
         valid: timedelta | None,
     ) -> KeyPair:
         key = key or _new_key()
-        own = self.certificate
-        end = own.not_valid_after_utc
+        authority = self.certificate
+        end = authority.not_valid_after_utc
         if valid is not None:
             end = min(end, datetime.now(UTC) + valid)
         builder = (
-            _builder(_name(common_name), own.subject, key, own.not_valid_before_utc, end)
+            _builder(_name(common_name), authority.subject, key, authority.not_valid_before_utc, end)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
         )
-        for one in own.extensions:
-            if isinstance(one.value, x509.SubjectKeyIdentifier):
-                signer = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(one.value)
+        for extension in authority.extensions:
+            if isinstance(extension.value, x509.SubjectKeyIdentifier):
+                signer = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(extension.value)
                 builder = builder.add_extension(signer, critical=False)
         if hosts:
             names = x509.SubjectAlternativeName(map(_host_name, dict.fromkeys(hosts)))

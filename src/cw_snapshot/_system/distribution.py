@@ -20,14 +20,14 @@ def warn_if_library_is_hidden() -> None:
     if LIBRARY_ONLY:
         return
     try:
-        hidden = metadata.version("cw-snapshot-torch")
-        used = metadata.version("cw-snapshot")
+        library_version = metadata.version("cw-snapshot-torch")
+        full_version = metadata.version("cw-snapshot")
     except metadata.PackageNotFoundError:
         return
-    if hidden != used:
+    if library_version != full_version:
         logging.getLogger("cw_snapshot").warning(
             "cw-snapshot-torch %s is not used, because cw-snapshot %s is installed too and contains the same "
             "library. Fix: uninstall the distribution that you don't want.",
-            hidden,
-            used,
+            library_version,
+            full_version,
         )

@@ -43,13 +43,13 @@ def abort_command(context: CommandContext, operation: str) -> None:
     cw-snapshot abort latest:llama
     """
     context.store()
-    found = locate(context.settings, operation)
-    with audit.action(context.settings, "abort", operation=found.name):
-        record = abort(found)
+    target = locate(context.settings, operation)
+    with audit.action(context.settings, "abort", operation=target.name):
+        record = abort(target)
     document = {
-        "operation": found.name,
+        "operation": target.name,
         **{key: record.get(key) for key in ("kind", "job", "outcome", "exit_code", "phase", "message")},
     }
-    text = f"{found.name} of job {record['job']} was aborted in phase {record['phase']}"
+    text = f"{target.name} of job {record['job']} was aborted in phase {record['phase']}"
     text += f": {describe_outcome(record)}"
     context.emit("abort", document, lambda: click.echo(text))

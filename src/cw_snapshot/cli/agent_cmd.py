@@ -51,15 +51,21 @@ def agent_command(
     """
     from cw_snapshot.coordinator.records.jobs.removal import expire_in_background
 
-    network = {"node": node, "listen": listen, "authority": authority, "certificate": certificate, "key": key}
-    missing = [f"--{name}" for name, value in network.items() if not value]
-    if missing and (len(missing) < len(network) or not (user_socket or standby_dir)):
+    network_options = {
+        "node": node,
+        "listen": listen,
+        "authority": authority,
+        "certificate": certificate,
+        "key": key,
+    }
+    missing = [f"--{name}" for name, value in network_options.items() if not value]
+    if missing and (len(missing) < len(network_options) or not (user_socket or standby_dir)):
         raise UsageError(what=f"to serve the coordinator, the agent needs {', '.join(missing)}")
     context.store()
     context.mark_output_optional()
-    ended = threading.Event()
+    stop_requested = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: ended.set())
+        signal.signal(number, lambda *_: stop_requested.set())
     from cw_snapshot.coordinator.node.jobs.watcher_start import start_missing_watchers
     from cw_snapshot.coordinator.records.slurm.fleet_rules import RULES_FILE
 
@@ -96,7 +102,7 @@ def agent_command(
         expire_in_background(context.settings)
         start_missing_watchers(context.settings)
         click.echo("ready")
-        ended.wait()
+        stop_requested.wait()
     finally:
         if server:  # Running operations lose their coordinator, so each releases its tree.
             server.stop(grace=None).wait()

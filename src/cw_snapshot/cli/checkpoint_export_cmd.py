@@ -76,7 +76,7 @@ def export_command(
         TerminalProgress() as display,
     ):
         display.phase("exporting")
-        done = export_checkpoint(
+        report = export_checkpoint(
             repository,
             ref.job,
             target,
@@ -91,11 +91,11 @@ def export_command(
             readers=readers,
             progress=display.bytes_done,
         )
-    for entry in done.left_out:
+    for entry in report.left_out:
         note(printable(f"left out {entry}"))
-    if done.classes:
+    if report.classes:
         hint = ", so torch.load needs weights_only=False" if to == "torch" else ""
-        note(printable(f"note: loading the export imports {', '.join(done.classes)}{hint}"))
-    document = {"name": ref.job, "form": to, "path": str(target), **vars(done)}
-    line = f"exported {ref.job}/{done.id} with {done.tensors} tensors to {target}"
+        note(printable(f"note: loading the export imports {', '.join(report.classes)}{hint}"))
+    document = {"name": ref.job, "form": to, "path": str(target), **vars(report)}
+    line = f"exported {ref.job}/{report.id} with {report.tensors} tensors to {target}"
     context.emit("checkpoint-export", document, lambda: click.echo(printable(line)))

@@ -53,12 +53,12 @@ def import_command(
     with (
         audit.on_repository(
             context.settings, "checkpoint-import", repository, job=name, source=source
-        ) as line,
+        ) as audit_line,
         interruptible(),
         TerminalProgress() as display,
     ):
         display.phase("importing")
-        done = import_checkpoint(
+        report = import_checkpoint(
             repository,
             name,
             source,
@@ -67,10 +67,10 @@ def import_command(
             follow_links=follow_links,
             progress=display.bytes_done,
         )
-        line["snapshot"] = done.id
-    for entry in done.left_out:
+        audit_line["snapshot"] = report.id
+    for entry in report.left_out:
         note(printable(f"left out {entry}"))
-    if done.unread:
-        note(printable(f"note: not imported from the folder: {', '.join(done.unread)}"))
-    text = f"imported {done.tensors} tensors as {name}:{done.label} ({done.id})"
-    context.emit("checkpoint-import", {"name": name, **vars(done)}, lambda: click.echo(printable(text)))
+    if report.unread:
+        note(printable(f"note: not imported from the folder: {', '.join(report.unread)}"))
+    text = f"imported {report.tensors} tensors as {name}:{report.label} ({report.id})"
+    context.emit("checkpoint-import", {"name": name, **vars(report)}, lambda: click.echo(printable(text)))

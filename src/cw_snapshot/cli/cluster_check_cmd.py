@@ -31,19 +31,19 @@ def check_command(context: CommandContext, file: Path | None) -> None:
     path = file or context.settings.cluster
     if path is None:
         raise NoClusterError()
-    found = check_cluster_file(path)
-    store = found.store and ("etcd" if isinstance(found.store, EtcdConfig) else "kubernetes")
-    spares = "any idle node" if found.spares is None else len(found.spares)
+    cluster_file = check_cluster_file(path)
+    store = cluster_file.store and ("etcd" if isinstance(cluster_file.store, EtcdConfig) else "kubernetes")
+    spares = "any idle node" if cluster_file.spares is None else len(cluster_file.spares)
     context.emit(
         "cluster-check",
         {
             "file": str(path),
-            "nodes": list(found.nodes),
-            "spares": None if found.spares is None else list(found.spares),
+            "nodes": list(cluster_file.nodes),
+            "spares": None if cluster_file.spares is None else list(cluster_file.spares),
             "store": store,
         },
         lambda: click.echo(
-            f"{path} is valid: nodes: {len(found.nodes)}; spares: {spares}; "
+            f"{path} is valid: nodes: {len(cluster_file.nodes)}; spares: {spares}; "
             f"store: {store or 'the state directory'}"
         ),
     )

@@ -31,11 +31,13 @@ def drain_command(context: CommandContext, reason: str | None, nodes: list[str])
     """
     from cw_snapshot.coordinator.records import audit
 
-    members = open_membership(context, nodes)
-    why = " ".join((reason or "").encode(errors="replace").decode().split())[:500] or "no reason given"
-    with audit.action(context.settings, "drain", nodes=nodes, reason=why):
+    membership = open_membership(context, nodes)
+    stored_reason = (
+        " ".join((reason or "").encode(errors="replace").decode().split())[:500] or "no reason given"
+    )
+    with audit.action(context.settings, "drain", nodes=nodes, reason=stored_reason):
         for node in nodes:
-            members.drain(node, why)
-    reasons = {node: state.reason for node, state in members.states(nodes).items()}
+            membership.drain(node, stored_reason)
+    reasons = {node: state.reason for node, state in membership.states(nodes).items()}
     lines = merge_lines(printable(f"{node} is drained: {text}") for node, text in reasons.items())
     context.emit("cluster-drain", {"drained": reasons}, lambda: click.echo("\n".join(lines)))

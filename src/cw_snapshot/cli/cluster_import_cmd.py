@@ -49,18 +49,18 @@ def import_command(context: CommandContext, plan: bool) -> int:
 def run_transfer(context: CommandContext, name: str, steps: Iterable[TransferResult], *, plan: bool) -> int:
     """Carry out an import or export, print its steps, and return the exit status."""
     if plan:
-        done = list(steps)
+        finished_steps = list(steps)
     else:
-        with audit.action(context.settings, f"cluster-{name}") as line:
-            done = list(steps)
-            line["failed"] = [step.name for step in done if step.action == "failed"]
+        with audit.action(context.settings, f"cluster-{name}") as audit_line:
+            finished_steps = list(steps)
+            audit_line["failed"] = [step.name for step in finished_steps if step.action == "failed"]
 
     def text() -> None:
-        if done:
+        if finished_steps:
             heads = ("KIND", "NAME", "WOULD BE" if plan else "RESULT", "")
-            print_table(heads, [(step.kind, step.name, step.action, step.detail) for step in done])
+            print_table(heads, [(step.kind, step.name, step.action, step.detail) for step in finished_steps])
         else:
             click.echo(f"nothing to {name}")
 
-    context.emit(f"cluster-{name}", {"plan": plan, "steps": [asdict(step) for step in done]}, text)
-    return ExitCode.REFUSED if any(step.action == "failed" for step in done) else ExitCode.OK
+    context.emit(f"cluster-{name}", {"plan": plan, "steps": [asdict(step) for step in finished_steps]}, text)
+    return ExitCode.REFUSED if any(step.action == "failed" for step in finished_steps) else ExitCode.OK

@@ -34,10 +34,10 @@ def init_command(context: CommandContext, folder: Path, days: int) -> None:
     with heavy_imports():
         from cw_snapshot.coordinator.admin.setup.folder import SetupFolder
 
-    end = SetupFolder(folder).init(timedelta(days=days)).certificate.not_valid_after_utc
-    done = f"Created the authority in {folder}/authority, valid until {end:%Y-%m-%d}."
+    expiry = SetupFolder(folder).init(timedelta(days=days)).certificate.not_valid_after_utc
+    summary = f"Created the authority in {folder}/authority, valid until {expiry:%Y-%m-%d}."
     step = (
         "issue the nodes' certificates, by name or with --slurm",
         [command_line("issue 'gpu[001-128]'", folder)],
     )
-    report(context, "cluster-init", {"folder": str(folder), "expires": end.isoformat()}, done, [step])
+    report(context, "cluster-init", {"folder": str(folder), "expires": expiry.isoformat()}, summary, [step])

@@ -46,19 +46,19 @@ def _ask_agents(context: CommandContext, listing: NodeListing) -> dict[str, Node
         return {}
 
 
-def _row(listed: NodeStatus, asked: NodeOverview | None, *, any_spare: bool) -> tuple[str, ...]:
-    if not listed.spare:
+def _row(status: NodeStatus, overview: NodeOverview | None, *, any_spare: bool) -> tuple[str, ...]:
+    if not status.spare:
         spare = "-"
-    elif asked:
-        spare = "free" if asked.is_free_spare else "not free"
+    elif overview:
+        spare = "free" if overview.is_free_spare else "not free"
     else:
         spare = "if idle" if any_spare else "yes"
-    marks = [word for word, is_set in (("off", listed.off), ("drained", listed.drained)) if is_set]
-    if asked and not (asked.answers or listed.off):
-        marks.insert(0, asked.condition.word)
-    jobs = (",".join(asked.jobs) or "-") if asked and asked.answers else "?"
-    why = listed.reason or (f"about to get {listed.held_by}" if listed.held_by else "-")
-    return listed.node, listed.address, spare, ", ".join(marks) or "in service", jobs, why
+    marks = [word for word, is_set in (("off", status.off), ("drained", status.drained)) if is_set]
+    if overview and not (overview.answers or status.off):
+        marks.insert(0, overview.condition.word)
+    jobs = (",".join(overview.jobs) or "-") if overview and overview.answers else "?"
+    why = status.reason or (f"about to get {status.held_by}" if status.held_by else "-")
+    return status.node, status.address, spare, ", ".join(marks) or "in service", jobs, why
 
 
 @command("nodes")
@@ -71,11 +71,11 @@ def nodes_command(context: CommandContext) -> None:
     listing = open_membership(context).listing()
     for problem in listing.problems:
         note(f"warning: {problem}")
-    asked = _ask_agents(context, listing)
-    rows = [_row(listed, asked.get(listed.node), any_spare=listing.any_spare) for listed in listing.nodes]
+    overviews = _ask_agents(context, listing)
+    rows = [_row(status, overviews.get(status.node), any_spare=listing.any_spare) for status in listing.nodes]
     document = asdict(listing)
     for node in document["nodes"]:
-        overview = asked.get(node["node"])
+        overview = overviews.get(node["node"])
         if overview:
             node.update(overview.to_json())
     heads = ("NODE", "ADDRESS", "SPARE", "STATE", "JOBS", "WHY")

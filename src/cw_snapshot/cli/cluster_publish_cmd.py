@@ -32,22 +32,22 @@ def publish_command(context: CommandContext) -> None:
     """
     from cw_snapshot.coordinator.records import audit
 
-    members = open_membership(context)
-    if not members.shared:
+    membership = open_membership(context)
+    if not membership.shared:
         raise UsageError(
             what=(
                 "the cluster file has no `store` key, so there is nothing to publish: commands use the "
                 "file's nodes and spares directly"
             )
         )
-    own = members.own
-    before = None
+    local_list = membership.own
+    previous_list = None
     with audit.action(context.settings, "publish"):
         with suppress(StateDamagedError):
-            before = members.published()
-        members.publish()
-    changes = before.changes_to(own) if before else []
-    lines = [f"published {len(own.nodes)} node(s) in {members.store.name}"]
+            previous_list = membership.published()
+        membership.publish()
+    changes = previous_list.changes_to(local_list) if previous_list else []
+    lines = [f"published {len(local_list.nodes)} node(s) in {membership.store.name}"]
     lines += [printable(f"  the list now {change}") for change in merge_lines(changes)]
-    document = {"nodes": list(own.nodes), "spares": own.spares, "changes": changes}
+    document = {"nodes": list(local_list.nodes), "spares": local_list.spares, "changes": changes}
     context.emit("cluster-publish", document, lambda: click.echo("\n".join(lines)))

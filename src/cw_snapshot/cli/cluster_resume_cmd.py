@@ -28,9 +28,9 @@ def resume_command(context: CommandContext, nodes: list[str]) -> None:
     """
     from cw_snapshot.coordinator.records import audit
 
-    members = open_membership(context, nodes)
+    membership = open_membership(context, nodes)
     with audit.action(context.settings, "resume", nodes=nodes):
-        removed = {node: members.resume(node) for node in nodes}
+        removed = {node: membership.resume(node) for node in nodes}
     lines = [
         f"{node} is in service again; removed {', '.join(marks)}"
         if marks

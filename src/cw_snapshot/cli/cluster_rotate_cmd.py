@@ -77,21 +77,21 @@ def rotate_command(context: CommandContext, folder: Path, days: int | None, forc
         raise UsageError(what="--days is for the steps `begin` and `switch`")
     with (setup := SetupFolder(folder)).locked():
         own = setup.cluster_file
-        asked = None if force else own if own.exists() else context.settings.cluster or own
+        cluster_to_check = None if force else own if own.exists() else context.settings.cluster or own
         if step == "begin":
             rotation.begin(setup, timedelta(days=days or AUTHORITY_DAYS))
         elif step == "switch":
-            rotation.switch(setup, timedelta(days=days or CERTIFICATE_DAYS), asked)
+            rotation.switch(setup, timedelta(days=days or CERTIFICATE_DAYS), cluster_to_check)
         else:
-            rotation.finish(setup, asked)
-    done, changed, following = _STEPS[step]
+            rotation.finish(setup, cluster_to_check)
+    summary, changed_files, next_step = _STEPS[step]
     steps: list[Step] = [
         ("copy the nodes' files, which the agents reload by themselves", [copy_command(folder, "nodes")])
     ]
     if setup.etcd_members():
         what = "copy the etcd members' files, and restart one member after the other"
         steps.append((what, [copy_command(folder, "etcd")]))
-    steps.append((f"copy {changed} to the other machines that run commands, if there are any", []))
-    last = command_line(f"rotate {following}", folder) if following else "cw-snapshot doctor"
-    steps.append(("go on" if following else "check the cluster", [last]))
-    report(context, "cluster-rotate", {"folder": str(folder), "step": step}, done, steps)
+    steps.append((f"copy {changed_files} to the other machines that run commands, if there are any", []))
+    next_command = command_line(f"rotate {next_step}", folder) if next_step else "cw-snapshot doctor"
+    steps.append(("go on" if next_step else "check the cluster", [next_command]))
+    report(context, "cluster-rotate", {"folder": str(folder), "step": step}, summary, steps)

@@ -36,9 +36,14 @@ def _print(total: Savings, by_job: dict[str, Savings]) -> None:
     survived = count_text(total.failures_survived, "failure")
     click.echo(f"{survived} survived since {utc_text(total.first_at)} UTC; about {saved_text(total)} saved\n")
     rows = []
-    for job, one in by_job.items():
-        hours = (one.gpu_hours_lost, one.gpu_hours_saved, one.node_hours_lost, one.node_hours_saved)
-        rows.append((job, str(one.failures_survived), *(f"{value:z,.1f}" for value in hours)))
+    for job, savings in by_job.items():
+        hours = (
+            savings.gpu_hours_lost,
+            savings.gpu_hours_saved,
+            savings.node_hours_lost,
+            savings.node_hours_saved,
+        )
+        rows.append((job, str(savings.failures_survived), *(f"{value:z,.1f}" for value in hours)))
     print_table(("JOB", "FAILURES", "GPU-HOURS LOST", "SAVED", "NODE-HOURS LOST", "SAVED"), rows)
     click.echo("\n" + "\n".join(method_lines(total.baseline)))
 
@@ -66,21 +71,23 @@ def savings_command(
     from cw_snapshot.coordinator.records.recovery_history import read_recoveries
     from cw_snapshot.coordinator.records.store.opening import open_store
 
-    usual = RestartBaseline()
+    defaults = RestartBaseline()
     baseline = RestartBaseline(
-        _seconds("--checkpoint-interval", checkpoint_interval, usual.checkpoint_seconds),
-        _seconds("--restart-time", restart_time, usual.restart_seconds),
+        _seconds("--checkpoint-interval", checkpoint_interval, defaults.checkpoint_seconds),
+        _seconds("--restart-time", restart_time, defaults.restart_seconds),
     )
     now = time.time()
     since = now - _seconds("--last", last, now)
     if last is not None and not last.strip()[-1].isalpha():
         raise UsageError(what=f"--last {last} has no unit: write {last}d for days, or {last}h for hours")
     context.store()
-    recoveries = [one for one in read_recoveries(open_store(context.settings)) if one.at >= since]
-    of_job = defaultdict(list)
+    recoveries = [
+        recovery for recovery in read_recoveries(open_store(context.settings)) if recovery.at >= since
+    ]
+    recoveries_by_job = defaultdict(list)
     for recovery in recoveries:
-        of_job[recovery.job].append(recovery)
+        recoveries_by_job[recovery.job].append(recovery)
     total = add_up(recoveries, baseline)
-    by_job = {job: add_up(of_job[job], baseline) for job in sorted(of_job)}
+    by_job = {job: add_up(recoveries_by_job[job], baseline) for job in sorted(recoveries_by_job)}
     document = {**asdict(total), "recoveries": [asdict(recovery) for recovery in recoveries]}
     context.answer("cluster-savings", document, lambda: _print(total, by_job))

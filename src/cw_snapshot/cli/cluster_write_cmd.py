@@ -83,42 +83,42 @@ def write_command(
     setup = SetupFolder(folder)
     issued = setup.nodes()
     path = setup.cluster_file
-    named = named_hosts(hosts, slurm, partition, exclude, () if hosts or slurm or partition else issued)
+    addresses = named_hosts(hosts, slurm, partition, exclude, () if hosts or slurm or partition else issued)
     spare_hosts = parse_hosts([spares or ""])
     for name, address in spare_hosts.items():
-        if name not in named and (address or name in issued):
-            named[name] = address
-    if not named:
+        if name not in addresses and (address or name in issued):
+            addresses[name] = address
+    if not addresses:
         raise UsageError(what=f"name the nodes, or give --slurm: no node's files were issued in {folder}")
     members = resolve(parse_hosts([etcd or ""]), setup.etcd_members())
-    old = ClusterFile.load(path) if path.exists() else None
+    old_file = ClusterFile.load(path) if path.exists() else None
     file = write_cluster_file(
         path,
-        setup.endpoints(named, port),
+        setup.endpoints(addresses, port),
         spares=None if spares is None else list(spare_hosts),
         witnesses=None if witnesses is None else list(parse_hosts([witnesses])),
         etcd=[with_port(address, etcd_port) for address in members.values()],
         force=force,
     )
 
-    steps = _next_steps(context, setup, folder, old, file)
-    shown = "any idle node" if file.spares is None else compress(file.spares) or "none"
-    done = f"Wrote {path}: nodes: {compress(file.nodes)}; spares: {shown}."
+    steps = _next_steps(context, setup, folder, old_file, file)
+    spares_text = "any idle node" if file.spares is None else compress(file.spares) or "none"
+    summary = f"Wrote {path}: nodes: {compress(file.nodes)}; spares: {spares_text}."
     document = {"file": str(path), "nodes": file.nodes, "spares": file.spares}
-    report(context, "cluster-write", document, done, steps)
+    report(context, "cluster-write", document, summary, steps)
 
 
 def _next_steps(
-    context: CommandContext, setup: SetupFolder, folder: Path, old: ClusterFile | None, file: ClusterFile
+    context: CommandContext, setup: SetupFolder, folder: Path, old_file: ClusterFile | None, file: ClusterFile
 ) -> list[Step]:
     from cw_snapshot.coordinator.schedulers.host_lists import compress
 
     issued = setup.nodes()
     path = setup.cluster_file
     steps: list[Step] = []
-    other = [node for node, at in file.nodes.items() if issued.get(node) != at]
-    if other and setup.has_authority:
-        what = f"issue the files of {compress(other)}, which have no certificates for these addresses"
+    uncertified = [node for node, endpoint in file.nodes.items() if issued.get(node) != endpoint]
+    if uncertified and setup.has_authority:
+        what = f"issue the files of {compress(uncertified)}, which have no certificates for these addresses"
         steps.append((f"{what}, with `{command_line('issue', folder)}`", []))
     if context.settings.cluster != path:
         steps.append(
@@ -127,13 +127,13 @@ def _next_steps(
                 [f"export CW_SNAPSHOT_CLUSTER={quote(str(path))}"],
             )
         )
-    if old and old.store and (old.nodes, old.spares) != (file.nodes, file.spares):
+    if old_file and old_file.store and (old_file.nodes, old_file.spares) != (file.nodes, file.spares):
         what = (
             "copy the cluster file to the other machines that run commands, and publish it to the "
             "cluster store"
         )
         steps.append((what, ["cw-snapshot cluster publish"]))
-    if old and file.store and not old.store:
+    if old_file and file.store and not old_file.store:
         steps.append(("move the jobs' records into etcd, as docs/guides/cluster-store.md says", []))
     steps.append(("check the cluster", ["cw-snapshot doctor"]))
     return steps

@@ -27,7 +27,7 @@ def as_finding(leftover: Leftover, removed: bool) -> Finding:
 
 
 def exit_code(findings: list[Finding]) -> ExitCode:
-    worst = max(f.severity for f in findings)
+    worst = max(finding.severity for finding in findings)
     return {
         Severity.OK: ExitCode.OK,
         Severity.WARNING: ExitCode.WARNINGS,
@@ -103,9 +103,9 @@ def doctor_command(context: CommandContext, fix: bool) -> int:
     from cw_snapshot.snapshot.preflight.machine.machine_checks import all_checks
 
     findings = [*all_checks(), *gpu_doctor.findings(context.settings)]
-    if os.geteuid() != 0 and (agent := _agent_for_users()):
+    if os.geteuid() != 0 and (agent_finding := _agent_for_users()):
         # The agent runs this user's commands with root's settings, so only root can check those.
-        findings = [agent if finding.code == "root" else finding for finding in findings]
+        findings = [agent_finding if finding.code == "root" else finding for finding in findings]
     else:
         findings += [check_repository(context.settings), *check_cluster(context.settings)]
         findings += cache_findings(context.settings)
@@ -122,6 +122,6 @@ def doctor_command(context: CommandContext, fix: bool) -> int:
                 evidence = "; ".join([leftover.evidence, *error.evidence])
                 findings.append(Finding("harmed", Severity.REFUSAL, error.message, evidence, error.fix))
     code = exit_code(findings)
-    document = {"findings": [f.to_json() for f in findings], "exit_code": int(code)}
+    document = {"findings": [finding.to_json() for finding in findings], "exit_code": int(code)}
     context.emit("doctor", document, lambda: print_findings(findings))
     return int(code)

@@ -71,7 +71,7 @@ def drill_command(
     from cw_snapshot.coordinator.admin.drill.run import drill, isolated_command
 
     limit = parse_run_for(run_for)
-    least_age = parse_run_for(gap, "--gap") if gap else timedelta()
+    min_age = parse_run_for(gap, "--gap") if gap else timedelta()
     context.store()
     if _INSIDE not in os.environ:
         os.environ[_INSIDE] = "1"
@@ -81,13 +81,13 @@ def drill_command(
         except OSError as error:
             raise UsageError(what=f"{words[0]} can't be started: {error.strerror}") from error
     repository = context.repository()
-    if least_age:
+    if min_age:
         commit = repository.read_commit(repository.find(snapshot))
         snapshot = commit.snapshot  # `latest:` may mean a newer one after the wait
-        left = (commit.created + least_age - datetime.now(UTC)).total_seconds()
-        if left > 0:
-            note(f"waiting for {left:.0f} s, until {snapshot} is {gap} old")
-            time.sleep(left)
+        wait_seconds = (commit.created + min_age - datetime.now(UTC)).total_seconds()
+        if wait_seconds > 0:
+            note(f"waiting for {wait_seconds:.0f} s, until {snapshot} is {gap} old")
+            time.sleep(wait_seconds)
     with TerminalProgress() as display:
         report = drill(snapshot, repository, context.settings, limit, display, same_step=same_step)
 
@@ -95,13 +95,13 @@ def drill_command(
         click.echo(f"{report.snapshot}: job {report.job} came back after {report.restore_seconds:.1f} s")
         _print_watched(report)
 
-    def _print_watched(done: DrillReport) -> None:
-        if done.ended:
-            click.echo(f"  it {done.ended}")
-        for rank in done.ranks:
+    def _print_watched(report: DrillReport) -> None:
+        if report.ended:
+            click.echo(f"  it {report.ended}")
+        for rank in report.ranks:
             name = "all" if rank.rank is None else f"rank {rank.rank}"
-            click.echo(f"  {name}: {rank.cpu_seconds:.2f} s of CPU time in {done.watched_seconds:.0f} s")
-        replay = done.same_step
+            click.echo(f"  {name}: {rank.cpu_seconds:.2f} s of CPU time in {report.watched_seconds:.0f} s")
+        replay = report.same_step
         if replay:
             click.echo(
                 f"  after a simulated node death the job skipped {replay['skipped_steps']} steps, "
@@ -114,9 +114,9 @@ def drill_command(
                 click.echo("  the job was not compared with an undisturbed copy")
             if replay["reason"]:
                 click.echo(printable(f"  {replay['reason']}"))
-        for line in done.changed_files:
+        for line in report.changed_files:
             click.echo(f"  file used with its present content, not as of the snapshot: {line}")
-        for place in done.read_only:
+        for place in report.read_only:
             click.echo(f"  {place} was read-only")
 
     context.emit("drill", report.to_json(), text)

@@ -38,8 +38,8 @@ def _is_users_installation() -> bool:
     from pathlib import Path
 
     package = Path(__file__).parents[1]
-    known = {Path(folder).resolve() for folder in site.getsitepackages()}
-    return (package / "native").is_dir() and package.parent.resolve() not in known
+    site_folders = {Path(folder).resolve() for folder in site.getsitepackages()}
+    return (package / "native").is_dir() and package.parent.resolve() not in site_folders
 
 
 def _end(status: int) -> None:

@@ -43,11 +43,11 @@ def gpu_back_command(context: CommandContext, pid: int | None, job: str | None) 
     if (pid is None) == (job is None):
         raise UsageError(what="name a job, or a process with --pid")
     store = context.store()
-    root = pid or store.running(job or "").root_pid
-    trail = audit.action(context.settings, "gpu-back", job=job, options={"pid": pid})
-    with trail, job_lock(store.lock_path(job), job) if job else nullcontext():
+    root_pid = pid or store.running(job or "").root_pid
+    audit_action = audit.action(context.settings, "gpu-back", job=job, options={"pid": pid})
+    with audit_action, job_lock(store.lock_path(job), job) if job else nullcontext():
         recover_dead_operations()
-        pids = gpu_rescue.restore_gpu_state(tree.find(root))
+        pids = gpu_rescue.restore_gpu_state(tree.find(root_pid))
     text = (
         f"running with their GPU memory: pid {', '.join(map(str, pids))}"
         if pids

@@ -138,7 +138,7 @@ def gpu_check_command(
         cycles=cycles,
     )
     report = run_check(options, render)
-    findings = [finding for own in report.findings.values() for finding in own]
+    findings = [finding for part_findings in report.findings.values() for finding in part_findings]
     code = exit_code(findings) if report.complete else ExitCode.ABORTED
     if not context.json:  # first, so that a page that can't be written does not cost the verdict
         print_parts(report.findings, PARTS)

@@ -33,8 +33,10 @@ def parse() -> GpuCheckOptions:
     status = "Exit status: 0 if no step failed, 2 for wrong options, else 1."
     parser = argparse.ArgumentParser(prog="gpu_check", description=_DESCRIPTION, epilog=status)
     add = parser.add_argument
-    name = time.strftime(ARCHIVE_NAME, time.gmtime())
-    add("--archive", type=Path, default=name, metavar="FILE", help="default: gpu-check-TIME.tar.gz")
+    default_archive = time.strftime(ARCHIVE_NAME, time.gmtime())
+    add(
+        "--archive", type=Path, default=default_archive, metavar="FILE", help="default: gpu-check-TIME.tar.gz"
+    )
     add(
         "--json",
         dest="copy",
@@ -83,9 +85,9 @@ def parse() -> GpuCheckOptions:
         help=f"how often the group keep takes one job; default: {CYCLES}",
     )
     options = parser.parse_args()
-    known = os.environ.get("CW_SNAPSHOT_CLUSTER")
-    if known:
-        options.cluster = options.cluster or Path(known).absolute()
+    default_cluster = os.environ.get("CW_SNAPSHOT_CLUSTER")
+    if default_cluster:
+        options.cluster = options.cluster or Path(default_cluster).absolute()
     if options.nodes and not (options.cluster and options.work):
         parser.error("--nodes needs --cluster, and --work with a folder that all nodes share")
     if min(options.limit, options.cycles) <= 0:

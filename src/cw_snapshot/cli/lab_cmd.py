@@ -23,7 +23,7 @@ from cw_snapshot.lab import fabric, host_names, labs, namespaces, network
 from cw_snapshot.lab.labs import Lab
 
 
-def _usual_lab() -> str:
+def _default_lab() -> str:
     """Return the default of --lab: the name of the lab whose cluster file is in CW_SNAPSHOT_CLUSTER, or else
     the name "lab".
     """
@@ -32,7 +32,7 @@ def _usual_lab() -> str:
 
 
 _lab_option = click.option(
-    "--lab", "name", default=_usual_lab, help="Lab name (default: from CW_SNAPSHOT_CLUSTER, or lab)."
+    "--lab", "name", default=_default_lab, help="Lab name (default: from CW_SNAPSHOT_CLUSTER, or lab)."
 )
 
 
@@ -81,8 +81,8 @@ def up_command(
     if leaves and click.get_current_context().get_parameter_source("nics") is ParameterSource.DEFAULT:
         nics = 1
     with callers_core_limit():  # agents pass it on to jobs
-        lab, made = labs.up(name, nodes, nics, etcd=etcd, leaves=leaves, spines=spines)
-    document = {**_describe(lab), "made": made}
+        lab, is_new = labs.up(name, nodes, nics, etcd=etcd, leaves=leaves, spines=spines)
+    document = {**_describe(lab), "made": is_new}
 
     def text() -> None:
         _print_nodes([document])
@@ -101,8 +101,8 @@ def status_command(context: CommandContext, name: str | None) -> None:
     cw-snapshot lab status
     """
     require_root()
-    found = [labs.find(name)] if name is not None else labs.list_labs()
-    documents = [document for lab in found if (document := _describe_if_there(lab)) is not None]
+    chosen_labs = [labs.find(name)] if name is not None else labs.list_labs()
+    documents = [document for lab in chosen_labs if (document := _describe_if_there(lab)) is not None]
     context.answer("lab-status", {"labs": documents}, lambda: _print_nodes(documents))
 
 
@@ -133,12 +133,12 @@ def exec_command(name: str, node: str, words: tuple[str, ...]) -> None:
     require_root()
     lab = labs.find(name)
     lab.require_power(node)
-    enter = host_names.node_command_prefix(lab.plan, lab.folder, lab.node(node))
+    prefix = host_names.node_command_prefix(lab.plan, lab.folder, lab.node(node))
     try:
         with callers_core_limit():
-            os.execvp(enter[0], [*enter, *words])
+            os.execvp(prefix[0], [*prefix, *words])
     except OSError as error:
-        raise UsageError(what=f"{enter[0]} can't be started: {error.strerror}") from error
+        raise UsageError(what=f"{prefix[0]} can't be started: {error.strerror}") from error
 
 
 @command("cut", ExitCode.NOT_FOUND)
@@ -164,9 +164,9 @@ def cut_command(context: CommandContext, name: str, silent: bool, node: str, nic
             fabric.degrade(lab.folder, direction, loss=1)
     else:
         network.cut(lab.plan, lab.node(node), nic, silent=silent)
-    how = network.LinkState.SILENT if silent else network.LinkState.CUT
-    document = {"lab": name, "node": node, "nic": nic, "link": how.value}
-    context.emit("lab-link", document, lambda: click.echo(f"{node} {nic}: {how}"))
+    link_state = network.LinkState.SILENT if silent else network.LinkState.CUT
+    document = {"lab": name, "node": node, "nic": nic, "link": link_state.value}
+    context.emit("lab-link", document, lambda: click.echo(f"{node} {nic}: {link_state}"))
 
 
 @command("reconnect", ExitCode.NOT_FOUND)
@@ -234,8 +234,8 @@ def degrade_command(
     lab = labs.find(name)
     link = fabric.find_link(lab.plan, source, target)
     if any(
-        one["cut"] and one["source"] == link.source and one["target"] == link.target
-        for one in fabric.faults(lab.folder)
+        fault["cut"] and fault["source"] == link.source and fault["target"] == link.target
+        for fault in fabric.faults(lab.folder)
     ):
         raise UsageError(what=f"that link is cut: run `cw-snapshot lab reconnect {source} {target}` first")
     fabric.degrade(lab.folder, link, loss or 0, queue or 0)
@@ -433,8 +433,8 @@ def _print_nodes(documents: list[dict[str, Any]]) -> None:
     for lab in (lab for lab in documents if lab["spines"]):
         leaves = groupby(lab["nodes"], key=lambda node: node["leaf"])
         rows_of_leaves = [
-            (lab["lab"], leaf, " ".join(node["node"] for node in own), " ".join(lab["spines"]))
-            for leaf, own in leaves
+            (lab["lab"], leaf, " ".join(node["node"] for node in leaf_nodes), " ".join(lab["spines"]))
+            for leaf, leaf_nodes in leaves
         ]
         click.echo()
         print_table(("LAB", "LEAF", "NODES", "SPINES"), rows_of_leaves)

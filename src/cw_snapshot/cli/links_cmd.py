@@ -88,10 +88,10 @@ def links_command(
         raise UsageError(what="name a job. To test links without one, use `cw-snapshot network test`")
     if sum((plugin or job is not None, profiler, test)) > 1:
         raise UsageError(what="give only one of JOB, --test, --plugin and --profiler")
-    other = "JOB" if test else "--test"
-    for name in _MODES[other]:
+    other_mode = "JOB" if test else "--test"
+    for name in _MODES[other_mode]:
         if click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE:
-            raise UsageError(what=f"--{name} goes only with {other if test else '`network test`'}")
+            raise UsageError(what=f"--{name} goes only with {other_mode if test else '`network test`'}")
     if test:
         return run_network_test(context, **test_options)
     if plugin or job is None:
@@ -108,35 +108,33 @@ def _show(context: CommandContext, job: str, watch: bool, last: float) -> None:
     probes = _probes_of(context, job, last)
     if not watch:
         _print_notes(silent, uses)
-        waited_for = _find_straggler(context, job, last, silent)
-        found = [use.to_json() for use in uses]
-        document = {"job": job, "links": found, "silent": silent, "waits_for": waited_for.to_json()}
+        straggler = _find_straggler(context, job, last, silent)
+        links = [use.to_json() for use in uses]
+        document = {"job": job, "links": links, "silent": silent, "waits_for": straggler.to_json()}
         reading = probes.fresh(timedelta())
         if reading.problem and context.json:
             note(reading.problem)
         # The delays are those of the whole cluster.
         network = reading.verdict and {k: v for k, v in reading.verdict.to_json().items() if k != "delays"}
-        context.answer(
-            "links", document | {"network": network}, lambda: _print(uses, {}, waited_for, reading)
-        )
+        context.answer("links", document | {"network": network}, lambda: _print(uses, {}, straggler, reading))
         return
     probes.follow(_PROBES_PERIOD)
-    asked = time.monotonic()
+    queried_at = time.monotonic()
     rates: Mapping[tuple[str, int, str], float] = {}
     while True:
-        waited_for = _find_straggler(context, job, last, silent)
+        straggler = _find_straggler(context, job, last, silent)
         click.clear()
         _print_notes(silent, uses)
-        _print(uses, rates, waited_for, probes.newest)
+        _print(uses, rates, straggler, probes.newest)
         sys.stdout.flush()
         if nobody_reads():
             return
         time.sleep(_PERIOD)
-        before = uses
-        since = asked
+        previous_uses = uses
+        previously_queried_at = queried_at
         uses, silent = _query_links(context, job)
-        asked = time.monotonic()
-        rates = nic_usage.rates(before, uses, asked - since)
+        queried_at = time.monotonic()
+        rates = nic_usage.rates(previous_uses, uses, queried_at - previously_queried_at)
 
 
 def _query_links(context: CommandContext, job: str) -> tuple[list[NicUse], list[str]]:
@@ -180,15 +178,15 @@ def _print_notes(silent: list[str], uses: list[NicUse]) -> None:
 def _print(
     uses: list[NicUse],
     rates: Mapping[tuple[str, int, str], float],
-    waited_for: Straggler,
+    straggler: Straggler,
     probes: LatestVerdict,
 ) -> None:
-    nics = []
-    rails = []
+    nic_rows = []
+    rail_rows = []
     for use in uses:
         rate = rates.get((use.node, use.pid, use.nic))
         event = f"{use.last_event}, {use.last_event_s} s ago" if use.last_event_s >= 0 else "-"
-        who = (use.node, "-" if use.rank is None else str(use.rank), str(use.pid), use.nic)
+        first_cells = (use.node, "-" if use.rank is None else str(use.rank), str(use.pid), use.nic)
         traffic = (
             size_text(use.sent),
             size_text(use.received),
@@ -196,16 +194,20 @@ def _print(
         )
         if use.transport != "rdma":
             lanes = f"{use.lanes_up}/{use.lanes}" + (" disabled" if use.state == "disabled" else "")
-            nics.append((*who, lanes, *traffic, f"{use.rtt_us / 1000:.2f} ms", str(use.failures), event))
+            nic_rows.append(
+                (*first_cells, lanes, *traffic, f"{use.rtt_us / 1000:.2f} ms", str(use.failures), event)
+            )
         elif use.lanes:  # a rank sees every rail of its node, and needs few
             away = f"{use.away}/{use.home}" if use.home else "-"
-            rails.append((*who, use.state, str(use.lanes_up), away, *traffic, str(use.switches), event))
-    if nics or not rails:
-        print_table(_HEADS, nics)
-    if rails:
-        print_table(_RAIL_HEADS, rails)
+            rail_rows.append(
+                (*first_cells, use.state, str(use.lanes_up), away, *traffic, str(use.switches), event)
+            )
+    if nic_rows or not rail_rows:
+        print_table(_HEADS, nic_rows)
+    if rail_rows:
+        print_table(_RAIL_HEADS, rail_rows)
     network = verdict_lines(probes.verdict) if probes.verdict else filter(None, [printable(probes.problem)])
-    click.echo("\n".join(["", *_pathless_lines(uses), *_straggler_lines(waited_for), *network]))
+    click.echo("\n".join(["", *_pathless_lines(uses), *_straggler_lines(straggler), *network]))
 
 
 def _pathless_lines(uses: list[NicUse]) -> list[str]:
@@ -223,15 +225,14 @@ def _pathless_lines(uses: list[NicUse]) -> list[str]:
     return [*lines, fix] if lines else []
 
 
-def _straggler_lines(waited_for: Straggler) -> list[str]:
+def _straggler_lines(straggler: Straggler) -> list[str]:
     who = {
-        "rank": f"rank {waited_for.rank}"
-        + ("" if waited_for.node == LOCAL_NODE else f" on {waited_for.node}"),
-        "node": f"node {waited_for.node}",
-        "link": f"link {waited_for.link}",
+        "rank": f"rank {straggler.rank}" + ("" if straggler.node == LOCAL_NODE else f" on {straggler.node}"),
+        "node": f"node {straggler.node}",
+        "link": f"link {straggler.link}",
         "none": "nobody",
         "unknown": "unknown",
-    }[waited_for.kind]
+    }[straggler.kind]
     return [
-        printable(line) for line in (f"the job waits for: {who}", *(f"  {e}" for e in waited_for.evidence))
+        printable(line) for line in (f"the job waits for: {who}", *(f"  {e}" for e in straggler.evidence))
     ]

@@ -33,8 +33,8 @@ def describe(commit: Commit, *, pinned: bool, marked: bool) -> dict[str, Any]:
         "marked": marked,
         "incarnation": commit.incarnation,
         "created": commit.created.isoformat(timespec="seconds"),
-        "nodes": [n.node for n in commit.nodes],
-        "summary": {k: v for k, v in commit.summary.items() if k not in ("job", "outlines")},
+        "nodes": [tree.node for tree in commit.nodes],
+        "summary": {key: value for key, value in commit.summary.items() if key not in ("job", "outlines")},
     }
     if kind is EntryKind.SNAPSHOT:
         return document
@@ -42,7 +42,7 @@ def describe(commit: Commit, *, pinned: bool, marked: bool) -> dict[str, Any]:
 
 
 def _marks(**marks: bool) -> str:
-    return ", ".join(word for word, true in marks.items() if true) or "-"
+    return ", ".join(word for word, is_set in marks.items() if is_set) or "-"
 
 
 def _tensor_row(commit: Commit, *, pinned: bool, marked: bool) -> tuple[str, ...]:
@@ -77,9 +77,9 @@ def _take_cells(commit: Commit) -> tuple[str, str, str, str]:
 
     summary = summary_of(commit)
     try:
-        taken = summary.get("take", {})
-        pages = taken.get("pages", {})
-        pause = taken.get("pause_seconds")
+        take = summary.get("take", {})
+        pages = take.get("pages", {})
+        pause = take.get("pause_seconds")
         return (
             str(summary.get("processes", "?")),
             size_text(pages.get("seen_bytes", 0)),
@@ -127,11 +127,15 @@ def list_command(context: CommandContext, job: str | None) -> int:
     def text() -> None:
         rows = []
         tensor_rows = []
-        for c in commits:
-            if kind_of(c) is EntryKind.SNAPSHOT:
-                rows.append(_row(c, pinned=c.ref in pinned, marked=c.ref in bad, draft=c in drafts))
+        for commit in commits:
+            if kind_of(commit) is EntryKind.SNAPSHOT:
+                rows.append(
+                    _row(
+                        commit, pinned=commit.ref in pinned, marked=commit.ref in bad, draft=commit in drafts
+                    )
+                )
             else:
-                tensor_rows.append(_tensor_row(c, pinned=c.ref in pinned, marked=c.ref in bad))
+                tensor_rows.append(_tensor_row(commit, pinned=commit.ref in pinned, marked=commit.ref in bad))
         if rows or not tensor_rows:
             print_table(_HEADS, rows)
         if rows and tensor_rows:
@@ -141,10 +145,14 @@ def list_command(context: CommandContext, job: str | None) -> int:
 
     document = {
         "snapshots": [
-            describe(c, pinned=c.ref in pinned, marked=c.ref in bad) for c in commits if c not in drafts
+            describe(commit, pinned=commit.ref in pinned, marked=commit.ref in bad)
+            for commit in commits
+            if commit not in drafts
         ],
-        "recoverable": [describe(c, pinned=False, marked=False) for c in commits if c in drafts],
-        "damaged": [e.message for e in damaged],
+        "recoverable": [
+            describe(commit, pinned=False, marked=False) for commit in commits if commit in drafts
+        ],
+        "damaged": [error.message for error in damaged],
         "notes": notes,
     }
     context.answer("list", document, text)

@@ -46,8 +46,8 @@ def logs_command(
     """
     if following and context.json:
         raise UsageError(what="--json is one document, and --follow has no end; give one of them")
-    with find_job(job, context.job_environment()).log_readers(nodes) as reads:
-        _print(context, job, reads, following=following, tail=tail)
+    with find_job(job, context.job_environment()).log_readers(nodes) as readers:
+        _print(context, job, readers, following=following, tail=tail)
 
 
 def follow_output(context: CommandContext, job: str, begin: int | None) -> None:
@@ -59,57 +59,57 @@ def follow_output(context: CommandContext, job: str, begin: int | None) -> None:
     def from_begin(read: ReadLog) -> ReadLog:
         return lambda offset, tail: read(max(offset, begin or 0), tail)
 
-    with find_job(job, context.job_environment()).log_readers() as reads:
-        reads = {name: from_begin(read) for name, read in reads.items()}
-        _print(context, job, reads, following=True, tail=0 if begin is None else None)
+    with find_job(job, context.job_environment()).log_readers() as readers:
+        readers = {name: from_begin(read) for name, read in readers.items()}
+        _print(context, job, readers, following=True, tail=0 if begin is None else None)
 
 
 def _print(
-    context: CommandContext, job: str, reads: Mapping[str, ReadLog], *, following: bool, tail: int | None
+    context: CommandContext, job: str, readers: Mapping[str, ReadLog], *, following: bool, tail: int | None
 ) -> None:
     if context.json:
-        _emit(job, reads, tail)
+        _print_json(job, readers, tail)
         return
-    prefixer = LinePrefixer(reads) if len(reads) > 1 else None
+    prefixer = LinePrefixer(readers) if len(readers) > 1 else None
 
     def write(name: str, data: bytes) -> None:
         sys.stdout.buffer.write(prefixer.lines(name, data) if prefixer else data)
 
-    failed: list[CwError] = []
+    errors: list[CwError] = []
     if following:
-        for name, data in follow(reads, tail, _POLL, note):
+        for name, data in follow(readers, tail, _POLL, note):
             write(name, data)
             sys.stdout.buffer.flush()
             if nobody_reads():
                 return
     else:
-        for name, read in reads.items():
+        for name, read in readers.items():
             try:
                 for block in read_to_present_end(read, tail):
                     write(name, block.data)
                     if nobody_reads():
                         return
             except CwError as error:
-                failed.append(error)
+                errors.append(error)
     if prefixer:
         sys.stdout.buffer.write(prefixer.end())
-    if failed:
+    if errors:
         sys.stdout.buffer.flush()
-        failed[0].evidence += [error.message for error in failed[1:]]
-        raise failed[0]
+        errors[0].evidence += [error.message for error in errors[1:]]
+        raise errors[0]
 
 
-def _emit(job: str, reads: Mapping[str, ReadLog], tail: int | None) -> None:
+def _print_json(job: str, readers: Mapping[str, ReadLog], tail: int | None) -> None:
     """Print a job's logs as the JSON document of `logs --json`, block by block: a log may be larger than our
     memory.
     """
-    paths = {name: read(0, 0).path for name, read in reads.items()}  # an error now is the only document
+    paths = {name: read(0, 0).path for name, read in readers.items()}  # an error now is the only document
     write = sys.stdout.write
     begun = False
     write(f'{{"schema": "cw-snapshot/logs/1", "job": {json.dumps(job)}, ')
-    write("" if "" in reads else '"trees": [')
+    write("" if "" in readers else '"trees": [')
     try:
-        for name, read in reads.items():
+        for name, read in readers.items():
             write(f'{"}, " if begun else ""}{{"node": {json.dumps(name)}, ' if name else "")
             begun = True
             write(f'"path": {json.dumps(paths[name])}, "output": "')
@@ -128,4 +128,4 @@ def _emit(job: str, reads: Mapping[str, ReadLog], tail: int | None) -> None:
             output.as_json = False  # no second document
         raise
     finally:
-        write("}\n" if "" in reads else "}]}\n")
+        write("}\n" if "" in readers else "}]}\n")

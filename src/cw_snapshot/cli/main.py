@@ -84,8 +84,8 @@ class CommandInterruptedError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-def _print_version(ctx: click.Context, _: click.Parameter, given: bool) -> None:
-    if given:
+def _print_version(ctx: click.Context, _: click.Parameter, requested: bool) -> None:
+    if requested:
         from cw_snapshot.cli.base.version import version_lines
 
         click.echo("\n".join(version_lines()))  # one write: `| head -1` must not break the pipe
@@ -140,44 +140,44 @@ def run(receive: Callable[[object], None] | None = None) -> int:
     :param receive: is called with the command's result or its error, for the Python API.
     """
     raise_descriptor_limit()
-    given = arguments()
+    words = arguments()
     output = make_streams_safe()
     set_up_logging("command", "warning")  # until the settings are read
     output.wanted = receive is not None
-    status = _status(given, output)
+    status = _status(words, output)
     if receive:
         receive(output.result)
-    loss = output.end()
-    if loss is None:
+    write_error = output.end()
+    if write_error is None:
         return status
     if status == ExitCode.OK and not output.reports:
-        return report_error(OutputLostError(why=loss.strerror), as_json=False)
-    lost = (
+        return report_error(OutputLostError(why=write_error.strerror), as_json=False)
+    consequence = (
         "the command has done its work; only its output was lost"
         if status == ExitCode.OK
         else "the output was lost"
     )
-    note(f"cw-snapshot: {lost}: {loss.strerror}")
+    note(f"cw-snapshot: {consequence}: {write_error.strerror}")
     return status
 
 
-def _status(given: list[str], output: CommandOutput) -> int:
+def _status(words: list[str], output: CommandOutput) -> int:
     def fail(error: CwError) -> int:
         output.result = error
-        return report_error(error, as_json=_as_json(given, output))
+        return report_error(error, as_json=_as_json(words, output))
 
     try:
-        if given[:1] == ["__complete"]:
+        if words[:1] == ["__complete"]:
             from cw_snapshot.cli.manual.completion import complete
 
-            click.echo("\n".join(complete(main, given[1:])))
+            click.echo("\n".join(complete(main, words[1:])))
             return int(ExitCode.OK)
-        outcome = main.main(given, prog_name="cw-snapshot", standalone_mode=False, obj=output)
+        outcome = main.main(words, prog_name="cw-snapshot", standalone_mode=False, obj=output)
         return int(outcome) if isinstance(outcome, int) else int(ExitCode.OK)
-    except click.exceptions.Exit as ended:
-        return ended.exit_code
+    except click.exceptions.Exit as early_exit:
+        return early_exit.exit_code
     except click.ClickException as error:
-        if _as_json(given, output):
+        if _as_json(words, output):
             return fail(UsageError(what=error.format_message()))
         error.show()
         return int(ExitCode.USAGE)
@@ -196,5 +196,5 @@ def _status(given: list[str], output: CommandOutput) -> int:
         return fail(unexpected(error))
 
 
-def _as_json(given: list[str], output: CommandOutput) -> bool:
-    return wants_json(given) if output.as_json is None else output.as_json
+def _as_json(words: list[str], output: CommandOutput) -> bool:
+    return wants_json(words) if output.as_json is None else output.as_json

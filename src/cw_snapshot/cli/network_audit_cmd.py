@@ -60,36 +60,38 @@ def audit_command(
     \b
     cw-snapshot network audit --nics eth --output audit.html
     """
-    began = time.monotonic()
+    started_at = time.monotonic()
     from cw_snapshot.cli.doctor_cmd import exit_code
     from cw_snapshot.cli.status_page.audit_page import render
     from cw_snapshot.cli.status_page_cmd import page_file
     from cw_snapshot.coordinator.admin.status.report_bundle import write_private
     from cw_snapshot.coordinator.diagnostics.fabric.audit import NetworkAuditor
 
-    everybody = list(context.cluster().nodes)
-    chosen = nodes or everybody
-    if len(chosen) < 2:
+    cluster_nodes = list(context.cluster().nodes)
+    chosen_nodes = nodes or cluster_nodes
+    if len(chosen_nodes) < 2:
         raise UsageError(what="an audit needs at least two nodes; `cw-snapshot doctor` checks a single node")
     page = page_file(output, "cw-snapshot-audit.html", force=force)
     with interruptible():
-        found = NetworkAuditor(context.settings, chosen, nics, choose_dscp(dscp), began, within, note).run()
-    code = exit_code(found.all_findings)
+        audit = NetworkAuditor(
+            context.settings, chosen_nodes, nics, choose_dscp(dscp), started_at, within, note
+        ).run()
+    code = exit_code(audit.all_findings)
     if not context.json:  # first, so that a page that can't be written does not cost the report
-        _print(found)
+        _print(audit)
     if page:
-        write_private(render(found), page, force=force)
+        write_private(render(audit), page, force=force)
         note(f"the page is {page}; only root can read it")
-    document = found.to_json() | {"page": page and str(page), "exit_code": int(code)}
+    document = audit.to_json() | {"page": page and str(page), "exit_code": int(code)}
     context.emit("network-audit", document, lambda: None)
     return int(code)
 
 
-def _print(found: NetworkAudit) -> None:
+def _print(audit: NetworkAudit) -> None:
     from cw_snapshot.cli.doctor_cmd import print_parts
     from cw_snapshot.cli.status_page.audit_page import TITLES, headline
 
-    print_parts(found.findings, TITLES)
+    print_parts(audit.findings, TITLES)
     click.echo(
-        f"{headline(found)}: {len(found.nodes):,} nodes, {len(found.nics):,} NICs, {found.seconds:.0f} s"
+        f"{headline(audit)}: {len(audit.nodes):,} nodes, {len(audit.nics):,} NICs, {audit.seconds:.0f} s"
     )

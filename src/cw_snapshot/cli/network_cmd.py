@@ -130,12 +130,12 @@ def run_network_test(
 
 
 def _print(report: LinkTestReport) -> None:
-    found = report.comparison
+    comparison = report.comparison
     rows = []
-    for name, paths in found.paths.items():
-        counts = len(found.networks[name]), len(paths), len(found.bad.intersection(paths))
-        lowest = min(found.results[path].rate for path in paths)
-        rows.append((name, *map(str, counts), rate_text(found.usual[name]), rate_text(lowest)))
+    for name, paths in comparison.paths.items():
+        counts = len(comparison.networks[name]), len(paths), len(comparison.bad.intersection(paths))
+        lowest = min(comparison.results[path].rate for path in paths)
+        rows.append((name, *map(str, counts), rate_text(comparison.usual[name]), rate_text(lowest)))
     print_table(("NETWORK", "NICS", "PATHS", "BAD", "USUAL", "LOWEST"), rows)
     for fault in report.faults[:_MAX_FAULTS_SHOWN]:
         nics = truncate(", ".join(fault.nics), 200)

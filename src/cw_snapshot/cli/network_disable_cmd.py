@@ -71,19 +71,21 @@ def disable_command(context: CommandContext, node: str | None, within: float, ni
     \b
     cw-snapshot network disable mlx5_0 --node n1
     """
-    with _asking(context, "nic-disable", node, nic) as ask:
-        found = ask(True)
+    with _nic_control(context, "nic-disable", node, nic) as set_disabled:
+        nic_use = set_disabled(True)
         deadline = time.monotonic() + within
-        while found["users"]:
+        while nic_use["users"]:
             time.sleep(_POLL_SECONDS)
-            before = found["users"]
-            found = ask(None)
-            settled = before == found["users"] and all(one["cause"].startswith("other") for one in before)
+            previous_users = nic_use["users"]
+            nic_use = set_disabled(None)
+            settled = previous_users == nic_use["users"] and all(
+                one["cause"].startswith("other") for one in previous_users
+            )
             if settled or time.monotonic() > deadline:
                 break
-    users = found["users"]
+    users = nic_use["users"]
     state = "disabled, but STILL IN USE:" if users else "disabled, and no job uses it"
-    _emit(context, "network-disable", node, found, [state, *map(_user_line, users)])
+    _emit(context, "network-disable", node, nic_use, [state, *map(_user_line, users)])
     if users:
         note(
             "the NIC stays disabled until `cw-snapshot network enable "
@@ -102,13 +104,13 @@ def enable_command(context: CommandContext, node: str | None, nic: str) -> None:
     \b
     cw-snapshot network enable mlx5_0 --node n1
     """
-    with _asking(context, "nic-enable", node, nic) as ask:
-        found = ask(False)
-    _emit(context, "network-enable", node, found, ["enabled"])
+    with _nic_control(context, "nic-enable", node, nic) as set_disabled:
+        nic_use = set_disabled(False)
+    _emit(context, "network-enable", node, nic_use, ["enabled"])
 
 
 @contextmanager
-def _asking(
+def _nic_control(
     context: CommandContext, action: str, node: str | None, nic: str
 ) -> Iterator[Callable[[bool | None], NicUseAnswer]]:
     """Yield a function that disables or enables the NIC, or with None only looks at it."""
@@ -136,12 +138,14 @@ def _user_line(user: NicUserJson) -> str:
 
 
 def _emit(
-    context: CommandContext, schema: str, node: str | None, found: NicUseAnswer, lines: list[str]
+    context: CommandContext, schema: str, node: str | None, nic_use: NicUseAnswer, lines: list[str]
 ) -> None:
-    first, *more = found["names"]
-    nic = first + (f" ({', '.join(more)})" if more else "") + (f" of {node}" if node else "")
+    main_name, *other_names = nic_use["names"]
+    nic = (
+        main_name + (f" ({', '.join(other_names)})" if other_names else "") + (f" of {node}" if node else "")
+    )
     lines[0] = f"{nic} is {lines[0]}"
-    others = [name for name in found["disabled"] if name not in found["names"]]
+    others = [name for name in nic_use["disabled"] if name not in nic_use["names"]]
     if others:
         lines.append(f"other disabled NICs on that node: {', '.join(others)}")
-    context.emit(schema, {"node": node, **found}, lambda: click.echo("\n".join(map(printable, lines))))
+    context.emit(schema, {"node": node, **nic_use}, lambda: click.echo("\n".join(map(printable, lines))))

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 NICS = "^docker,virbr"
 _SHORTEST = 3
 _LONGEST = 3600
-_SHOWN = 5
+_MAX_SHOWN = 5
 _MEANINGS = {
     ExitCode.OK: "the network is clear",
     ExitCode.REFUSED: "the nodes have no NICs that could probe each other",
@@ -95,20 +95,20 @@ def probe_command(
     from cw_snapshot.coordinator.diagnostics.fabric import run
 
     source = click.get_current_context().get_parameter_source
-    given = {
+    typed_options = {
         name
         for name in ("nodes", "nics", "seconds", "dscp", "always")
         if source(name) is ParameterSource.COMMANDLINE
     }
-    if (off and given) or (always and "seconds" in given):
+    if (off and typed_options) or (always and "seconds" in typed_options):
         raise UsageError(
             what="--off takes no other option" if off else "--always has no end: leave out --for"
         )
     if not _SHORTEST <= seconds <= _LONGEST:
         raise UsageError(what=f"--for must be {_SHORTEST}s to 1h; to probe for longer, give --always")
-    everybody = list(context.cluster().nodes)
+    cluster_nodes = list(context.cluster().nodes)
     if off:
-        errors = run.turn_off(context.settings, everybody)
+        errors = run.turn_off(context.settings, cluster_nodes)
         for error in errors.values():
             note(f"warning: a node may still be probing. {error.message}")
         document = {"always": False, "left_out": {node: error.message for node, error in errors.items()}}
@@ -118,28 +118,28 @@ def probe_command(
             lambda: click.echo("probing is off" + " on the other nodes" * bool(errors)),
         )
         return int(ExitCode.ABORTED if errors else ExitCode.OK)
-    chosen = list(dict.fromkeys(nodes or everybody))
-    if len(chosen) < 2:
+    chosen_nodes = list(dict.fromkeys(nodes or cluster_nodes))
+    if len(chosen_nodes) < 2:
         raise UsageError(what="probes need at least two nodes: give --nodes A,B")
     if always:
-        started, left_out = run.turn_on(context.settings, chosen, nics, choose_dscp(dscp))
+        started, left_out = run.turn_on(context.settings, chosen_nodes, nics, choose_dscp(dscp))
         for name, why in left_out.items():
             note(f"warning: {name} is left out: {why}")
         document = {"always": True, "left_out": left_out}
         context.emit("network-probe-always", document, lambda: click.echo(f"{started}, from now on"))
         return int(ExitCode.WARNINGS if left_out else ExitCode.OK)
 
-    def tell(line: str) -> None:
+    def announce(line: str) -> None:
         note(f"{line}, for {seconds:g} s")
 
     with (
         interruptible(),
-        run.probing(context.settings, chosen, nics, choose_dscp(dscp), seconds, tell) as probes,
+        run.probing(context.settings, chosen_nodes, nics, choose_dscp(dscp), seconds, announce) as probes,
     ):
         for text in merge_lines(probes.notes):
             note(f"warning: {text}")
         time.sleep(seconds)
-        verdict = probes.verdict(required=chosen)
+        verdict = probes.verdict(required=chosen_nodes)
     lines = [*delay_lines(verdict), *verdict_lines(verdict)]
     context.emit("network-probe", verdict.to_json(), lambda: click.echo("\n".join(lines)))
     return int(verdict.exit_code)
@@ -165,7 +165,7 @@ def verdict_lines(verdict: NetworkVerdict) -> list[str]:
     ]
     lines += [
         f"left out: {name}: {why}"
-        for name, why in list(verdict.silent.items())[:_SHOWN]
+        for name, why in list(verdict.silent.items())[:_MAX_SHOWN]
         if all(doubt.left_out != name for doubt in verdict.doubts)
     ]
     if verdict.not_probed:
@@ -190,4 +190,4 @@ def verdict_lines(verdict: NetworkVerdict) -> list[str]:
 
 
 def _listed(links: list[FabricLink]) -> str:
-    return ", ".join(link.with_port for link in links[:_SHOWN]) + ", …" * (len(links) > _SHOWN)
+    return ", ".join(link.with_port for link in links[:_MAX_SHOWN]) + ", …" * (len(links) > _MAX_SHOWN)

@@ -36,4 +36,4 @@ def pin_command(context: CommandContext, snapshots: tuple[str, ...]) -> None:
         with audit.on_repository(context.settings, "pin", repository, ref):
             pin(repository, ref)
     names = [f"{ref.job}/{ref.snapshot}" for ref in refs]
-    context.emit("pin", {"pinned": names}, lambda: click.echo("\n".join(f"pinned {n}" for n in names)))
+    context.emit("pin", {"pinned": names}, lambda: click.echo("\n".join(f"pinned {name}" for name in names)))

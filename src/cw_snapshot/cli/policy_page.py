@@ -40,13 +40,13 @@ from cw_snapshot.errors import UsageError
 
 CLIENT_TIME = timedelta(seconds=30)
 """The time in which a client must send its request, and then again the time to read the answer."""
-_RESTART = 1.0
+_RESTART_SECONDS = 1.0
 """Seconds before a server that has died is started again."""
-_FRESH = 10.0
+_MIN_CACHE_SECONDS = 10.0
 """The minimum time for which a rendered status page is served again instead of being rendered anew, in
 seconds.
 """
-_REST = 4
+_CACHE_FACTOR = 4
 """A rendered status page is reused for at least this multiple of the time that it took to render, which
 bounds the time spent on rendering.
 """
@@ -60,9 +60,9 @@ def _listen(what: str, address: str) -> tuple[socket.socket, str]:
     try:
         families = {found[0] for found in socket.getaddrinfo(host, None)}
         family = socket.AF_INET if socket.AF_INET in families else socket.AF_INET6
-        both = host == "::" and what == "metrics"  # Prometheus may come by IPv4
+        dual_stack = host == "::" and what == "metrics"  # Prometheus may come by IPv4
         return socket.create_server(
-            (host, int(port)), family=family, backlog=socket.SOMAXCONN, dualstack_ipv6=both
+            (host, int(port)), family=family, backlog=socket.SOMAXCONN, dualstack_ipv6=dual_stack
         ), host
     except (ValueError, OverflowError, OSError) as error:
         raise UsageError(what=f"{what} can't be served at {address!r}: {error}") from error
@@ -84,7 +84,7 @@ class PageServer:
         self._environment = os.environ | ({"CW_SNAPSHOT_CONFIG": str(config.absolute())} if config else {})
         self._newest: dict[str, str] = {}
         """The newest JSON line of settings and of metrics, which a restarted server gets again."""
-        self._news = threading.Event()
+        self._changed = threading.Event()
         self._lock = threading.Lock()
         self._closed = False
         self._process = self._start()
@@ -103,23 +103,23 @@ class PageServer:
         which renders the status page with them from now on. Never blocks or raises.
         """
         self._newest["settings"] = json.dumps(settings.to_environment())
-        self._news.set()
+        self._changed.set()
 
     def publish(self, families: Iterable[Metric]) -> None:
         """Send the policy runner's newest Prometheus metrics to the HTTP server, which serves them from now
         on. Never blocks.
         """
         if self._metrics:
-            rows = [(one.name, one.documentation, one.type, one.samples) for one in families]
+            rows = [(family.name, family.documentation, family.type, family.samples) for family in families]
             self._newest["metrics"] = json.dumps(rows)
-        self._news.set()  # a write also finds out whether the server lives
+        self._changed.set()  # a write also finds out whether the server lives
 
     def close(self) -> None:
         """Kill the server, with any command that is rendering a page for it."""
         with self._lock:
             self._closed = True
             self._kill()
-        self._news.set()
+        self._changed.set()
         for listener in filter(None, (self._page, self._metrics)):
             listener.close()
 
@@ -147,11 +147,11 @@ class PageServer:
             assert self._process.stdin is not None
             with suppress(OSError, ValueError), self._process.stdin as pipe:
                 while not self._closed:
-                    self._news.clear()
+                    self._changed.clear()
                     pipe.write("".join(f"{line}\n" for line in [*self._newest.values()]).encode())
                     pipe.flush()
-                    self._news.wait()
-            time.sleep(_RESTART)
+                    self._changed.wait()
+            time.sleep(_RESTART_SECONDS)
             with self._lock, suppress(OSError):
                 self._kill()
                 if not self._closed:
@@ -168,7 +168,7 @@ class _PageCache:
         self.settings = settings
         self._lock = threading.Lock()
         self._page: bytes | None = None
-        self._until = 0.0
+        self._valid_until = 0.0
         self.policy = "default-src 'none'"
         """The value of the Content-Security-Policy header. It is taken from the rendered page, because an
         upgrade of cw-snapshot changes the hashes of its script and style while this server runs.
@@ -177,26 +177,28 @@ class _PageCache:
     def get(self) -> bytes | None:
         """Return the gzipped page, or None if it can't be rendered."""
         with self._lock:
-            begun = time.monotonic()
-            if begun >= self._until:
+            started_at = time.monotonic()
+            if started_at >= self._valid_until:
                 self._page = self._make()
                 now = time.monotonic()
-                self._until = now + max(_FRESH, _REST * (now - begun))
+                self._valid_until = now + max(_MIN_CACHE_SECONDS, _CACHE_FACTOR * (now - started_at))
             return self._page
 
     def _make(self) -> bytes | None:
         try:
-            done = subprocess.run(
+            process = subprocess.run(
                 [*CLI_ARGV, "report", "--html", "--output", "-"],
                 env=os.environ | json.loads(self.settings),
                 input=b"",
                 capture_output=True,
                 timeout=_LONGEST,
             )
-            if done.returncode == 0 and (policy := re.search(rb'Policy" content="([^"]+)', done.stdout)):
+            if process.returncode == 0 and (
+                policy := re.search(rb'Policy" content="([^"]+)', process.stdout)
+            ):
                 self.policy = html.unescape(policy[1].decode())
-                return gzip.compress(done.stdout, 3)
-            why = done.stderr.decode(errors="replace").strip() or f"exit status {done.returncode}"
+                return gzip.compress(process.stdout, 3)
+            why = process.stderr.decode(errors="replace").strip() or f"exit status {process.returncode}"
         except (OSError, subprocess.TimeoutExpired) as error:
             why = str(error)
         print(f"the page can't be made: {why}", file=sys.stderr)
@@ -213,9 +215,9 @@ class _HttpHandler(BaseHTTPRequestHandler):
         """Answer HTTP requests in the background, on a listening socket that this process has inherited."""
         unused: Any = None
 
-        def answer(link: socket.socket) -> None:
+        def answer(connection: socket.socket) -> None:
             with suppress(ValueError):
-                cls(link, unused, unused)
+                cls(connection, unused, unused)
 
         cls.acceptor = Acceptor(socket.socket(fileno=fd), answer, CLIENT_TIME)
         cls.acceptor.start()
@@ -302,12 +304,12 @@ def main(page: str, host: str, metrics: str = "-1") -> None:
     set_up_logging("page-server")
     os.nice(10)
     _PageHttpHandler.names = {"localhost", host.lower(), platform.node().lower()}
-    _MetricsHttpHandler.registry.register(families := _MetricsCollector())
+    _MetricsHttpHandler.registry.register(collector := _MetricsCollector())
     if metrics != "-1":
         _MetricsHttpHandler.serve(int(metrics))
     for line in sys.stdin:
         if line.startswith("["):
-            families.line = line
+            collector.line = line
         elif line != (before := _PageHttpHandler.pages.settings):
             _PageHttpHandler.pages = _PageCache(line)
             if not before and page != "-1":

@@ -93,56 +93,63 @@ def run_command(
     settings = context.settings
     _try_store(settings_of(read_policy(file, obeyed=True), settings))
     fabric = FabricMonitor(partial(read_verdict, settings), note)
-    shared = HealingContext(HealingStateStore(settings.state_dir, boot_id()), note, fabric=fabric)
+    healing = HealingContext(HealingStateStore(settings.state_dir, boot_id()), note, fabric=fabric)
     election = Election(settings, note)
     takes = RecoverableTakes(settings.state_dir)
-    healer = Healer(settings, shared, election)
-    fleet = SlurmFleet(election, _log_event)
+    healer = Healer(settings, healing, election)
+    slurm_fleet = SlurmFleet(election, _log_event)
     api = kubernetes_api(settings)
-    pods = KubernetesFleet(api, settings, lambda: election.leads, _log_event) if api else None
-    node_metrics = _node_metrics(settings, lambda: election.leads, fleet) if metrics or metrics_file else list
-    numbers = PolicyMetrics(
+    kubernetes_fleet = KubernetesFleet(api, settings, lambda: election.leads, _log_event) if api else None
+    node_metrics = (
+        _node_metrics(settings, lambda: election.leads, slurm_fleet) if metrics or metrics_file else list
+    )
+    policy_metrics = PolicyMetrics(
         metrics_file,
-        shared.supervisors.values(),
+        healing.supervisors.values(),
         takes.newest,
         _expiries(settings) if metrics or metrics_file else dict,
         election,
         fabric,
-        lambda: [*node_metrics(), *fleet_families(combined(fleet.view(), pods.view() if pods else None))],
+        lambda: [
+            *node_metrics(),
+            *fleet_families(
+                combined(slurm_fleet.view(), kubernetes_fleet.view() if kubernetes_fleet else None)
+            ),
+        ],
     )
     server: PageServer | None = None
 
-    def work_for(document: PolicyDocument) -> CommandTaskExecutor:
-        current = settings_of(document, settings)
+    def apply_policy(document: PolicyDocument) -> CommandTaskExecutor:
+        policy_settings = settings_of(document, settings)
         if server is not None:
-            server.show(current)
-        work = CommandTaskExecutor(current, context.config, _log_event)
-        fleet.set_policy(document, current, work)
-        if pods:
-            pods.settings = current
-        healer.set_policy(document, work)
-        election.set_policy(document, current.repository)
-        return work
+            server.show(policy_settings)
+        executor = CommandTaskExecutor(policy_settings, context.config, _log_event)
+        slurm_fleet.set_policy(document, policy_settings, executor)
+        if kubernetes_fleet:
+            kubernetes_fleet.settings = policy_settings
+        healer.set_policy(document, executor)
+        election.set_policy(document, policy_settings.repository)
+        return executor
 
     deps = RunnerDeps(
         find_jobs=partial(
             running_jobs,
             settings,
-            ends=fleet,
+            ends=slurm_fleet,
             pods=PodTracker(),
             takes=takes,
-            over=shared.over,
+            over=healing.over,
             seen_running=healer.sees_running,
             seen_findings=healer.seen_findings,
             leads=lambda: election.leads,
         ),
-        executor=work_for,
+        executor=apply_policy,
         state_store=StateStore(settings.state_dir, boot_id()),
         log=_log_event,
-        metrics=numbers.update,
+        metrics=policy_metrics.update,
         healer=healer,
         election=election,
-        fleets=[fleet, pods] if pods else [fleet],
+        fleets=[slurm_fleet, kubernetes_fleet] if kubernetes_fleet else [slurm_fleet],
         background_cpu=fabric.cpu_seconds,
     )
 
@@ -154,7 +161,7 @@ def run_command(
         expire_in_background(settings)
         if metrics is not None or page is not None:
             server = stack.enter_context(closing(PageServer(page, metrics, context.config)))
-            numbers.publish = server.publish
+            policy_metrics.publish = server.publish
             for line in server.addresses():
                 note(line)
         if settings.cluster and (metrics or metrics_file):

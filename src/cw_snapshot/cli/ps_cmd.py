@@ -42,7 +42,7 @@ def _processes(view: JobView) -> str:
 
 
 @dataclass(slots=True)
-class _Asked:
+class _JobAnswers:
     """What the nodes have said of one job."""
 
     job: ClusterJob
@@ -71,53 +71,61 @@ def _cluster_for(context: CommandContext, jobs: list[ClusterJob]) -> Cluster:
 
 
 def _ask_all(
-    context: CommandContext, jobs: ClusterJobStore, known: list[ClusterJob], listed: set[str]
-) -> tuple[dict[str, _Asked], Cluster | None]:
+    context: CommandContext, store: ClusterJobStore, records: list[ClusterJob], listed: set[str]
+) -> tuple[dict[str, _JobAnswers], Cluster | None]:
     """Ask the nodes of all jobs together. Return their answers by job, and the cluster if it was usable.
 
     :param listed: the ids of the jobs that are still listed as running.
     """
-    if not known:  # gRPC is slow to import
+    if not records:  # gRPC is slow to import
         return {}, None
     from cw_snapshot.coordinator.cluster.connections.reachability import for_each_job
 
     try:
-        cluster = _cluster_for(context, known)
+        cluster = _cluster_for(context, records)
     except CwError as error:
-        return {job.id: _unasked(job, error) for job in known}, None
-    return for_each_job(known, lambda job: _ask(cluster, jobs, job, listed)), cluster
+        return {job.id: _without_answers(job, error) for job in records}, None
+    return for_each_job(records, lambda job: _ask(cluster, store, job, listed)), cluster
 
 
-def _unasked(job: ClusterJob, error: CwError) -> _Asked:
-    return _Asked(job, "ended") if job.stopped else _Asked(job, "unknown", errors={str(error)})
+def _without_answers(job: ClusterJob, error: CwError) -> _JobAnswers:
+    return _JobAnswers(job, "ended") if job.stopped else _JobAnswers(job, "unknown", errors={str(error)})
 
 
-def _ask(cluster: Cluster, jobs: ClusterJobStore, job: ClusterJob, listed: set[str]) -> _Asked:
+def _ask(cluster: Cluster, store: ClusterJobStore, job: ClusterJob, listed: set[str]) -> _JobAnswers:
     from cw_snapshot.coordinator.cluster.jobs import current_tree_states, findings_of, note_if_ended
     from cw_snapshot.coordinator.cluster.loss.node_survey import listed_state, survey_of_answers
 
     try:
-        now, trees = current_tree_states(jobs, job, cluster)
+        current_job, trees = current_tree_states(store, job, cluster)
         if job.id in listed:
-            note_if_ended(jobs, now, trees, cluster)
+            note_if_ended(store, current_job, trees, cluster)
     except CwError as error:
-        return _unasked(job, error)
+        return _without_answers(job, error)
     errors = {str(answer) for answer in trees.values() if isinstance(answer, CwError)}
-    return _Asked(now, listed_state(survey_of_answers(now, trees)), trees, errors, findings_of(now, trees))
+    return _JobAnswers(
+        current_job,
+        listed_state(survey_of_answers(current_job, trees)),
+        trees,
+        errors,
+        findings_of(current_job, trees),
+    )
 
 
 def _down_jobs(
     context: CommandContext,
     cluster: Cluster | None,
-    asked: dict[str, _Asked],
+    answers_by_job: dict[str, _JobAnswers],
     listed: set[str],
     *,
     store_usable: bool,
 ) -> dict[str, str]:
     """Return the cause for each listed job that is down, by the rule of `cluster status`."""
-    active = [one for job, one in asked.items() if job in listed]
-    jobs = [(one.job, one.trees) for one in active if one.state in ("unknown", "partial", "lost")]
-    if not (jobs and cluster):
+    active = [answers for job, answers in answers_by_job.items() if job in listed]
+    jobs_in_doubt = [
+        (answers.job, answers.trees) for answers in active if answers.state in ("unknown", "partial", "lost")
+    ]
+    if not (jobs_in_doubt and cluster):
         return {}
     # Slow to import, so only when a job is in doubt.
     from cw_snapshot.coordinator.admin.status.cluster_status import find_outages
@@ -125,19 +133,19 @@ def _down_jobs(
 
     try:
         listing = Membership.of(context.settings).listing()
-        outages = find_outages(jobs, listing, cluster, store_usable=store_usable)
+        outages = find_outages(jobs_in_doubt, listing, cluster, store_usable=store_usable)
     except CwError:  # the jobs stay `unknown`, and a note says why the nodes can't be asked
         return {}
     return {job: outage.cause for job, outage in outages.items()}
 
 
-def _read_again(jobs: ClusterJobStore, job: ClusterJob, asked: _Asked) -> ClusterJob:
+def _read_again(store: ClusterJobStore, job: ClusterJob, answers: _JobAnswers) -> ClusterJob:
     """Return a job's record after its nodes were asked. They may know of a migration that it lacks."""
     with suppress(CwError):
-        record = jobs.find(job.id)
+        record = store.find(job.id)
         if record and record != job:
             return record
-    return asked.job
+    return answers.job
 
 
 def _local_row(view: JobView) -> tuple[str, ...]:
@@ -172,13 +180,13 @@ def _same_step_states(
     cluster: Cluster | None, jobs: list[ClusterJob], states: dict[str, str]
 ) -> dict[str, Readiness]:
     """Return what a death would do now, for each running job that was started with --same-step."""
-    asked = [job for job in jobs if states[job.id] == "running" and wants_same_step(job.labels)]
-    if not (asked and cluster):
+    same_step_jobs = [job for job in jobs if states[job.id] == "running" and wants_same_step(job.labels)]
+    if not (same_step_jobs and cluster):
         return {}
     from cw_snapshot.coordinator.cluster.connections.reachability import for_each_job
     from cw_snapshot.coordinator.cluster.hook_states import readiness
 
-    return for_each_job(asked, lambda job: readiness(job, cluster))
+    return for_each_job(same_step_jobs, lambda job: readiness(job, cluster))
 
 
 def _same_step_fields(state: Readiness | None) -> dict[str, Any]:
@@ -211,15 +219,15 @@ def _note_same_step(job: str, state: Readiness) -> None:
         )
 
 
-def _note_job(job: JobRecord | ClusterJob, found: list[Finding]) -> None:
+def _note_job(job: JobRecord | ClusterJob, findings: list[Finding]) -> None:
     at_start = job.start_findings
-    later = running_findings.to_json(running_findings.since_start(found, at_start))
+    later = running_findings.to_json(running_findings.since_start(findings, at_start))
     for line in [*choice.describe(job.id, job.labels), *start_findings.warnings(job.id, [*at_start, *later])]:
         note(printable(line))
 
 
-def _noted_fields(job: JobRecord | ClusterJob, found: list[Finding]) -> dict[str, Any]:
-    return {"running_findings": running_findings.to_json(found), "gpu": choice.to_json(job.labels)}
+def _noted_fields(job: JobRecord | ClusterJob, findings: list[Finding]) -> dict[str, Any]:
+    return {"running_findings": running_findings.to_json(findings), "gpu": choice.to_json(job.labels)}
 
 
 def _read_jobs(store: JobRecords, *, everything: bool) -> tuple[list[JobView], list[ClusterJob]]:
@@ -243,19 +251,19 @@ def ps_command(context: CommandContext, everything: bool) -> None:
     """
     store = context.store()
     on_nodes = store.cluster
-    views, known = _read_jobs(store, everything=everything)
+    views, records = _read_jobs(store, everything=everything)
     listed = on_nodes.listed()
-    found_here = {view.record.id: running_findings.of_view(view) for view in views}
-    asked, cluster = _ask_all(context, on_nodes, known, listed)
-    states = {job: one.state for job, one in asked.items()}
+    local_findings = {view.record.id: running_findings.of_view(view) for view in views}
+    answers_by_job, cluster = _ask_all(context, on_nodes, records, listed)
+    states = {job: answers.state for job, answers in answers_by_job.items()}
     if everything:  # it sees what an older release in another container, or another machine, has started
         store.index.add_missing(view.record.id for view in views if view.runs)
         running = {job for job, state in states.items() if state in ("running", "partial")}
         on_nodes.list_again(running - listed)
-    known = [_read_again(on_nodes, job, asked[job.id]) for job in known]
-    cluster_jobs = [job for job in known if everything or states[job.id] not in ("ended", "lost")]
-    outage = next(filter(None, map(on_nodes.outage, ["", *states])), None)
-    down = _down_jobs(context, cluster, asked, listed, store_usable=outage is None)
+    records = [_read_again(on_nodes, job, answers_by_job[job.id]) for job in records]
+    cluster_jobs = [job for job in records if everything or states[job.id] not in ("ended", "lost")]
+    store_outage = next(filter(None, map(on_nodes.outage, ["", *states])), None)
+    down = _down_jobs(context, cluster, answers_by_job, listed, store_usable=store_outage is None)
     same_step = _same_step_states(cluster, cluster_jobs, states)
 
     live_jobs = [job for job in cluster_jobs if states[job.id] not in ("ended", "lost")]
@@ -264,45 +272,54 @@ def ps_command(context: CommandContext, everything: bool) -> None:
         rows = [*map(_local_row, views), *_cluster_rows(cluster_jobs, states | dict.fromkeys(down, "down"))]
         print_table(("JOB", "STATE", "INCARNATION", "PID OR NODES", "PROCESSES", "STARTED", "COMMAND"), rows)
         for record in (view.record for view in views if view.runs):
-            _note_job(record, found_here[record.id])
+            _note_job(record, local_findings[record.id])
         for job in live_jobs:
-            _note_job(job, asked[job.id].findings)
+            _note_job(job, answers_by_job[job.id].findings)
         for name, state in same_step.items():
             _note_same_step(name, state)
 
     context.answer(
         "ps",
         {
-            "jobs": [to_json(v) | _noted_fields(v.record, found_here.get(v.record.id, [])) for v in views],
+            "jobs": [
+                to_json(view) | _noted_fields(view.record, local_findings.get(view.record.id, []))
+                for view in views
+            ],
             "cluster_jobs": [
                 {**asdict(job), "state": states[job.id], "down": down.get(job.id)}
                 | _same_step_fields(same_step.get(job.id))
-                | _noted_fields(job, asked[job.id].findings)
+                | _noted_fields(job, answers_by_job[job.id].findings)
                 for job in cluster_jobs
             ],
         },
         text,
     )
-    _note_problems(cluster, outage, live_jobs)
-    _note_states(down, asked)
-    _note_failures(store, views, asked)
+    _note_problems(cluster, store_outage, live_jobs)
+    _note_states(down, answers_by_job)
+    _note_failures(store, views, answers_by_job)
 
 
-def _note_failures(store: JobRecords, views: list[JobView], asked: dict[str, _Asked]) -> None:
+def _note_failures(store: JobRecords, views: list[JobView], answers_by_job: dict[str, _JobAnswers]) -> None:
     """Say on stderr which jobs have failed while they repeated lost work, though the table may lack them."""
     unlisted = store.index.recent() - {view.record.id for view in views}
-    lately = [view for view in read_records(unlisted, store.find) if lost_work.has_just_ended(view)]
-    failures = {view.record.id: lost_work.findings(view) for view in (*views, *lately)}
-    failures |= {job: answer.findings for job, answer in asked.items() if answer.state in ("ended", "lost")}
+    just_ended = [view for view in read_records(unlisted, store.find) if lost_work.has_just_ended(view)]
+    failures = {view.record.id: lost_work.findings(view) for view in (*views, *just_ended)}
+    failures |= {
+        job: answer.findings for job, answer in answers_by_job.items() if answer.state in ("ended", "lost")
+    }
     for job, findings in failures.items():
         for line in start_findings.warnings(job, running_findings.to_json(findings)):
             note(printable(line))
 
 
-def _note_problems(cluster: Cluster | None, outage: CwError | None, live_jobs: list[ClusterJob]) -> None:
+def _note_problems(
+    cluster: Cluster | None, store_outage: CwError | None, live_jobs: list[ClusterJob]
+) -> None:
     """Say on stderr whether the table is out of date, and which leases are short of witnesses."""
-    if outage:
-        note(printable(f"note: jobs on nodes are listed from this machine's last copy. {outage.message}"))
+    if store_outage:
+        note(
+            printable(f"note: jobs on nodes are listed from this machine's last copy. {store_outage.message}")
+        )
     if cluster:
         from cw_snapshot.coordinator.diagnostics.witness_health import witness_warnings
 
@@ -311,7 +328,7 @@ def _note_problems(cluster: Cluster | None, outage: CwError | None, live_jobs: l
                 note(printable(f"warning: {line}"))
 
 
-def _note_states(down: dict[str, str], asked: dict[str, _Asked]) -> None:
+def _note_states(down: dict[str, str], answers_by_job: dict[str, _JobAnswers]) -> None:
     """Say on stderr why jobs are down, and why the state of other jobs is unknown."""
     for job, cause in down.items():
         note(printable(f"note: job {job} is down: {cause}."))
@@ -319,8 +336,8 @@ def _note_states(down: dict[str, str], asked: dict[str, _Asked]) -> None:
     if down:
         note("note: `cw-snapshot cluster status` shows whether a policy is already recovering a job")
     jobs_by_reason: dict[str, list[str]] = {}
-    for job in sorted(asked.keys() - down.keys()):
-        for reason in asked[job].errors:
+    for job in sorted(answers_by_job.keys() - down.keys()):
+        for reason in answers_by_job[job].errors:
             jobs_by_reason.setdefault(reason, []).append(job)
     lines = (
         f"the state of job {first_names(jobs, _NAMED_JOBS)} is unknown. {reason}"

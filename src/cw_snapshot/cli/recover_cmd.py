@@ -127,7 +127,7 @@ def recover_command(
         from cw_snapshot.coordinator.recovery.step_numbers import DEFAULT_STEP_PATTERN
 
     try:
-        limit = parse_duration(wait)
+        proof_timeout = parse_duration(wait)
     except ValueError as error:
         raise UsageError(what=f"--proof-timeout: {error}") from error
     pattern = DEFAULT_STEP_PATTERN if step_pattern is None else _pattern(step_pattern)
@@ -137,18 +137,18 @@ def recover_command(
             what=f"job {job} was started without --nodes; use `cw-snapshot restore latest:{job}`"
         )
     cluster = context.cluster()
-    dead = _nodes(assume_dead)
-    failed = _nodes(broken)
-    for node in (*(spares or ()), *failed):
+    dead_nodes = _nodes(assume_dead)
+    broken_nodes = _nodes(broken)
+    for node in (*(spares or ()), *broken_nodes):
         cluster.address(node)
     outage = noted_outage(context.settings, job)
     request = RecoverRequest(
         job,
         spares or (),
-        dead,
-        failed,
+        dead_nodes,
+        broken_nodes,
         drain,
-        limit,
+        proof_timeout,
         FilePolicy(files) if files else None,
         pattern,
         plan,
@@ -165,8 +165,8 @@ def recover_command(
         context.emit("recover", asdict(report), lambda: _print(report))
 
 
-def _nodes(given: tuple[str, ...]) -> list[str]:
-    return [node for names in given for node in NodeNames()(names) or ()]
+def _nodes(node_lists: tuple[str, ...]) -> list[str]:
+    return [node for names in node_lists for node in NodeNames()(names) or ()]
 
 
 def _pattern(text: str) -> re.Pattern[str]:
@@ -197,8 +197,8 @@ def _print_lost_work(report: RecoverReport) -> None:
     if replay and replay.short_of_memory:
         nodes = nodes_text(replay.short_of_memory)
         click.echo(printable(f"  the rescue went to the state directory, for lack of memory on {nodes}"))
-    again = "computed while catching up" if replay and replay.skipped_steps else "work to do again"
-    click.echo(f"  {again}: about {redone_text(report.redone_seconds or 0, report.redone_steps)}")
+    title = "computed while catching up" if replay and replay.skipped_steps else "work to do again"
+    click.echo(f"  {title}: about {redone_text(report.redone_seconds or 0, report.redone_steps)}")
 
 
 def _print(report: RecoverReport) -> None:
@@ -210,8 +210,8 @@ def _print(report: RecoverReport) -> None:
         click.echo(f"job {report.job} needs no recovery: {why}")
         return
     lost = f"lost {nodes_text(report.lost_nodes)}" if report.lost_nodes else "was down"
-    goes = "goes on" if report.recovered else "would go on"
-    click.echo(f"job {report.job} {lost}, and {goes} from {report.snapshot} ({report.level})")
+    goes_on = "goes on" if report.recovered else "would go on"
+    click.echo(f"job {report.job} {lost}, and {goes_on} from {report.snapshot} ({report.level})")
     answering = {node: LOSS_CAUSES[cause] for node, cause in report.causes.items() if cause != "silent"}
     for line in reasons_by_node(answering):
         click.echo(f"  {line}")

@@ -83,10 +83,10 @@ def chosen(
         raise UsageError(what="name snapshots, or one job with --job, or give --all")
     if snapshots:
         return sorted({repository.find(token) for token in snapshots})
-    found = repository.list_snapshots(job)
-    if job is not None and not found:
+    refs = repository.list_snapshots(job)
+    if job is not None and not refs:
         raise SnapshotNotFoundError(token=f"latest:{job}")
-    return found
+    return refs
 
 
 def _open_target(url: str, passphrase_file: Path | None, key_file: Path | None) -> Repository:
@@ -164,10 +164,10 @@ def copy_command(
     refs = chosen(source, snapshots, job, every)
     outcomes: list[_CopyResult] = []
     with TerminalProgress() as display:
-        total = 0
+        total_bytes = 0
 
         def progress(stats: WriteStats) -> None:
-            display.bytes_done(stats.seen_bytes, total)
+            display.bytes_done(stats.seen_bytes, total_bytes)
 
         settings, limits = share_memory(context.settings)
 
@@ -187,8 +187,8 @@ def copy_command(
                     continue
                 _warn_of_name(target, commit.name)
                 display.phase(f"{ref.job}/{ref.snapshot} ({number} of {len(refs)})")
-                total = summary_of(commit).get("take", {}).get("pages", {}).get("seen_bytes", 0)
-                total = total or tensor_summary(commit).get("tensor_bytes", 0)
+                total_bytes = summary_of(commit).get("take", {}).get("pages", {}).get("seen_bytes", 0)
+                total_bytes = total_bytes or tensor_summary(commit).get("tensor_bytes", 0)
                 with audit.on_repository(context.settings, "copy", source, ref, to=target.backend.location):
                     outcomes.append(_CopyResult(ref, "copied", copier.copy(commit), kind=kind))
             except (IntegrityError, SnapshotNotFoundError) as error:  # the others may be intact
@@ -200,14 +200,16 @@ def copy_command(
                     continue
                 outcomes.append(_CopyResult(ref, "failed", WriteStats(), error, kind))
             except CwError as error:
-                done = [o.ref for o in outcomes if o.outcome == "copied"]
-                error.evidence += [f"copied before: {r.job}/{r.snapshot}" for r in done]
+                copied_refs = [outcome.ref for outcome in outcomes if outcome.outcome == "copied"]
+                error.evidence += [f"copied before: {copied.job}/{copied.snapshot}" for copied in copied_refs]
                 raise
-    context.emit("repo-copy", {"to": to, "snapshots": [o.to_json() for o in outcomes]}, _text(outcomes))
+    context.emit(
+        "repo-copy", {"to": to, "snapshots": [outcome.to_json() for outcome in outcomes]}, _text(outcomes)
+    )
     for outcome in outcomes:
         if outcome.error is not None:
             note(f"{outcome.ref.job}/{outcome.ref.snapshot} was not copied: {outcome.error}")
-    return int(ExitCode.INTEGRITY) if any(o.error for o in outcomes) else 0
+    return int(ExitCode.INTEGRITY) if any(outcome.error for outcome in outcomes) else 0
 
 
 def _text(outcomes: list[_CopyResult]) -> Callable[[], None]:

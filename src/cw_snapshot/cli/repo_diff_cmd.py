@@ -71,12 +71,12 @@ def _print_tree(tree: TreeDiff) -> None:
         click.echo(f"  and {len(lines) - _MOST_FILES} more, which --json lists")
 
 
-def _print(first: Commit, second: Commit, found: SnapshotDiff) -> None:
+def _print(first: Commit, second: Commit, diff: SnapshotDiff) -> None:
     seconds = (second.created - first.created).total_seconds()
     click.echo(f"{first.job}/{first.snapshot} -> {second.job}/{second.snapshot}, {seconds:+.0f} s")
-    for tree in found.trees:
+    for tree in diff.trees:
         _print_tree(tree)
-    chunks = found.chunks
+    chunks = diff.chunks
     click.echo(
         f"\nstored: {size_text(chunks.common_bytes)} in both, {size_text(chunks.first_bytes)} for the first "
         f"alone, {size_text(chunks.second_bytes)} for the second alone (uncompressed)"
@@ -110,15 +110,17 @@ def diff_command(context: CommandContext, secrets: bool, first: str, second: str
 
     repository = context.repository()
     commits = [repository.read_commit(repository.find(token)) for token in (first, second)]
-    with ExitStack() as trail:
+    with ExitStack() as audit_actions:
         for commit in commits if secrets else ():
-            trail.enter_context(audit.on_repository(context.settings, "reveal", repository, commit.ref))
+            audit_actions.enter_context(
+                audit.on_repository(context.settings, "reveal", repository, commit.ref)
+            )
         before, after = load_views(repository, commits[0], commits[1], threads=context.settings.threads)
-    found = compare_snapshots(before, after, None if secrets else Redactor())
+    diff = compare_snapshots(before, after, None if secrets else Redactor())
     names = {
         word: {"job": commit.job, "snapshot": commit.snapshot}
         for word, commit in zip(("first", "second"), commits, strict=True)
     }
-    context.answer("repo-diff", names | found.to_json(), lambda: _print(commits[0], commits[1], found))
+    context.answer("repo-diff", names | diff.to_json(), lambda: _print(commits[0], commits[1], diff))
     if commits[0].ref == commits[1].ref:
         note("note: both arguments name the same snapshot")

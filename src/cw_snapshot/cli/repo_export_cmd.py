@@ -47,9 +47,9 @@ def export_command(context: CommandContext, nodes: tuple[str, ...], snapshot: st
 
     repository = context.repository()
     commit = repository.read_commit(repository.find(snapshot))
-    what = {"to": absolute(folder), "nodes": nodes}
+    audit_fields = {"to": absolute(folder), "nodes": nodes}
     with (
-        audit.on_repository(context.settings, "export", repository, commit.ref, **what),
+        audit.on_repository(context.settings, "export", repository, commit.ref, **audit_fields),
         TerminalProgress() as display,
     ):
         folders = export_snapshot(

@@ -68,8 +68,8 @@ def init_command(context: CommandContext, encrypt: bool, chunk_size: str | None,
     if encrypt and not keys:
         keys = [ask_new_passphrase("--passphrase-file or --key-file")]
     backend = open_backend(url, create=True)
-    chosen = {"encrypt": encrypt, "large": large}
-    with audit.action(context.settings, "init", repository=backend.location, options=chosen):
+    options = {"encrypt": encrypt, "large": large}
+    with audit.action(context.settings, "init", repository=backend.location, options=options):
         repository = Repository.init(backend, chunker=chunker, keys=keys, large=large)
     document = {
         "repository": url,

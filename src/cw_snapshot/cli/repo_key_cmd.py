@@ -61,7 +61,10 @@ def list_command(context: CommandContext) -> int:
         rows = [(key.id, key.kind, f"{key.created:%Y-%m-%d %H:%M}", key.label or "-") for key in keys]
         print_table(("KEY", "KIND", "CREATED", "LABEL"), rows)
 
-    document = {"keys": [_describe(key) for key in keys], "damaged": [p.message for p in problems]}
+    document = {
+        "keys": [_describe(key) for key in keys],
+        "damaged": [problem.message for problem in problems],
+    }
     context.answer("repo-key-list", document, text)
     for problem in problems:
         note(f"cw-snapshot: {problem}")
@@ -99,11 +102,11 @@ def add_command(
         secret = read_passphrase(new_passphrase_file)
     else:
         secret = ask_new_passphrase("--new-passphrase-file or --new-key-file")
-    known = keyring.find_key_id(secret)  # a duplicate would still work after one copy is removed
-    with audit.on_repository(context.settings, "key-add", repository, options={"label": label}) as line:
-        key_id = line["key"] = known or keyring.add(master, secret, label)
-    said = f"that passphrase or key file is already key {key_id}" if known else f"added key {key_id}"
-    context.emit("repo-key-add", {"id": key_id}, lambda: click.echo(said))
+    existing_id = keyring.find_key_id(secret)  # a duplicate would still work after one copy is removed
+    with audit.on_repository(context.settings, "key-add", repository, options={"label": label}) as audit_line:
+        key_id = audit_line["key"] = existing_id or keyring.add(master, secret, label)
+    message = f"that passphrase or key file is already key {key_id}" if existing_id else f"added key {key_id}"
+    context.emit("repo-key-add", {"id": key_id}, lambda: click.echo(message))
 
 
 @command(

@@ -59,45 +59,47 @@ def _policy(counts: dict[str, int], within: str | None, zone: str) -> RetentionP
     from cw_snapshot.storage.catalog.retention import RetentionPolicy
 
     try:
-        where = ZoneInfo(zone)
+        time_zone = ZoneInfo(zone)
     except (ZoneInfoNotFoundError, ValueError, OSError) as error:
         raise UsageError(
             what=f"--time-zone {zone!r} is not known here; use a name such as Europe/Berlin"
         ) from error
     return RetentionPolicy(
-        **counts, within=None if within is None else _duration(within, "--keep-within", parse_age), zone=where
+        **counts,
+        within=None if within is None else _duration(within, "--keep-within", parse_age),
+        zone=time_zone,
     )
 
 
 def _print(result: PruneResult, options: PruneOptions, *, versioned: bool) -> None:
-    done = "would be " if options.dry_run else ""
+    would_be = "would be " if options.dry_run else ""
     outcome = "deleted, but not freed" if versioned else "freed"
-    gone = set(result.removed)
+    removed = set(result.removed)
     for decision in result.decisions:
-        why = f"kept: {', '.join(decision.reasons)}" if decision.stays else f"{done}deleted"
-        if not decision.stays and decision.ref not in gone:
+        why = f"kept: {', '.join(decision.reasons)}" if decision.stays else f"{would_be}deleted"
+        if not decision.stays and decision.ref not in removed:
             why = "could not be deleted"
         click.echo(f"{decision.ref.job}/{decision.ref.snapshot}  {why}")
     click.echo(
-        f"{size_text(result.deleted_bytes)} {done}{outcome}: {result.deleted} packs"
+        f"{size_text(result.deleted_bytes)} {would_be}{outcome}: {result.deleted} packs"
         + ("" if options.at_once else " that were marked for deletion earlier")
     )
     if result.copied_bytes:
-        click.echo(f"{size_text(result.copied_bytes)} {done}copied out of packs that are mostly garbage")
+        click.echo(f"{size_text(result.copied_bytes)} {would_be}copied out of packs that are mostly garbage")
     if result.marked or not options.at_once:
-        click.echo(f"{size_text(result.marked_bytes)} {done}marked for deletion: {result.marked} packs")
+        click.echo(f"{size_text(result.marked_bytes)} {would_be}marked for deletion: {result.marked} packs")
     waiting = result.waiting_bytes
     if waiting:
         click.echo(
             f"{size_text(waiting)} marked for deletion earlier, and still within the --free-after period"
         )
     if result.fresh_bytes:
-        then = (
+        advice = (
             "; --free-after 0 frees it now"
             if options.alone
             else ", but a running take may need it; a later prune checks again"
         )
-        click.echo(f"{size_text(result.fresh_bytes)} too new to delete: no snapshot needs it{then}")
+        click.echo(f"{size_text(result.fresh_bytes)} too new to delete: no snapshot needs it{advice}")
     if result.marked or waiting:
         click.echo("to free the marked data, prune again when the --free-after period has passed")
 
@@ -205,22 +207,30 @@ def prune_command(
         raise SnapshotNotFoundError(token=f"latest:{job}")
     agents = _agents(context, repository, required=on_agents) if on_agents or scheduled else None
     _note_empty_folders(repository, options.folders or ())
-    what = {"job": job, "repository": repository.backend.location, "options": {"dry_run": dry_run}}
+    audit_fields = {"job": job, "repository": repository.backend.location, "options": {"dry_run": dry_run}}
     result = PruneResult()
-    with prune_turn(repository.backend, options.grace) if scheduled else nullcontext(options.grace) as agreed:
-        if agreed is not None:
-            with audit.action(context.settings, "prune", **what) as line:
-                result = prune(repository, replace(options, grace=agreed), log=note, prune_elsewhere=agents)
-                line["deleted_packs"] = result.deleted
+    with (
+        prune_turn(repository.backend, options.grace)
+        if scheduled
+        else nullcontext(options.grace) as agreed_grace
+    ):
+        if agreed_grace is not None:
+            with audit.action(context.settings, "prune", **audit_fields) as audit_line:
+                result = prune(
+                    repository, replace(options, grace=agreed_grace), log=note, prune_elsewhere=agents
+                )
+                audit_line["deleted_packs"] = result.deleted
                 if result.problems:
-                    line |= audit.outcome_of(result.problems[0])
+                    audit_line |= audit.outcome_of(result.problems[0])
     versioned = bool(result.deleted or result.marked) and repository.backend.keeps_deleted()
-    document = _document(result, dry_run=dry_run, versioned=versioned, skipped=agreed is None)
-    spread = agents is not None and bool(agents.folders_by_node)
-    behind = falling_behind(result.seconds_for_an_hour, large=repository.config.large, on_agents=spread)
+    document = _document(result, dry_run=dry_run, versioned=versioned, skipped=agreed_grace is None)
+    ran_on_agents = agents is not None and bool(agents.folders_by_node)
+    behind = falling_behind(
+        result.seconds_for_an_hour, large=repository.config.large, on_agents=ran_on_agents
+    )
     document |= {"behind": behind or None, "folders_by_node": dict(agents.folders_by_node) if agents else {}}
     output = context.answer if dry_run else context.emit
-    if agreed is None:
+    if agreed_grace is None:
         output(
             "repo-prune",
             document,
@@ -234,10 +244,10 @@ def prune_command(
     return int(ExitCode.INTEGRITY) if result.problems else 0
 
 
-def _folders(given: tuple[str, ...]) -> tuple[str, ...] | None:
+def _folders(texts: tuple[str, ...]) -> tuple[str, ...] | None:
     from cw_snapshot.storage.backends.layout import FOLDERS
 
-    folders = tuple(dict.fromkeys(text.lower().strip("/").removeprefix("packs/") for text in given))
+    folders = tuple(dict.fromkeys(text.lower().strip("/").removeprefix("packs/") for text in texts))
     for folder in folders:
         if folder not in FOLDERS:
             raise UsageError(what=f"--folder takes two hexadecimal digits, from 00 to ff, not {folder!r}")
@@ -315,8 +325,13 @@ def _document(result: PruneResult, *, dry_run: bool, versioned: bool, skipped: b
     return {
         "dry_run": dry_run,
         "snapshots": [
-            {"job": v.ref.job, "snapshot": v.ref.snapshot, "kind": v.kind.value, "kept": list(v.reasons)}
-            for v in result.decisions
+            {
+                "job": decision.ref.job,
+                "snapshot": decision.ref.snapshot,
+                "kind": decision.kind.value,
+                "kept": list(decision.reasons),
+            }
+            for decision in result.decisions
         ],
         "deleted": [f"{ref.job}/{ref.snapshot}" for ref in result.removed],
         "freed_packs": 0 if versioned else result.deleted,

@@ -29,14 +29,14 @@ def _saved(before: int, after: int) -> str:
 def _print(stats: RepositoryStats, *, large: bool) -> None:
     total = stats.total
     counts = []
-    for kind, words in _COUNTS.items():
+    for kind, template in _COUNTS.items():
         usages = [usage for job, usage in stats.jobs.items() if stats.kinds[job] is kind]
         if usages or (kind is EntryKind.SNAPSHOT and not stats.jobs):
-            counts.append(words.format(sum(usage.snapshots for usage in usages), len(usages)))
+            counts.append(template.format(sum(usage.snapshots for usage in usages), len(usages)))
     click.echo(", ".join(counts) + (", in a large repository" if large else ""))
-    tensors = set(stats.kinds.values()) - {EntryKind.SNAPSHOT}
+    tensor_kinds = set(stats.kinds.values()) - {EntryKind.SNAPSHOT}
     click.echo(
-        f"{'memory and tensors' if tensors else 'memory of the jobs'}   {size_text(total.raw_bytes):>10}"
+        f"{'memory and tensors' if tensor_kinds else 'memory of the jobs'}   {size_text(total.raw_bytes):>10}"
     )
     click.echo(f"- zero pages         {_saved(total.raw_bytes, total.data_bytes)}")
     click.echo(f"- common to ranks    {_saved(total.data_bytes, total.snapshot_bytes)}")
@@ -45,7 +45,7 @@ def _print(stats: RepositoryStats, *, large: bool) -> None:
     click.echo(f"stored               {size_text(total.stored_bytes):>10}")
     click.echo(f"garbage              {size_text(stats.garbage_bytes):>10}")
     click.echo(f"everything           {size_text(stats.object_bytes):>10}\n")
-    if tensors:
+    if tensor_kinds:
         rows = [(job, stats.kinds[job].value, *_cells(usage)) for job, usage in stats.jobs.items()]
         print_table(("NAME", "KIND", "ENTRIES", "SIZE", "UNIQUE", "STORED"), rows)
     else:

@@ -112,8 +112,8 @@ def _decisions(facts: Mapping[str, Any]) -> Iterator[str]:
         yield printable(f"{label(finding)}: {finding}")
     for file in facts["files"]:
         why = f" ({file['why']})" if file["why"] else ""
-        made = f", owner {file['uid']}:{file['gid']}, mode {file['mode']}" if "mode" in file else ""
-        yield printable(f"{file['act']:<12} {file['path']}{why}{made}")
+        ownership = f", owner {file['uid']}:{file['gid']}, mode {file['mode']}" if "mode" in file else ""
+        yield printable(f"{file['act']:<12} {file['path']}{why}{ownership}")
 
 
 def tree_text(tree: Mapping[str, Any]) -> str:
@@ -138,13 +138,13 @@ def placement_lines(trees: Sequence[Mapping[str, Any]]) -> list[str]:
 
 
 def _print_report(report: RestoreReport, *, contained: bool) -> None:
-    runs = f"job {report.job} runs again as incarnation {report.incarnation}"
+    headline = f"job {report.job} runs again as incarnation {report.incarnation}"
     if report.in_cluster:
-        click.echo("\n  ".join([f"{report.snapshot}: {runs}", *placement_lines(report.trees)]))
+        click.echo("\n  ".join([f"{report.snapshot}: {headline}", *placement_lines(report.trees)]))
         return
     facts = report.to_json()
     output = "output in the container's log" if contained else f"log {facts['log']}"
-    click.echo(f"{runs}, pid {facts['pid']}, {output}")
+    click.echo(f"{headline}, pid {facts['pid']}, {output}")
     parts = ", ".join(f"{name} {seconds:.2f} s" for name, seconds in facts["phase_seconds"].items())
     click.echo(f"  {size_text(facts['poured_bytes'])} restored: {parts}")
 
@@ -227,9 +227,9 @@ def restore_command(
         ref, policy, folder, assume_dead, targets, lease=timedelta() if no_lease else None
     )
     with heavy_imports():  # gRPC for the agents, or numpy without them
-        site = executor_on(nodes, store, context.settings)
+        executor = executor_on(nodes, store, context.settings)
     with TerminalProgress() as display:
-        report = restore(request, site, repository, display, plan_only=plan)
+        report = restore(request, executor, repository, display, plan_only=plan)
     for line in start_findings.warnings(report.job, report.start_findings):
         note(line)
     for line in merge_lines(report.notes):

@@ -126,38 +126,38 @@ def resume_or_run_command(
         job.restore(ref)
 
     run = NewRun.of(request.job, request.command, os.environ, context.store())
-    done = resume(
+    resumption = resume(
         job.repository, request.job, restore, note, owner, strict=strict, is_other_runs=run.is_other_runs
     )
-    if done.snapshot is None:
+    if resumption.snapshot is None:
         defer_until_supervised()
         print_start_notes(request, on_nodes=nodes is not None)
         handle.start(request)
-    found = handle.describe()
-    print_start_findings(request.job, found["start_findings"])
-    if done.snapshot and found["command"] != list(request.command):
-        was = shlex.join(found["command"])
+    description = handle.describe()
+    print_start_findings(request.job, description["start_findings"])
+    if resumption.snapshot and description["command"] != list(request.command):
+        old_command = shlex.join(description["command"])
         note(
-            f"note: the restored job still runs `{was}`; a changed command applies only when the "
+            f"note: the restored job still runs `{old_command}`; a changed command applies only when the "
             "job starts from the beginning"
         )
-    goes = f"goes on from {done.snapshot}" if done.snapshot else "starts from the beginning"
+    outcome = f"goes on from {resumption.snapshot}" if resumption.snapshot else "starts from the beginning"
     context.emit(
         "resume-or-run",
-        {**done.to_json(), **found},
-        lambda: click.echo(f"{request.job} {goes}: {done.why}"),
+        {**resumption.to_json(), **description},
+        lambda: click.echo(f"{request.job} {outcome}: {resumption.why}"),
     )
     if detach:
         return 0
-    output = Thread(target=_print_output, args=(context, request.job, job.log_begin), daemon=True)
+    output_thread = Thread(target=_print_output, args=(context, request.job, job.log_begin), daemon=True)
     if not context.json:  # its document is all that is printed
-        output.start()
+        output_thread.start()
     status = _supervise(job, notice)
     if status is None:
         note(f"interrupted; job {request.job} runs on")
         return int(ExitCode.ABORTED)
-    if output.is_alive():
-        output.join(_FINAL_OUTPUT_SECONDS)
+    if output_thread.is_alive():
+        output_thread.join(_FINAL_OUTPUT_SECONDS)
     if status == ExitCode.AGAIN and queue_again and (wrong := requeue(os.environ)):
         note(f"the job could not be queued again: {wrong}")
     return status
@@ -185,10 +185,10 @@ def _supervise(job: SupervisedJob, notice: PreemptionNotice | None) -> int | Non
             deliver_deferred()  # those that came while a failed take cleaned up
             return job.wait()
     except CwError as error:
-        cause = causing_signal(error)
-        if cause is None:
+        signal_name = causing_signal(error)
+        if signal_name is None:
             raise
-    if cause != "SIGTERM":
+    if signal_name != "SIGTERM":
         return None
     note("SIGTERM: asking the job to exit")
     job.handle.terminate()

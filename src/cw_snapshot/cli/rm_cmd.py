@@ -51,9 +51,9 @@ def rm_command(
     from cw_snapshot.storage.catalog.pins import holding_off_pins, list_pins, unpin
 
     repository = context.repository()
-    names: list[str] = []
-    drafts = CachedSnapshots(context.settings)
-    refs = _resolve(context, repository, drafts, snapshots)
+    deleted: list[str] = []
+    caches = CachedSnapshots(context.settings)
+    refs = _resolve(context, repository, caches, snapshots)
     pinned = list_pins(repository)
     if not force and (kept := [f"{ref.job}/{ref.snapshot}" for ref in refs if ref in pinned]):
         raise SnapshotPinnedError(count=len(kept), evidence=kept)
@@ -62,14 +62,16 @@ def rm_command(
             with nullcontext(True) if force else holding_off_pins(repository, ref) as may_delete:
                 if not may_delete:
                     raise SnapshotPinnedError(count=1, evidence=[f"{ref.job}/{ref.snapshot}"])
-                drafts.delete(repository, ref)
+                caches.delete(repository, ref)
             if ref in pinned:
                 unpin(repository, ref)
         except CwError as error:
-            error.evidence += [f"deleted before: {name}" for name in names]
+            error.evidence += [f"deleted before: {name}" for name in deleted]
             raise
-        names.append(f"{ref.job}/{ref.snapshot}")
-    context.emit("rm", {"deleted": names}, lambda: click.echo("\n".join(f"deleted {n}" for n in names)))
+        deleted.append(f"{ref.job}/{ref.snapshot}")
+    context.emit(
+        "rm", {"deleted": deleted}, lambda: click.echo("\n".join(f"deleted {name}" for name in deleted))
+    )
 
 
 def _is_job(context: CommandContext, name: str) -> bool:
@@ -79,18 +81,18 @@ def _is_job(context: CommandContext, name: str) -> bool:
 
 
 def _resolve(
-    context: CommandContext, repository: Repository, drafts: CachedSnapshots, snapshots: tuple[str, ...]
+    context: CommandContext, repository: Repository, caches: CachedSnapshots, snapshots: tuple[str, ...]
 ) -> list[SnapshotRef]:
     """Return the snapshots that the user means, each once."""
-    found = {}
+    ref_by_token = {}
     for token in snapshots:
         try:
-            found[token] = drafts.find(repository, token)
+            ref_by_token[token] = caches.find(repository, token)
         except CwError as error:
             if error.exit_code is ExitCode.NOT_FOUND and _is_job(context, token):
                 error.evidence.append(f"{token} is a job: `rm-job {token}` removes it and its logs")
             raise
-    for token, ref in found.items():
+    for token, ref in ref_by_token.items():
         if token.startswith("latest:") and (last := repository.history_for(token)[-1]) != ref:
             raise UsageError(
                 what=(
@@ -98,4 +100,4 @@ def _resolve(
                     "name the snapshot to delete by its id"
                 )
             )
-    return list(dict.fromkeys(found.values()))
+    return list(dict.fromkeys(ref_by_token.values()))

@@ -66,19 +66,19 @@ def run_command(
     if nodes is None and interface is not None:
         raise UsageError(what="--interface applies to the nodes of a cluster; give --nodes too")
     job.refuse_if_id_in_use(assume_dead)
-    started = job.start(request, interface, assume_dead)
-    print_start_findings(job.id, started.document["start_findings"])
+    start_report = job.start(request, interface, assume_dead)
+    print_start_findings(job.id, start_report.document["start_findings"])
     if nodes:
         from cw_snapshot.coordinator.schedulers.membership import after_placement
 
         after_placement(context.settings, nodes)
-    context.emit("run", started.document, lambda: click.echo(started.text))
+    context.emit("run", start_report.document, lambda: click.echo(start_report.text))
     if not wait_for_end:
         return 0
     try:
-        ended = job.wait()
+        end_report = job.wait()
     except KeyboardInterrupt:
         note(f"interrupted; job {job.id} runs on")
         return int(ExitCode.ABORTED)
-    note(ended.text)
-    return ended.exit_code
+    note(end_report.text)
+    return end_report.exit_code

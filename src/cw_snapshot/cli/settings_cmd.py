@@ -42,12 +42,14 @@ def settings_command(context: CommandContext) -> None:
     sources = {
         name: source for name, (_, source) in given_settings(os.environ, flags, context.config).items()
     }
-    found = {
-        known.name: {
-            "value": _text(getattr(context.settings, known.name)),
-            "source": sources.get(known.name, "default"),
+    settings = {
+        field.name: {
+            "value": _text(getattr(context.settings, field.name)),
+            "source": sources.get(field.name, "default"),
         }
-        for known in fields(Settings)
+        for field in fields(Settings)
     }
-    rows = [(name, setting["value"] or "-", setting["source"] or "") for name, setting in found.items()]
-    context.answer("settings", {"settings": found}, lambda: print_table(("SETTING", "VALUE", "FROM"), rows))
+    rows = [(name, setting["value"] or "-", setting["source"] or "") for name, setting in settings.items()]
+    context.answer(
+        "settings", {"settings": settings}, lambda: print_table(("SETTING", "VALUE", "FROM"), rows)
+    )

@@ -80,18 +80,22 @@ def settle_migration(context: CommandContext, job: str, assume_dead: tuple[str, 
     with audit.action(context.settings, "settle", job=job, options={"assume_dead": list(assume_dead)}):
         nodes_of(context, job)
         with jobs.lock(job):
-            move = jobs.open_migration(job)
-            settled = settle(jobs, move, context.cluster(), assume_dead=assume_dead) if move else None
-            now = jobs.find(job)
-        if move and move.alone and settled:
-            went = settled.verdict.value == "went"
-            now = replace(move.job_after, nodes=move.job_after.nodes if went else move.nodes[:1])
-        if now is None:
+            migration = jobs.open_migration(job)
+            settlement = (
+                settle(jobs, migration, context.cluster(), assume_dead=assume_dead) if migration else None
+            )
+            record = jobs.find(job)
+        if migration and migration.alone and settlement:
+            is_committed = settlement.verdict.value == "went"
+            record = replace(
+                migration.job_after, nodes=migration.job_after.nodes if is_committed else migration.nodes[:1]
+            )
+        if record is None:
             raise JobNotFoundError(job=job)
-        for line in refuse_if_waiting(now, settled) if settled else ():
+        for line in refuse_if_waiting(record, settlement) if settlement else ():
             note(f"note: {line}")
-    verdict = settled.verdict.value if settled else None
-    text = f"{_OUTCOMES[verdict]}; the nodes of job {job} are {nodes_text(dict.fromkeys(now.nodes))}"
+    verdict = settlement.verdict.value if settlement else None
+    text = f"{_OUTCOMES[verdict]}; the nodes of job {job} are {nodes_text(dict.fromkeys(record.nodes))}"
     context.emit(
-        "migrate-settle", {"job": job, "verdict": verdict, "nodes": now.nodes}, lambda: click.echo(text)
+        "migrate-settle", {"job": job, "verdict": verdict, "nodes": record.nodes}, lambda: click.echo(text)
     )

@@ -57,6 +57,6 @@ def setup_criu_command(context: CommandContext, bundle: str | None, sha256: str 
         install(bundle, sha256, bundle_dir())
         installed = True
     criu = find_criu()
-    said = f"criu {criu.version_text} is {'now' if installed else 'already'} at {criu.binary}"
+    message = f"criu {criu.version_text} is {'now' if installed else 'already'} at {criu.binary}"
     document = {"installed": installed, "criu": str(criu.binary), "criu_version": criu.version_text}
-    context.emit("setup-criu", document, lambda: click.echo(f"{said}; `cw-snapshot doctor` checks it"))
+    context.emit("setup-criu", document, lambda: click.echo(f"{message}; `cw-snapshot doctor` checks it"))

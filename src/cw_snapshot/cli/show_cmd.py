@@ -33,10 +33,10 @@ def _print_process(process: Mapping[str, Any], children: Mapping[int, list[Any]]
         return
     words = " ".join(process.get("cmdline", [])) or process.get("comm", "?")
     words = printable(truncate(words, _LONGEST_COMMAND))
-    family = process.get("family_bytes", 0)
-    shared = f", {size_text(family)} of it shared with its parent or children" if family else ""
+    family_bytes = process.get("family_bytes", 0)
+    shared = f", {size_text(family_bytes)} of it shared with its parent or children" if family_bytes else ""
     click.echo(
-        f"{indent}{process['pid']} {words}  [{size_text(memory['data_bytes'] + family)}{shared}, "
+        f"{indent}{process['pid']} {words}  [{size_text(memory['data_bytes'] + family_bytes)}{shared}, "
         f"{process.get('threads', '?')} threads, uid {process.get('uid', '?')}]"
     )
     for child in children.get(process["pid"], []):
@@ -44,8 +44,8 @@ def _print_process(process: Mapping[str, Any], children: Mapping[int, list[Any]]
 
 
 def _print_tree(node: str, tree: Mapping[str, Any], *, environment: bool) -> None:
-    facts = tree["platform"]
-    click.echo(f"\nnode {node}: kernel {facts['kernel']}, criu {facts['criu']}")
+    platform = tree["platform"]
+    click.echo(f"\nnode {node}: kernel {platform['kernel']}, criu {platform['criu']}")
     if tree.get("communicators"):
         click.echo(printable(f"NCCL's communicators: {tree['communicators']}"))
     click.echo("processes")
@@ -60,12 +60,12 @@ def _print_tree(node: str, tree: Mapping[str, Any], *, environment: bool) -> Non
     changes = tree.get("changes")
     if changes:
         click.echo(f"the container's own files: {changes['entries']} names, {size_text(changes['bytes'])}")
-    held = changes["held"] if changes else ()
+    stored_paths = changes["held"] if changes else ()
     written = [f for f in tree["files"] if f["flags"] & 3]
     click.echo(f"files: {len(tree['files'])} open or mapped, {len(written)} for writing")
     for file in written:
         mode = "append" if file["flags"] & 0o2000 else "write"
-        carried = ", stored in the snapshot" if file["carried"] or file["path"] in held else ""
+        carried = ", stored in the snapshot" if file["carried"] or file["path"] in stored_paths else ""
         click.echo(f"  {printable(file['path'])}  [{mode}, {size_text(file['size'])}{carried}]")
     click.echo(f"sockets: {len(tree['sockets'])}")
     for socket in tree["sockets"]:
@@ -170,5 +170,5 @@ def show_command(context: CommandContext, environment: bool, secrets: bool, snap
             click.echo(printable(line))
         _print_trees(trees, environment=environment)
 
-    about = describe(commit, pinned=pinned, marked=marked)
-    context.answer("show", {**about, "gpu": choice.to_json(labels), "trees": trees}, text)
+    description = describe(commit, pinned=pinned, marked=marked)
+    context.answer("show", {**description, "gpu": choice.to_json(labels), "trees": trees}, text)

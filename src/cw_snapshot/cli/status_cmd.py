@@ -33,9 +33,15 @@ def shown(operations: Sequence[OperationRow], *, everything: bool) -> list[Opera
     """
     if everything:
         return list(operations)
-    ended = [o["id"] for o in operations if o["standing"] not in (RUNNING, ELSEWHERE)]
-    recent = set(ended[-_RECENT:])
-    return [o for o in operations if o["standing"] in (RUNNING, ELSEWHERE) or o["id"] in recent]
+    ended_ids = [
+        operation["id"] for operation in operations if operation["standing"] not in (RUNNING, ELSEWHERE)
+    ]
+    recent_ids = set(ended_ids[-_RECENT:])
+    return [
+        operation
+        for operation in operations
+        if operation["standing"] in (RUNNING, ELSEWHERE) or operation["id"] in recent_ids
+    ]
 
 
 def took_text(begun: str, ended: str | None, now: datetime) -> str:
@@ -66,10 +72,10 @@ def _state(operation: OperationRow) -> str:
 
 
 def _result(operation: OperationRow) -> str:
-    kept = operation.get("recoverable")
-    if kept and not operation["snapshot"]:
+    recoverable = operation.get("recoverable")
+    if recoverable and not operation["snapshot"]:
         why = str(operation["message"] or "").split()
-        return " ".join([f"{kept['snapshot']} became recoverable.", *why])
+        return " ".join([f"{recoverable['snapshot']} became recoverable.", *why])
     if operation["message"]:
         return " ".join(str(operation["message"]).split())
     if operation["kind"] == "recover" and operation["standing"] == "ok":
@@ -93,9 +99,9 @@ def _row(operation: OperationRow, now: datetime) -> tuple[str, ...]:
     )
 
 
-def _of_nodes(operation: OperationRow) -> str:
-    each = (f"{node} {done_text({node: done})}" for node, done in operation["progress"].items())
-    return f"{operation['id']}: {', '.join(merge_lines(each))}"
+def _node_progress_line(operation: OperationRow) -> str:
+    node_texts = (f"{node} {done_text({node: progress})}" for node, progress in operation["progress"].items())
+    return f"{operation['id']}: {', '.join(merge_lines(node_texts))}"
 
 
 @command("status")
@@ -121,19 +127,19 @@ def status_command(context: CommandContext, job: str | None, everything: bool) -
     """
     records = context.store()
     problems = list[str]()
-    found = summaries(context.settings, job, problems.append)
+    all_operations = summaries(context.settings, job, problems.append)
     # Don't wait twice for a store that is away.
     unhealed = list(unhealed_jobs(context.settings, records, job, problems.append, on_nodes=not problems))
     for problem in problems:
         note(f"warning: {problem}")
-    operations = shown(found, everything=everything)
+    operations = shown(all_operations, everything=everything)
 
     def text() -> None:
         now = datetime.now(UTC)
         print_table(_HEADS, [_row(operation, now) for operation in fold_restores(operations)])
         for operation in operations:
             if operation["standing"] == RUNNING and len(operation["progress"]) > 1:
-                click.echo(_of_nodes(operation))
+                click.echo(_node_progress_line(operation))
         for name, obstacle in unhealed:
             click.echo(f"{name}: {obstacle}")
 

@@ -92,17 +92,17 @@ def write_status_page(
         raise UsageError(what="--output - and --json both need stdout; give only one")
     limit = parse_timeout(timeout)
     target = output_file(output, "cw-snapshot-report.html", force=force)
-    found = read_overview(context.settings, limit)
-    for problem in found.unread:
+    overview = read_overview(context.settings, limit)
+    for problem in overview.unread:
         note(f"warning: {problem}")
     if target is None:
-        sys.stdout.buffer.write(render(found))
+        sys.stdout.buffer.write(render(overview))
         return
-    size = write_private(render(found), target, force=force)
-    at_risk = [rated.job.id for rated in found.jobs if rated.level is RiskLevel.RISK]
+    size = write_private(render(overview), target, force=force)
+    at_risk = [risk.job.id for risk in overview.jobs if risk.level is RiskLevel.RISK]
     context.emit(
         "report-html",
-        {"path": str(target), "bytes": size, "at_risk": at_risk, "unread": found.unread}
-        | {"down": [asdict(outage) for outage in found.outages]},
+        {"path": str(target), "bytes": size, "at_risk": at_risk, "unread": overview.unread}
+        | {"down": [asdict(outage) for outage in overview.outages]},
         lambda: click.echo(f"{target}  [{size_text(size)}, readable only by root]"),
     )

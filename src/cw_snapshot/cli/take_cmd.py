@@ -55,11 +55,11 @@ def pause_warning(predicted: Prediction | None, actual: float | None) -> str:
 
 
 def _refuse_start_options(*, between_steps: bool, keep_communicators: bool) -> None:
-    for given, option, effect in (
+    for is_set, option, effect in (
         (between_steps, "--between-steps", "cuts that job between steps"),
         (keep_communicators, "--keep-communicators", "keeps that job's communicators"),
     ):
-        if given:
+        if is_set:
             raise UsageError(
                 what=f"{option} is chosen when a job starts: give it to `run` or `resume-or-run`. "
                 f"`take` then {effect}"
@@ -181,18 +181,20 @@ def take_command(
         job or f"pid-{pid}", pid or 0, stop=stop_job, name=name, force=force, collapse=collapse, gpu=gpu
     )
     request = with_gpus_of_job(request, store)
-    site = executor_for(request, store, context.settings)
+    executor = executor_for(request, store, context.settings)
     if plan:
-        planned = plan_take(request, site)
-        context.answer("take-plan", planned.to_json(), lambda: print_plan(planned))
-        return int(ExitCode.REFUSED) if planned.refused(force=force) else 0
+        take_plan = plan_take(request, executor)
+        context.answer("take-plan", take_plan.to_json(), lambda: print_plan(take_plan))
+        return int(ExitCode.REFUSED) if take_plan.refused(force=force) else 0
     repository = context.repository()
     warn_if_no_conditional_writes(repository)
-    if notice and not notice.wait(site.running_check(request), partial(site.expected_durable, request)):
+    if notice and not notice.wait(
+        executor.running_check(request), partial(executor.expected_durable, request)
+    ):
         raise JobNotRunningError(job=request.job, state="it ended before the signal of --on-signal came")
     with TerminalProgress() as display:
-        taking = partial(take, request, site, repository, display)
-        report = notice.retry_take(taking) if notice else taking()
+        run_take = partial(take, request, executor, repository, display)
+        report = notice.retry_take(run_take) if notice else run_take()
     _warn(report)
     context.emit("take", report.to_json(), lambda: print_report(report))
     context.set_api_result(report)

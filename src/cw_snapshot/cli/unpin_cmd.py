@@ -29,4 +29,6 @@ def unpin_command(context: CommandContext, snapshots: tuple[str, ...]) -> None:
         with audit.on_repository(context.settings, "unpin", repository, ref):
             unpin(repository, ref)
     names = [f"{ref.job}/{ref.snapshot}" for ref in refs]
-    context.emit("unpin", {"unpinned": names}, lambda: click.echo("\n".join(f"unpinned {n}" for n in names)))
+    context.emit(
+        "unpin", {"unpinned": names}, lambda: click.echo("\n".join(f"unpinned {name}" for name in names))
+    )

@@ -43,7 +43,7 @@ _LARGEST_BACKLOG = 16 << 20
 """How many bytes of unread output make a user's client count as gone. This limit is for commands that change
 something, which are never made to wait for their client.
 """
-_PASSED = re.compile(
+_PASSED_VARIABLES = re.compile(
     r"CW_SNAPSHOT_(MAX_PAUSE|COMPRESSION|PASS_ENV)"
     r"|SLURM_(JOB_(ID|PARTITION|ACCOUNT|USER|END_TIME)|ARRAY_(JOB|TASK)_ID)"
 )
@@ -65,18 +65,18 @@ def offer(path: Path, settings: Settings, config: Path | None) -> None:
 
 
 def _receive(connection: socket.socket) -> UserRequest:
-    data = bytearray()
+    request = bytearray()
     deadline = time.monotonic() + connections.REQUEST_SECONDS
     with suppress(TimeoutError):
-        while (left := deadline - time.monotonic()) > 0:
-            connection.settimeout(left)
+        while (seconds_left := deadline - time.monotonic()) > 0:
+            connection.settimeout(seconds_left)
             packet = connection.recv(packets.PACKET + 1)
             if packet == packets.GO:
-                return UserRequest.parse(bytes(data))
+                return UserRequest.parse(bytes(request))
             if packet[:1] != packets.REQUEST or not packet[1:]:
                 raise UsageError(what="the request to the agent is incomplete")
-            data += packet[1:]
-            if len(data) > user_limits.LARGEST_REQUEST:
+            request += packet[1:]
+            if len(request) > user_limits.LARGEST_REQUEST:
                 raise UsageError(
                     what="the command line and environment are past the limit on the size of a user's "
                     f"request, {user_limits.LARGEST_REQUEST >> 20} MiB; pass large values in files"
@@ -94,10 +94,18 @@ def _admit(peer: local_socket.SocketPeer, request: UserRequest, settings: Settin
     for name in ("CW_SNAPSHOT_REPOSITORY", "CW_SNAPSHOT_STATE_DIR", "CW_SNAPSHOT_CLUSTER"):
         value = request.environment.get(name)
         if value and value.rstrip("/") != os.environ.get(name, "").rstrip("/"):
-            own = name == "CW_SNAPSHOT_REPOSITORY" and request.words[0] in ON_OWN_REPOSITORY
-            hints = ["to work on that repository with your own rights, name it with --repo"] if own else []
+            may_use_own_repository = (
+                name == "CW_SNAPSHOT_REPOSITORY" and request.words[0] in ON_OWN_REPOSITORY
+            )
+            hints = (
+                ["to work on that repository with your own rights, name it with --repo"]
+                if may_use_own_repository
+                else []
+            )
             raise OnlyForRootError(what=f"another {name} than the agent's", evidence=hints)
-    os.environ |= {name: value for name, value in request.environment.items() if _PASSED.fullmatch(name)}
+    os.environ |= {
+        name: value for name, value in request.environment.items() if _PASSED_VARIABLES.fullmatch(name)
+    }
     if not settings.strict_start and _STRICT in request.environment:  # a user can't turn it off
         os.environ[_STRICT] = request.environment[_STRICT]
     command = request.words[0]
@@ -112,11 +120,17 @@ def _admit(peer: local_socket.SocketPeer, request: UserRequest, settings: Settin
 
 
 def _run(
-    asked: tuple[local_socket.SocketPeer, UserRequest] | Exception, settings: Settings, results: int
+    request_or_error: tuple[local_socket.SocketPeer, UserRequest] | Exception,
+    settings: Settings,
+    result_fd: int,
 ) -> int:
     """Run the user's command in the child process, or report why it is refused. Return its exit status."""
     # Only the client knows whether an unread request had --json; it prints the result then.
-    request = UserRequest(["connect"], {}, wants_result=True) if isinstance(asked, Exception) else asked[1]
+    request = (
+        UserRequest(["connect"], {}, wants_result=True)
+        if isinstance(request_or_error, Exception)
+        else request_or_error[1]
+    )
 
     def conclude(result: object, *, denied: bool = False) -> None:
         # Another user's job or snapshot is reported as not found, so audit that too.
@@ -124,13 +138,13 @@ def _run(
         if isinstance(result, CwError) and (denied or result.exit_code in hidden):
             audit.denied(settings, request.words[0], result)
         if request.wants_result:
-            with os.fdopen(results, "wb") as answer:
+            with os.fdopen(result_fd, "wb") as answer:
                 answer.write(result_pickles.dumps(result))
 
     try:
-        if isinstance(asked, Exception):
-            raise asked
-        _admit(*asked, settings)
+        if isinstance(request_or_error, Exception):
+            raise request_or_error
+        _admit(*request_or_error, settings)
     except (CwError, OSError) as error:
         refusal = SystemFailedError(error) if isinstance(error, OSError) else error
         conclude(refusal, denied=True)
@@ -156,7 +170,7 @@ class OutputRelay:
         self._unsent: deque[bytes] = deque()
         self._backlog = 0
         self._gone = self._interrupted = self._stalled = False
-        self._fetched = time.monotonic()
+        self._last_progress = time.monotonic()
         """The monotonic time at which the user's client last accepted a packet of output, or had none
         waiting. It shows when a client has stopped reading.
         """
@@ -167,17 +181,17 @@ class OutputRelay:
         """
         self._client.setblocking(False)
         client = self._client.fileno()
-        ended = os.pidfd_open(self._child)
+        child_pidfd = os.pidfd_open(self._child)
         while True:
-            waiting = select.poll()
-            for fd in (ended, *(() if self._may_wait and self._backlog > _BACKLOG else self._pipes)):
-                waiting.register(fd, select.POLLIN)
+            poller = select.poll()
+            for fd in (child_pidfd, *(() if self._may_wait and self._backlog > _BACKLOG else self._pipes)):
+                poller.register(fd, select.POLLIN)
             if not self._gone:  # we never read from it again, so a flood costs nothing
                 hear = 0 if self._interrupted else select.POLLIN
-                waiting.register(client, hear | (select.POLLOUT if self._unsent else 0))
-            ready = dict(waiting.poll(self._timeout_ms() if self._may_wait else None))
-            if ended in ready:
-                os.close(ended)
+                poller.register(client, hear | (select.POLLOUT if self._unsent else 0))
+            ready = dict(poller.poll(self._timeout_ms() if self._may_wait else None))
+            if child_pidfd in ready:
+                os.close(child_pidfd)
                 return os.waitstatus_to_exitcode(os.waitpid(self._child, 0)[1])
             for fd in ready.keys() & self._pipes.keys():
                 self._read(fd)
@@ -199,19 +213,19 @@ class OutputRelay:
                 while fd in self._pipes:
                     self._read(fd)
         self._queue(last := packets.STATUS + b"%d" % status)
-        waiting = select.poll()
-        waiting.register(self._client, select.POLLOUT)
+        poller = select.poll()
+        poller.register(self._client, select.POLLOUT)
         self._send()
         while self._unsent:
-            waiting.poll(self._timeout_ms())
+            poller.poll(self._timeout_ms())
             self._send()
             self._give_up_if_stalled()
         if self._stalled:
             self._report_stall(last)
 
     def _timeout_ms(self) -> float | None:
-        left = self._fetched + user_limits.UNREAD_SECONDS - time.monotonic()
-        return max(0.0, left) * 1000 if self._unsent else None
+        seconds_left = self._last_progress + user_limits.UNREAD_SECONDS - time.monotonic()
+        return max(0.0, seconds_left) * 1000 if self._unsent else None
 
     def _give_up_if_stalled(self) -> None:
         if self._timeout_ms() == 0:
@@ -225,16 +239,16 @@ class OutputRelay:
         allowed = f"{user_limits.UNREAD_SECONDS:g} s"
         fix = "write the output to a file, and read it there."
         error = LimitError("time that a client reads nothing", allowed, "output was lost", fix)
-        _, text, refused = user_limits.refusal(error)
+        _, text, refusal_status = user_limits.refusal(error)
         with suppress(OSError):  # the buffer is full; the kernel doubles the size that it is given
             size = self._client.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF)
             self._client.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, size)
             self._client.send(text)
-            self._client.send(refused if self._may_wait else status)
+            self._client.send(refusal_status if self._may_wait else status)
 
     def _queue(self, packet: bytes) -> None:
         if not self._unsent:
-            self._fetched = time.monotonic()
+            self._last_progress = time.monotonic()
         self._unsent.append(packet)
         self._backlog += len(packet)
 
@@ -255,7 +269,7 @@ class OutputRelay:
             except OSError:
                 self._gone = True
             self._backlog -= len(self._unsent.popleft())
-            self._fetched = time.monotonic()
+            self._last_progress = time.monotonic()
 
 
 def main() -> int:
@@ -265,11 +279,11 @@ def main() -> int:
     set_up_logging("user-service", stream=os.fdopen(os.dup(2), "w"))
     pid, uid, _ = local_socket.credentials(connection)
     requester.act_for({"uid": uid, "via": caller_context.SOCKET, "pid": pid, **requester.login_of(pid)})
-    asked: tuple[local_socket.SocketPeer, UserRequest] | Exception
+    request_or_error: tuple[local_socket.SocketPeer, UserRequest] | Exception
     try:
-        asked = local_socket.peer_of(connection), _receive(connection)
+        request_or_error = local_socket.peer_of(connection), _receive(connection)
     except (CwError, OSError) as error:
-        asked = error
+        request_or_error = error
     pipes = {kind: os.pipe() for kind in (packets.STDOUT, packets.STDERR, packets.RESULT)}
     parent = os.getpid()
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -282,8 +296,8 @@ def main() -> int:
             os.close(reader)
         os.dup2(pipes[packets.STDOUT][1], 1)
         os.dup2(pipes[packets.STDERR][1], 2)
-        return _run(asked, settings, pipes[packets.RESULT][1])
-    may_wait = isinstance(asked, tuple) and asked[1].words[0] not in packets.CHANGING
+        return _run(request_or_error, settings, pipes[packets.RESULT][1])
+    may_wait = isinstance(request_or_error, tuple) and request_or_error[1].words[0] not in packets.CHANGING
     relay = OutputRelay(connection, child, {ends[0]: kind for kind, ends in pipes.items()}, may_wait=may_wait)
     status = relay.until_end()
     relay.finish(ExitCode.ABORTED if status == -signal.SIGINT else status if status >= 0 else 128 - status)

@@ -84,7 +84,10 @@ def print_problems(
     """
     for problem in problems:
         click.echo(f"  {problem.message}")
-    fixes = (_fix_after_verify(p, marked=marked, everything=everything, tensors=tensors) for p in problems)
+    fixes = (
+        _fix_after_verify(problem, marked=marked, everything=everything, tensors=tensors)
+        for problem in problems
+    )
     for fix in dict.fromkeys(fixes):
         click.echo(f"Fix: {fix}")
 
@@ -155,7 +158,7 @@ def verify_command(context: CommandContext, sample: str, seed: int | None, mark:
         "chunks": result.chunks,
         "chunks_read": result.chunks_read,
         "bytes_read": result.bytes_read,
-        "problems": [p.message for p in result.problems],
+        "problems": [problem.message for problem in result.problems],
     }
     context.emit("verify", document, lambda: _print(result, marked=mark))
     return 0 if result.ok else int(ExitCode.INTEGRITY)

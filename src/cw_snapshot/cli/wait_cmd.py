@@ -57,23 +57,25 @@ def wait_command(context: CommandContext, what: str) -> int:
     """
     environment = context.job_environment()
     with suppress(JobNotFoundError, InvalidNameError):
-        ended = find_job(what, environment).wait()
-        context.emit("wait", ended.document, lambda: note(ended.text))
-        return ended.exit_code
+        end_report = find_job(what, environment).wait()
+        context.emit("wait", end_report.document, lambda: note(end_report.text))
+        return end_report.exit_code
     return _operation(context, what)
 
 
 def _operation(context: CommandContext, wanted: str) -> int:
     try:
-        found = locate(context.settings, wanted)
+        operation = locate(context.settings, wanted)
     except OperationNotFoundError as error:
         if error.ambiguous:
             raise
         raise NothingToWaitForError(wanted=wanted, evidence=error.evidence) from error
-    record = abort.wait(found)
+    record = abort.wait(operation)
     document = {
-        "operation": found.name,
+        "operation": operation.name,
         **{key: record.get(key) for key in ("kind", "job", "outcome", "exit_code", "message")},
     }
-    context.emit("wait-operation", document, lambda: note(f"{found.name}: {abort.describe_outcome(record)}"))
+    context.emit(
+        "wait-operation", document, lambda: note(f"{operation.name}: {abort.describe_outcome(record)}")
+    )
     return int(record.get("exit_code") or 0)

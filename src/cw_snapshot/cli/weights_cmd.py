@@ -130,25 +130,27 @@ def _follow(replica: Replica, copy: FolderCopy, then: str | None, every: float) 
     from cw_snapshot.storage.errors import IntegrityError, StoreError
     from cw_snapshot.tensors.errors import TensorsDamagedError
 
-    done: str | None = None
-    warned = ""
+    delivered_id: str | None = None
+    last_warning = ""
     while True:
         pause = every
         try:
-            held = copy.version  # another process may have changed it
-            staged = replica.stage_other_than(done if held and held.id == done else None)
+            in_folder = copy.version  # another process may have changed it
+            staged = replica.stage_other_than(
+                delivered_id if in_folder and in_folder.id == delivered_id else None
+            )
             if staged:
                 version = staged.version
                 del staged  # a file that is mapped can't be used again for a later version
                 _run(then, copy.path, version)
                 _print(copy.path, version)
-                done = version.id
+                delivered_id = version.id
                 pause = 0
-            warned = ""
+            last_warning = ""
         except (StoreError, IntegrityError, TensorsDamagedError, ThenFailedError) as error:
-            if warned != error.message:
+            if last_warning != error.message:
                 note(f"warning: {error.message} Trying again every {_RETRY_SECONDS:.0f} s.")
-            warned = error.message
+            last_warning = error.message
             pause = _RETRY_SECONDS
         raise_if_interrupted()
         time.sleep(pause)
@@ -159,11 +161,11 @@ def _run(then: str | None, folder: Path, version: WeightsVersion) -> None:
         return
     number = "" if version.version is None else str(version.version)
     variables = {"CW_WEIGHTS_FOLDER": str(folder), "CW_WEIGHTS_VERSION": number, "CW_WEIGHTS_ID": version.id}
-    ended = subprocess.run(
+    process = subprocess.run(
         ["/bin/sh", "-c", then], env=os.environ | variables, stdout=sys.stderr, check=False
     )
-    if ended.returncode:
-        raise ThenFailedError(folder=folder, version=_text(version), status=ended.returncode)
+    if process.returncode:
+        raise ThenFailedError(folder=folder, version=_text(version), status=process.returncode)
 
 
 def _text(version: WeightsVersion) -> str:

@@ -87,13 +87,16 @@ class CwError(Exception):
     blames: Blame = Blame.UNKNOWN
 
     def __init_subclass__(cls) -> None:
-        stated = vars(cls)
-        if "blames" not in stated and stated.get("exit_code") in BLAME_BY_EXIT_CODE:
+        own_attributes = vars(cls)
+        if "blames" not in own_attributes and own_attributes.get("exit_code") in BLAME_BY_EXIT_CODE:
             cls.blames = BLAME_BY_EXIT_CODE[cls.exit_code]
 
     def __init__(self, *, evidence: Sequence[str] = (), **fields: Any) -> None:
-        paragraphs = [" ".join(p.split()) for p in inspect.cleandoc(type(self).__doc__ or "").split("\n\n")]
-        fixes = [_FIX.sub("", p) for p in paragraphs if _FIX.match(p)]
+        paragraphs = [
+            " ".join(paragraph.split())
+            for paragraph in inspect.cleandoc(type(self).__doc__ or "").split("\n\n")
+        ]
+        fixes = [_FIX.sub("", paragraph) for paragraph in paragraphs if _FIX.match(paragraph)]
         self.fields = fields
         self.evidence = list(evidence)
         self.message = paragraphs[0].format(**fields)
@@ -118,9 +121,9 @@ def _bare(kind: type[CwError], message: str) -> CwError:
 def _plain(value: object) -> object:
     """Return the value with text in place of every object that might not survive pickling."""
     if isinstance(value, dict):
-        return {key: _plain(one) for key, one in value.items()}
+        return {key: _plain(member) for key, member in value.items()}
     if isinstance(value, list | tuple):
-        return [_plain(one) for one in value]
+        return [_plain(member) for member in value]
     if isinstance(value, Retry | Blame):  # older releases lack these classes
         return value.value
     return value if value is None or isinstance(value, str | int | float) else str(value)

@@ -125,23 +125,23 @@ def start_missing(plan: LabTopology, folder: Path) -> list[str]:
 
 
 def _start(plan: LabTopology, folder: Path, node: LabNode) -> subprocess.Popen[str]:
-    own = node_folder(folder, node)
-    own.mkdir(mode=0o700, parents=True, exist_ok=True)
+    state_dir = node_folder(folder, node)
+    state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     certificates = certificates_folder(folder)
     words: list[str | Path] = ["--node", node.name, "--listen", f"{node.address}:{PORT}"]
     words += ["--authority", certificates / "ca.pem", "--certificate", certificates / f"{node.name}.pem"]
-    words += ["--key", certificates / f"{node.name}.key", "--state-dir", own]
-    environment = {k: v for k, v in os.environ.items() if not k.startswith("CW_SNAPSHOT_")}
+    words += ["--key", certificates / f"{node.name}.key", "--state-dir", state_dir]
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("CW_SNAPSHOT_")}
     environment.pop("KUBERNETES_SERVICE_HOST", None)  # a lab's nodes are no pods, even if it runs in one
-    kept = {k: v for k, v in os.environ.items() if k in _INHERITED_SETTINGS}
+    inherited_settings = {name: value for name, value in os.environ.items() if name in _INHERITED_SETTINGS}
     # Keep our locks held until it has entered its namespace: before that it can't be found there.
-    locks = " ".join(f"{fd}>&-" for fd in namespaces.inherited)
-    entered = ["bash", "-c", f'exec "$@" {locks}', "bash"]
-    with (own / "agent.log").open("a") as log:
+    redirections = " ".join(f"{fd}>&-" for fd in namespaces.inherited)
+    close_locks = ["bash", "-c", f'exec "$@" {redirections}', "bash"]
+    with (state_dir / "agent.log").open("a") as log:
         return subprocess.Popen(
             [
                 *host_names.node_command_prefix(plan, folder, node),
-                *entered,
+                *close_locks,
                 sys.executable,
                 *_AGENT,
                 *map(str, words),
@@ -153,7 +153,7 @@ def _start(plan: LabTopology, folder: Path, node: LabNode) -> subprocess.Popen[s
             text=True,
             errors="replace",
             cwd="/",
-            env={**environment, **kept},
+            env={**environment, **inherited_settings},
             start_new_session=True,
         )
 
@@ -171,14 +171,14 @@ def namespaces_of(folder: Path) -> set[int]:
     """Return the inodes of the network namespaces in which a lab's agents run, including those whose names
     were deleted.
     """
-    hosts = Path("/proc/self/ns/net").stat().st_ino
-    found = set()
+    host_inode = Path("/proc/self/ns/net").stat().st_ino
+    inodes = set()
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
             words = (process / "cmdline").read_bytes().decode(errors="replace").split("\0")
             if _AGENT[-1] in words and any(word.startswith(f"{folder}/nodes/") for word in words):
-                found.add((process / "ns/net").stat().st_ino)
-    return found - {hosts}
+                inodes.add((process / "ns/net").stat().st_ino)
+    return inodes - {host_inode}
 
 
 def _tail(log: Path) -> Iterator[str]:

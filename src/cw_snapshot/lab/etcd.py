@@ -66,10 +66,10 @@ def program(name: str) -> str:
 
     :raises EtcdMissingError: there is none.
     """
-    found = shutil.which(name) or shutil.which(name, path=Path(sys.executable).parent)
-    if found is None:
+    path = shutil.which(name) or shutil.which(name, path=Path(sys.executable).parent)
+    if path is None:
         raise EtcdMissingError(program=name)
-    return found
+    return path
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,9 +124,9 @@ class LabEtcd:
         for pid in self._pids(members):
             with suppress(ProcessLookupError), os.fdopen(os.pidfd_open(pid)) as process:
                 signal.pidfd_send_signal(process.fileno(), signal.SIGKILL)
-                ended = select.poll()
-                ended.register(process, select.POLLIN)
-                ended.poll(1000 * _PATIENCE_SECONDS)
+                poller = select.poll()
+                poller.register(process, select.POLLIN)
+                poller.poll(1000 * _PATIENCE_SECONDS)
 
     def pause(self, *members: str) -> None:
         """Stop members with SIGSTOP. Their connections stay open, and nothing answers on them."""
@@ -160,12 +160,12 @@ class LabEtcd:
 
         :param member: the one to ask; by default any that is up.
         """
-        asked = [member] if member else [one for one in self.addresses if self.state(one) == "up"]
-        done = self._etcdctl(words, asked or [*self.addresses], _PATIENCE_SECONDS)
-        if done.returncode:
-            evidence = [*done.stderr.splitlines()[-1:], *self._last_lines()]
+        members = [member] if member else [name for name in self.addresses if self.state(name) == "up"]
+        process = self._etcdctl(words, members or [*self.addresses], _PATIENCE_SECONDS)
+        if process.returncode:
+            evidence = [*process.stderr.splitlines()[-1:], *self._last_lines()]
             raise EtcdNotStartedError(why=f"`etcdctl {' '.join(words)}` failed", evidence=evidence)
-        return done.stdout
+        return process.stdout
 
     def _etcdctl(
         self, words: Sequence[str], members: Sequence[str], seconds: int
@@ -193,7 +193,7 @@ class LabEtcd:
             "advertise-client-urls": f"https://{self.endpoints[member]}",
             "listen-peer-urls": peers[member],
             "initial-advertise-peer-urls": peers[member],
-            "initial-cluster": ",".join(f"{one}={url}" for one, url in peers.items()),
+            "initial-cluster": ",".join(f"{name}={url}" for name, url in peers.items()),
             "client-cert-auth": "true",
             "trusted-ca-file": self.certificates / "ca.pem",
             "cert-file": self.certificates / f"{member}.pem",
@@ -205,9 +205,9 @@ class LabEtcd:
         }
         words = [self._data_option(member), *(f"--{name}={value}" for name, value in options.items())]
         # Keep the labs' lock held until it has entered its namespace: before that it can't be found there.
-        locks = " ".join(f"{fd}>&-" for fd in namespaces.inherited)
+        close_locks = " ".join(f"{fd}>&-" for fd in namespaces.inherited)
         enter = namespaces.command_prefix(self.namespace) if self.namespace else []
-        detached = ["bash", "-c", f'"$@" >&2 {locks} & echo $!', "bash"]
+        detached = ["bash", "-c", f'"$@" >&2 {close_locks} & echo $!', "bash"]
         with (self.folder / f"{member}.log").open("a") as log:
             pid = subprocess.run(
                 [*enter, *detached, program("etcd"), *words, *self.options],

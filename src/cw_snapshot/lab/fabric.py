@@ -77,13 +77,15 @@ def _nics(plan: LabTopology) -> Iterator[tuple[LabNode, LabPort]]:
 
 def addresses(plan: LabTopology) -> dict[str, list[str]]:
     """Return each router's addresses, as a cluster file has them."""
-    found = {name: [_address(plan, name, other) for other in plan.neighbours(name)] for name in plan.routers}
+    by_router = {
+        name: [_address(plan, name, other) for other in plan.neighbours(name)] for name in plan.routers
+    }
     for node, port in _nics(plan):
-        found[node.leaf].append(port.gateway)
-    return found
+        by_router[node.leaf].append(port.gateway)
+    return by_router
 
 
-def _set(namespace: str, settings: dict[str, int]) -> None:
+def _set_sysctls(namespace: str, settings: dict[str, int]) -> None:
     script = "; ".join(f"echo {value} >/proc/sys/net/ipv4/{name}" for name, value in settings.items())
     namespaces.run([*namespaces.command_prefix(namespace), "sh", "-ec", script])
 
@@ -91,7 +93,7 @@ def _set(namespace: str, settings: dict[str, int]) -> None:
 def lift_icmp_limit(plan: LabTopology) -> None:
     """Let the routers answer every trace. Like switches that run Linux, they answer a host once a second."""
     for name in plan.routers:
-        _set(plan.namespace_of(name), {"icmp_ratemask": 0})
+        _set_sysctls(plan.namespace_of(name), {"icmp_ratemask": 0})
 
 
 def create(plan: LabTopology) -> None:
@@ -99,7 +101,7 @@ def create(plan: LabTopology) -> None:
     commands: dict[str, list[str]] = {name: ["link set lo up"] for name in plan.routers}
     cables = []
     for name in plan.routers:
-        _set(plan.namespace_of(name), _ANY_SOURCE | _ROUTER_SETTINGS)
+        _set_sysctls(plan.namespace_of(name), _ANY_SOURCE | _ROUTER_SETTINGS)
         for other in plan.neighbours(name):
             if name < other:  # a leaf, and so first
                 commands[name].append(
@@ -108,9 +110,11 @@ def create(plan: LabTopology) -> None:
             cable = f"{_address(plan, name, other)} peer {_address(plan, other, name)}"
             commands[name] += [f"address add {cable} dev {other}", f"link set {other} up"]
     for node, port in _nics(plan):
-        far = f"{port.name}-l"
-        cables += [f"link add {far} type veth peer name {port.name} netns {plan.namespace_of(node.leaf)}"]
-        cables += [f"link set {far} master {port.bridge}", f"link set {far} up"]
+        leaf_port = f"{port.name}-l"
+        cables += [
+            f"link add {leaf_port} type veth peer name {port.name} netns {plan.namespace_of(node.leaf)}"
+        ]
+        cables += [f"link set {leaf_port} master {port.bridge}", f"link set {leaf_port} up"]
         commands[node.leaf] += [
             f"address add {port.gateway} peer {port.ipv4.ip} dev {port.name}",
             f"link set {port.name} up",
@@ -118,12 +122,12 @@ def create(plan: LabTopology) -> None:
         for spine in plan.neighbours(node.leaf):
             commands[spine].append(f"route add {port.ipv4.ip} via {_address(plan, node.leaf, spine)}")
     namespaces.batch(cables, namespace=plan.switch)
-    for name, own in commands.items():
-        namespaces.batch(own, namespace=plan.namespace_of(name))
+    for name, router_commands in commands.items():
+        namespaces.batch(router_commands, namespace=plan.namespace_of(name))
     _route(plan, set())
     for node in plan.members:
         # Routers answer traces from addresses that a node reaches by another NIC.
-        _set(node.namespace, _ANY_SOURCE | {f"conf/{port.nic}/rp_filter": 0 for port in node.nics})
+        _set_sysctls(node.namespace, _ANY_SOURCE | {f"conf/{port.nic}/rp_filter": 0 for port in node.nics})
         routes = [f"route replace default via {node.nics[0].gateway} dev {node.nics[0].nic} onlink"]
         for port in node.nics:  # the halves of its subnet take precedence over the whole
             routes += [
@@ -160,13 +164,13 @@ def find_link(plan: LabTopology, source: str, target: str) -> LabLink:
             return LabLink(one, other, (plan.namespace_of(one), other), (plan.namespace_of(other), one))
     for node, port in _nics(plan) if plan.leaves else ():
         # On the bridge's two ports: a queue on the node itself would lie before its timestamps.
-        up = LabLink(
+        uplink = LabLink(
             f"{node.name}:{port.nic}", node.leaf, (plan.switch, f"{port.name}-l"), (plan.switch, port.name)
         )
-        if source in (node.name, up.source) and target == node.leaf:
-            return up
-        if target in (node.name, up.source) and source == node.leaf:
-            return up.reverse
+        if source in (node.name, uplink.source) and target == node.leaf:
+            return uplink
+        if target in (node.name, uplink.source) and source == node.leaf:
+            return uplink.reverse
     fix = "name a leaf and a spine, or a node and its leaf; `cw-snapshot lab status` shows them."
     flat = "create a lab with --leaves and --spines."
     raise NoSuchLinkError(lab=plan.name, one=source, other=target, fix=fix if plan.leaves else flat)
@@ -174,8 +178,8 @@ def find_link(plan: LabTopology, source: str, target: str) -> LabLink:
 
 def faults(folder: Path) -> list[dict[str, Any]]:
     """Return `source`, `target`, `cut`, `loss` and `queue_seconds` of each link that is not healthy."""
-    found = [json.loads(file.read_text()) for file in sorted(folder.glob(f"{_FAULTS}/*.json"))]
-    return [{key: value for key, value in fault.items() if key != "pid"} for fault in found]
+    records = [json.loads(file.read_text()) for file in sorted(folder.glob(f"{_FAULTS}/*.json"))]
+    return [{key: value for key, value in fault.items() if key != "pid"} for fault in records]
 
 
 def _mark(folder: Path, link: LabLink) -> Path:
@@ -191,13 +195,13 @@ def degrade(
     :param queue_seconds: other traffic comes in bursts that fill a queue of this length.
     :param cut: only note that; see `set_cut`.
     """
-    (space, device), mark = link.entry, _mark(folder, link)
-    inside = namespaces.command_prefix(space)
+    (entry_namespace, device), mark = link.entry, _mark(folder, link)
+    inside = namespaces.command_prefix(entry_namespace)
     pid = 0
     with suppress(FileNotFoundError, ProcessLookupError):
-        before = json.loads(mark.read_text())["pid"]
-        if before in namespaces.processes([space]):
-            os.kill(before, signal.SIGKILL)
+        previous_sender = json.loads(mark.read_text())["pid"]
+        if previous_sender in namespaces.processes([entry_namespace]):
+            os.kill(previous_sender, signal.SIGKILL)
     with suppress(namespaces.IpFailedError):  # it has none
         namespaces.run([*inside, "tc", "qdisc", "delete", "dev", device, "root"])
     table = f"table netdev fault_{link.exit[1].replace('-', '_')}"
@@ -236,6 +240,6 @@ def set_cut(plan: LabTopology, folder: Path, link: LabLink, *, cut: bool) -> Non
     """Make both directions of a link healthy, or cut one between routers. It then drops everything, and a
     moment later leaves the routes.
     """
-    for one in (link, link.reverse):
-        degrade(folder, one, loss=cut, cut=cut)
+    for direction in (link, link.reverse):
+        degrade(folder, direction, loss=cut, cut=cut)
     _route(plan, {frozenset((fault["source"], fault["target"])) for fault in faults(folder) if fault["cut"]})

@@ -39,11 +39,11 @@ def node_command_prefix(plan: LabTopology, folder: Path, node: LabNode) -> list[
         temporary.write_bytes(os.fsencode(hosts_file(plan, os.fsdecode(_HOSTS.read_bytes()))))
         temporary.chmod(0o644)  # jobs of any user read it
         temporary.replace(path)
-    apart = [tool("unshare"), "--uts", "--mount", "--propagation=slave", "--"]
+    unshare = [tool("unshare"), "--uts", "--mount", "--propagation=slave", "--"]
     # Not sh: dash drops variables whose names it could not use itself.
     return [
         *namespaces.command_prefix(node.namespace),
-        *apart,
+        *unshare,
         "bash",
         "-c",
         _SET_HOST_NAMES,

@@ -140,10 +140,10 @@ class Lab:
 
         :raises LabNodeNotFoundError: there is none.
         """
-        found = self.plan.node(name)
-        if found is None:
+        node = self.plan.node(name)
+        if node is None:
             raise LabNodeNotFoundError(lab=self.name, node=name, count=self.plan.nodes)
-        return found
+        return node
 
     def isolate(self, node: str) -> None:
         """Silently drop all network traffic of a node, including management traffic. Its processes keep
@@ -254,15 +254,17 @@ def up(
     for needed in ("etcd", "etcdctl") if etcd else ():
         program(needed)
     with _lock():
-        found = _read(name)
-        if found is not None and not network.missing_parts(found.plan):
-            lacks = ", and without etcd" if etcd and not found.has_etcd else ""
-            if lacks or found.plan != LabTopology(name, nodes, nics, found.plan.block, leaves, spines):
-                if found.plan.leaves or leaves:
-                    lacks = f", {found.plan.leaves} leaves and {found.plan.spines} spines{lacks}"
-                raise LabDiffersError(lab=name, nodes=found.plan.nodes, nics=found.plan.nics, etcd=lacks)
-            agents.start_missing(found.plan, found.folder)
-            return found, False
+        existing = _read(name)
+        if existing is not None and not network.missing_parts(existing.plan):
+            lacks = ", and without etcd" if etcd and not existing.has_etcd else ""
+            if lacks or existing.plan != LabTopology(name, nodes, nics, existing.plan.block, leaves, spines):
+                if existing.plan.leaves or leaves:
+                    lacks = f", {existing.plan.leaves} leaves and {existing.plan.spines} spines{lacks}"
+                raise LabDiffersError(
+                    lab=name, nodes=existing.plan.nodes, nics=existing.plan.nics, etcd=lacks
+                )
+            agents.start_missing(existing.plan, existing.folder)
+            return existing, False
         _remove(name)
         plan = LabTopology(name, nodes, nics, _choose_block(name), leaves, spines)
         lab = Lab(plan, FOLDER / name)
@@ -296,10 +298,10 @@ def find(name: str) -> Lab:
 
     :raises LabNotFoundError: there is none, or parts of it are missing.
     """
-    found = _read(name)
-    if found is None or network.missing_parts(found.plan):
+    lab = _read(name)
+    if lab is None or network.missing_parts(lab.plan):
         raise LabNotFoundError(lab=name)
-    return found
+    return lab
 
 
 def list_labs() -> list[Lab]:
@@ -329,8 +331,8 @@ def _remove(name: str) -> None:
     record = FOLDER / name / "lab.json"
     record.unlink(missing_ok=True)
     # A namespace whose name somebody deleted lives on while its agent does.
-    lost = agents.namespaces_of(FOLDER / name)
-    namespaces.kill_processes(network.namespaces_of(name), _KILL_TIMEOUT, unnamed=lost)
+    agent_namespaces = agents.namespaces_of(FOLDER / name)
+    namespaces.kill_processes(network.namespaces_of(name), _KILL_TIMEOUT, unnamed=agent_namespaces)
     network.remove(name)
     for node in (FOLDER / name).glob("nodes/*"):
         agents.remove_slots(node)

@@ -65,7 +65,7 @@ def run(command: Sequence[str], given: str = "") -> str:
     :raises IpFailedError: with its error output.
     """
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             command,
             input=given,
             capture_output=True,
@@ -76,9 +76,11 @@ def run(command: Sequence[str], given: str = "") -> str:
         )
     except OSError as error:
         raise IpFailedError(command=command[0], why=error.strerror) from error
-    if done.returncode:
-        raise IpFailedError(command=" ".join(command), why=done.stderr.strip(), evidence=given.splitlines())
-    return done.stdout
+    if process.returncode:
+        raise IpFailedError(
+            command=" ".join(command), why=process.stderr.strip(), evidence=given.splitlines()
+        )
+    return process.stdout
 
 
 def names() -> list[str]:
@@ -120,13 +122,13 @@ def processes(names: Iterable[str], unnamed: Iterable[int] = ()) -> dict[int, st
     for name in filter(exists, names):
         with suppress(FileNotFoundError):  # others may delete theirs meanwhile
             inodes.add((FOLDER / name).stat().st_ino)
-    found = {}
+    command_names = {}
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             with suppress(OSError):
                 if (entry / "ns/net").stat().st_ino in inodes:
-                    found[int(entry.name)] = (entry / "comm").read_text().strip()
-    return found
+                    command_names[int(entry.name)] = (entry / "comm").read_text().strip()
+    return command_names
 
 
 def stop_processes(name: str) -> None:
@@ -134,11 +136,11 @@ def stop_processes(name: str) -> None:
     Otherwise one of them could see another die and record that, which a real power loss never allows.
     """
     stopped: set[int] = set()
-    while fresh := processes([name]).keys() - stopped:
-        for pid in sorted(fresh):
+    while new_pids := processes([name]).keys() - stopped:
+        for pid in sorted(new_pids):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGSTOP)
-        stopped |= fresh
+        stopped |= new_pids
 
 
 def destroy_closed_sockets(name: str) -> None:
@@ -154,11 +156,11 @@ def kill_processes(names: Sequence[str], patience: timedelta, unnamed: Collectio
     :param unnamed: the inodes of further network namespaces, whose names were deleted.
     :raises NamespaceBusyError: some processes did not exit.
     """
-    limit = time.monotonic() + patience.total_seconds()
-    while left := processes(names, unnamed):
-        if time.monotonic() > limit:
-            raise NamespaceBusyError(evidence=[f"pid {pid} ({comm})" for pid, comm in left.items()])
-        for pid in left:
+    deadline = time.monotonic() + patience.total_seconds()
+    while survivors := processes(names, unnamed):
+        if time.monotonic() > deadline:
+            raise NamespaceBusyError(evidence=[f"pid {pid} ({comm})" for pid, comm in survivors.items()])
+        for pid in survivors:
             # Repeat for processes forked meanwhile.
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)

@@ -154,15 +154,15 @@ def namespaces_of(lab: str) -> list[str]:
 
 def missing_parts(plan: LabTopology) -> list[str]:
     """Return the namespaces and interfaces that the lab should have but does not."""
-    found = [f"namespace {name}" for name in plan.namespaces if not namespaces.exists(name)]
+    missing = [f"namespace {name}" for name in plan.namespaces if not namespaces.exists(name)]
     if plan.host_interface not in _host_cables():
-        found.append(f"interface {plan.host_interface}")
-    return found
+        missing.append(f"interface {plan.host_interface}")
+    return missing
 
 
 def _host_cables() -> set[str]:
-    shown = namespaces.ip("-json", "link", "show", "type", "veth")
-    return {link["ifname"] for link in json.loads(shown or "[]")}
+    output = namespaces.ip("-json", "link", "show", "type", "veth")
+    return {link["ifname"] for link in json.loads(output or "[]")}
 
 
 def cut(plan: LabTopology, node: LabNode, nic: str, *, silent: bool) -> None:
@@ -191,8 +191,8 @@ def connect(plan: LabTopology, node: LabNode, *, on: bool) -> None:
     """Connect a lab's node to the network (`on`), or isolate it: the bridges then silently drop the Ethernet
     frames of all its NICs, including the management NIC. Links without a carrier are left as they are.
     """
-    now = links(plan)
-    ports = [port for port in (*node.nics, node.management) if now[port.name] is not LinkState.CUT]
+    states = links(plan)
+    ports = [port for port in (*node.nics, node.management) if states[port.name] is not LinkState.CUT]
     commands = "".join(f"link set dev {port.name} state {3 if on else 0}\n" for port in ports)
     namespaces.run(["bridge", "-n", plan.switch, "-batch", "-"], commands)
     if on:  # an unanswered ARP request would fail the next connection
@@ -202,7 +202,7 @@ def connect(plan: LabTopology, node: LabNode, *, on: bool) -> None:
 def _port(node: LabNode, nic: str) -> LabPort:
     port = node.nic(nic)
     if port is None:
-        raise NoSuchNicError(node=node.name, nic=nic, nics=", ".join(p.nic for p in node.nics))
+        raise NoSuchNicError(node=node.name, nic=nic, nics=", ".join(port.nic for port in node.nics))
     return port
 
 
@@ -220,12 +220,12 @@ def links(plan: LabTopology) -> dict[str, LinkState]:
     keyed by the name of its interface on the bridge's side.
     """
     states = {}
-    shown = namespaces.ip("-n", plan.switch, "-json", "-details", "link", "show", "type", "veth")
-    for port in json.loads(shown or "[]"):
-        data = port.get("linkinfo", {}).get("info_slave_data", {})
+    output = namespaces.ip("-n", plan.switch, "-json", "-details", "link", "show", "type", "veth")
+    for port in json.loads(output or "[]"):
+        bridge_port = port.get("linkinfo", {}).get("info_slave_data", {})
         if "UP" not in port["flags"]:
             states[port["ifname"]] = LinkState.CUT
-        elif data.get("state") != "forwarding":
+        elif bridge_port.get("state") != "forwarding":
             states[port["ifname"]] = LinkState.SILENT
         else:
             states[port["ifname"]] = LinkState.UP
@@ -236,7 +236,10 @@ def nics(node: LabNode, links_now: dict[str, LinkState]) -> list[NicState]:
     """Return the addresses and link states of a node's NICs."""
     return [
         NicState(
-            p.nic, str(p.ipv4.ip), "" if p.gateway else str(p.ipv6.ip), links_now.get(p.name, LinkState.CUT)
+            port.nic,
+            str(port.ipv4.ip),
+            "" if port.gateway else str(port.ipv6.ip),
+            links_now.get(port.name, LinkState.CUT),
         )
-        for p in node.nics
+        for port in node.nics
     ]

@@ -116,7 +116,9 @@ class LabTopology:
     @property
     def etcd_addresses(self) -> dict[str, IPv4Interface]:
         """The addresses for the members of an etcd, by name. They are put on the management bridge."""
-        return {f"etcd{n}": self._ipv4(_MANAGEMENT_NET, host) for n, host in enumerate(_ETCD_NUMBERS, 1)}
+        return {
+            f"etcd{number}": self._ipv4(_MANAGEMENT_NET, host) for number, host in enumerate(_ETCD_NUMBERS, 1)
+        }
 
     @property
     def gateway(self) -> str:
@@ -150,12 +152,12 @@ class LabTopology:
     def _node(self, number: int) -> LabNode:
         name = f"n{number}"
         management = self._port(number, MANAGEMENT, "br-mgmt", _MANAGEMENT_NET)
-        nics = [self._port(number, f"eth{k}", f"br-eth{k}", k) for k in range(self.nics)]
+        nics = [self._port(number, f"eth{index}", f"br-eth{index}", index) for index in range(self.nics)]
         if not self.leaves:
             return LabNode(name, self.namespace_of(name), management, tuple(nics))
         cabled = (
-            replace(port, bridge=f"br-{port.name}", gateway=str(self._ipv4(_GATEWAY_NETS + k, number).ip))
-            for k, port in enumerate(nics)
+            replace(port, bridge=f"br-{port.name}", gateway=str(self._ipv4(_GATEWAY_NETS + index, number).ip))
+            for index, port in enumerate(nics)
         )
         leaf = f"leaf{1 + (number - 1) * self.leaves // self.nodes}"
         return LabNode(name, self.namespace_of(name), management, tuple(cabled), leaf)
@@ -196,10 +198,10 @@ def free_block(used: Iterable[IPv4Network], preferred: int = 0) -> int | None:
     :param preferred: an offset at which the search begins, so that labs that come up at the same time rarely
         choose the same N.
     """
-    taken = [net for net in used if net.prefixlen > 0]
+    reserved = [net for net in used if net.prefixlen > 0]
     for step in range(_BLOCKS):
         block = _FIRST_BLOCK + (preferred + step) % _BLOCKS
-        if not any(network(block).overlaps(net) for net in taken):
+        if not any(network(block).overlaps(net) for net in reserved):
             return block
     return None
 

@@ -81,5 +81,5 @@ def answer_claim(broker: ChunkBroker, claim: wire.Claim) -> wire.Claims:
     it, or this node is to store it.
     """
     chunks = claim.chunks
-    ids = [chunks[at : at + ID_BYTES] for at in range(0, len(chunks), ID_BYTES)]
-    return wire.Claims(request=claim.request, answers=bytes(_CODES[c] for c in broker.claim(ids)))
+    ids = [chunks[offset : offset + ID_BYTES] for offset in range(0, len(chunks), ID_BYTES)]
+    return wire.Claims(request=claim.request, answers=bytes(_CODES[answer] for answer in broker.claim(ids)))

@@ -43,9 +43,9 @@ old class name.
 
 def dumps(result: object) -> bytes:
     """Pickle a result for a client of any release."""
-    first = io.BytesIO()
-    _PortablePickler(first).dump(result)
-    return first.getvalue() + pickles.dumps(result)
+    portable = io.BytesIO()
+    _PortablePickler(portable).dump(result)
+    return portable.getvalue() + pickles.dumps(result)
 
 
 def loads(data: bytes, status: int) -> object:

@@ -201,7 +201,13 @@ class CliCommand(click.Command):
         """Return the spelling and help of each visible option, under the headings that the help shows."""
         sections: dict[str, list[tuple[str, str]]] = {}
         options = [option for option in self.get_params(ctx) if isinstance(option, click.Option)]
-        options.sort(key=lambda o: (isinstance(o, SettingOption), "--help" in o.opts, "--json" in o.opts))
+        options.sort(
+            key=lambda option: (
+                isinstance(option, SettingOption),
+                "--help" in option.opts,
+                "--json" in option.opts,
+            )
+        )
         for option in options:
             record = option.get_help_record(ctx)
             if record:
@@ -215,8 +221,12 @@ class CliCommand(click.Command):
                 formatter.write_dl(records)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
-        former = {option.opts[1] for option in self.params if isinstance(option, RenamedOption)}
-        return [item for item in super().shell_complete(ctx, incomplete) if item.value not in former]
+        former_spellings = {option.opts[1] for option in self.params if isinstance(option, RenamedOption)}
+        return [
+            completion
+            for completion in super().shell_complete(ctx, incomplete)
+            if completion.value not in former_spellings
+        ]
 
     def exit_statuses(self) -> list[tuple[str, str]]:
         codes = sorted({ExitCode.OK, ExitCode.INTERNAL, ExitCode.USAGE, *self.exit_codes})
@@ -228,16 +238,16 @@ class CliCommand(click.Command):
         super().format_epilog(ctx, formatter)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        given = list(args)
+        typed_words = list(args)
         try:
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
-            word = next((w for w in given if w.startswith(error.option_name)), "").partition("=")[0]
+            word = next((w for w in typed_words if w.startswith(error.option_name)), "").partition("=")[0]
             if error.option_name.startswith("--") or len(word) <= len(error.option_name):
                 raise
             # `-job-id` was read as `-j`.
-            known = [name for option in self.params for name in option.opts]
-            raise click.NoSuchOption(word, possibilities=known, ctx=error.ctx) from error
+            option_names = [name for option in self.params for name in option.opts]
+            raise click.NoSuchOption(word, possibilities=option_names, ctx=error.ctx) from error
 
     def invoke(self, ctx: click.Context) -> Any:
         if not gc.isenabled():  # by cli/entry.py
@@ -264,11 +274,11 @@ def command(
     """
 
     def decorate(function: Callable[..., Any]) -> CliCommand:
-        made = click.command(name, cls=cls, **attributes)(function)
-        made.exit_codes = (*codes, ExitCode.NOT_PERMITTED)
-        made.hidden_codes = hidden_codes
-        made.meanings = {**EXIT_MEANING, **(meanings or {})}
-        return made
+        cli_command = click.command(name, cls=cls, **attributes)(function)
+        cli_command.exit_codes = (*codes, ExitCode.NOT_PERMITTED)
+        cli_command.hidden_codes = hidden_codes
+        cli_command.meanings = {**EXIT_MEANING, **(meanings or {})}
+        return cli_command
 
     return decorate
 
@@ -287,7 +297,7 @@ def settings_options(*names: str) -> Decorator:
     agent instead, before any file that an option names is read.
     """
     option = partial(click.option, cls=SettingOption)
-    known: dict[str, Decorator] = {
+    option_by_setting: dict[str, Decorator] = {
         "repository": option(
             "--repo",
             "repository",
@@ -355,7 +365,7 @@ def settings_options(*names: str) -> Decorator:
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
         def with_context(**values: Any) -> Any:
-            overrides = {n: values.pop(n) for n in (*names, "state_dir")}
+            overrides = {name: values.pop(name) for name in (*names, "state_dir")}
             config = values.pop("config")
             as_json = values.pop("json")
             output = click.get_current_context().find_object(CommandOutput)
@@ -363,10 +373,10 @@ def settings_options(*names: str) -> Decorator:
                 output.as_json = as_json
                 if os.geteuid() != 0 and (status := _ask_agent(output, overrides, config)) is not None:
                     return status
-            own = _own_settings(overrides, config)
-            if own:
-                _set_up_logging(own, to_files=False)
-                return function(CommandContext(own, as_json, config, own_repository=True), **values)
+            own_settings = _own_settings(overrides, config)
+            if own_settings:
+                _set_up_logging(own_settings, to_files=False)
+                return function(CommandContext(own_settings, as_json, config, own_repository=True), **values)
             context = CommandContext(_callers_settings(overrides, config), as_json, config)
             # Another user could still make a state directory that is missing now.
             has_state = os.geteuid() == 0 and os.path.isdir(context.settings.state_dir)  # noqa: PTH112 - never raises
@@ -382,7 +392,7 @@ def settings_options(*names: str) -> Decorator:
         wrapped = option("--state-dir", type=GivenPath(), help="Another state directory.")(wrapped)
         wrapped = click.option("--json", is_flag=True, help="Print one JSON document.")(wrapped)
         for name in reversed(names):
-            wrapped = known[name](wrapped)
+            wrapped = option_by_setting[name](wrapped)
         return wrapped
 
     return decorate
@@ -390,17 +400,17 @@ def settings_options(*names: str) -> Decorator:
 
 def _set_up_logging(settings: Settings, *, to_files: bool) -> None:
     """:param to_files: the state directory exists, and is known to be root's alone."""
-    running = click.get_current_context(silent=True)
-    if running is not None:  # otherwise this process is no command, and its logging is its own affair
-        program = running.find_root().invoked_subcommand or "command"
+    click_context = click.get_current_context(silent=True)
+    if click_context is not None:  # otherwise this process is no command, and its logging is its own affair
+        program = click_context.find_root().invoked_subcommand or "command"
         set_up_logging(program, settings.log_level, settings.state_dir if to_files else None)
 
 
 def _needs_only_repository() -> bool:
     from cw_snapshot.cli.base.user_rules import ON_OWN_REPOSITORY
 
-    running = click.get_current_context(silent=True)
-    return running is not None and running.find_root().invoked_subcommand in ON_OWN_REPOSITORY
+    click_context = click.get_current_context(silent=True)
+    return click_context is not None and click_context.find_root().invoked_subcommand in ON_OWN_REPOSITORY
 
 
 def _own_settings(overrides: Mapping[str, Any], config: Path | None) -> Settings | None:
@@ -430,8 +440,10 @@ def _ask_agent(output: CommandOutput, overrides: Mapping[str, Any], config: Path
     from cw_snapshot.cli.base import user_client, user_rules
 
     # The variable alone does not tell: sites set it for everybody, to the agent's repository.
-    own = overrides.get("repository") or config or _is_own_folder(os.getenv("CW_SNAPSHOT_REPOSITORY", ""))
-    if own and _needs_only_repository():
+    has_own_repository = (
+        overrides.get("repository") or config or _is_own_folder(os.getenv("CW_SNAPSHOT_REPOSITORY", ""))
+    )
+    if has_own_repository and _needs_only_repository():
         return None
     words = arguments()
     path = user_client.find_socket() if words and words[0] in user_rules.ALLOWED else None

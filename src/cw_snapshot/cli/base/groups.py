@@ -20,7 +20,11 @@ class CommandGroup(click.Group):
 
     def summaries(self) -> Mapping[str, str]:
         """Return the name and a one-line summary of each command that is not hidden."""
-        return {n: one.get_short_help_str(sys.maxsize) for n, one in self.commands.items() if not one.hidden}
+        return {
+            name: command.get_short_help_str(sys.maxsize)
+            for name, command in self.commands.items()
+            if not command.hidden
+        }
 
     def sections(self) -> Mapping[str, Mapping[str, str]]:
         """Return the :meth:`summaries` under their headings."""
@@ -42,10 +46,12 @@ class CommandGroup(click.Group):
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         # click.Group would import every command.
-        found = [
-            CompletionItem(n, help=text) for n, text in self.summaries().items() if n.startswith(incomplete)
+        completions = [
+            CompletionItem(name, help=text)
+            for name, text in self.summaries().items()
+            if name.startswith(incomplete)
         ]
-        return found + click.Command.shell_complete(self, ctx, incomplete)
+        return completions + click.Command.shell_complete(self, ctx, incomplete)
 
 
 class LazyGroup(CommandGroup):
@@ -90,8 +96,8 @@ class LazyGroup(CommandGroup):
             return None
         word = name.replace("-", "_")
         module = importlib.import_module(f"cw_snapshot.cli.{self._prefix}{word}_cmd")
-        found: click.Command = getattr(module, f"{word}_command")
-        return found
+        command: click.Command = getattr(module, f"{word}_command")
+        return command
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -99,8 +105,8 @@ class LazyGroup(CommandGroup):
         if args[0] not in self.summaries() and not args[0].startswith("-"):
             from difflib import get_close_matches
 
-            close = get_close_matches(args[0], [*self.summaries(), *self._suggestions], 1, 0.7)
-            if close:
-                meant = self._suggestions.get(close[0], close[0])
-                ctx.fail(f"No such command {args[0]!r}. Did you mean {meant!r}?")
+            matches = get_close_matches(args[0], [*self.summaries(), *self._suggestions], 1, 0.7)
+            if matches:
+                suggestion = self._suggestions.get(matches[0], matches[0])
+                ctx.fail(f"No such command {args[0]!r}. Did you mean {suggestion!r}?")
         return super().resolve_command(ctx, args)

@@ -27,9 +27,9 @@ class NodeNames(click.ParamType[list[str]]):
         # An empty name is most likely a shell variable that is not set.
         if value != [] and "[" not in text and not all(part.strip() for part in text.split(",")):
             self.fail(f"{value!r} has an empty name; write A,B", param, ctx)
-        twice = [name for name, count in Counter(names).items() if count > 1]
-        if twice:
-            self.fail(f"{nodes_text(twice)} is named twice", param, ctx)
+        duplicates = [name for name, count in Counter(names).items() if count > 1]
+        if duplicates:
+            self.fail(f"{nodes_text(duplicates)} is named twice", param, ctx)
         return names
 
 

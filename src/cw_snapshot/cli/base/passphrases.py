@@ -31,10 +31,10 @@ def ask_new_passphrase(options: str) -> Passphrase:
     """
     if not can_ask():
         raise UsageError(what=f"the new key needs {options}: there is no terminal to prompt for a passphrase")
-    found = _passphrase(getpass("New passphrase: "))
-    if _passphrase(getpass("Once more: ")) != found:
+    passphrase = _passphrase(getpass("New passphrase: "))
+    if _passphrase(getpass("Once more: ")) != passphrase:
         raise UsageError(what="the two passphrases differ; nothing was changed")
-    return found
+    return passphrase
 
 
 def _passphrase(text: str) -> Passphrase:

@@ -63,14 +63,14 @@ def named_hosts(
 
     if partition is not None and not partition.strip():
         raise UsageError(what="--partition needs a name")
-    found = dict.fromkeys(more, "")
+    addresses = dict.fromkeys(more, "")
     if slurm or partition:
-        found |= slurm_hosts(partition)
-    found |= {name: address or found.get(name, "") for name, address in parse_hosts(hosts).items()}
+        addresses |= slurm_hosts(partition)
+    addresses |= {name: address or addresses.get(name, "") for name, address in parse_hosts(hosts).items()}
     for name in parse_hosts([exclude or ""]):
-        if found.pop(name, None) is None:
+        if addresses.pop(name, None) is None:
             raise UsageError(what=f"--exclude: {name} is not among the nodes")
-    return found
+    return addresses
 
 
 def command_line(words: str, folder: Path) -> str:

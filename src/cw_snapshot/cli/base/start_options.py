@@ -103,19 +103,27 @@ _OPTIONS = (
 
 
 def _same_step_labels(
-    context: CommandContext, job: str, labels: dict[str, str], nodes: int, *, same_step: bool, budget: int
+    context: CommandContext,
+    job: str,
+    labels: dict[str, str],
+    node_count: int,
+    *,
+    same_step: bool,
+    budget: int,
 ) -> dict[str, str]:
     """Add the labels of --same-step and --mirror, as the options or else a policy ask for them."""
-    if nodes < 2:
+    if node_count < 2:
         if budget or same_step:
-            lacks = "--mirror needs another node" if budget else "--same-step needs replicas on another node"
-            raise UsageError(what=f"{lacks}; give --nodes with two or more")
+            problem = (
+                "--mirror needs another node" if budget else "--same-step needs replicas on another node"
+            )
+            raise UsageError(what=f"{problem}; give --nodes with two or more")
     elif not budget:
         from cw_snapshot.coordinator.policy.jobs.starts import mirror_policy, same_step_policy
 
-        selected_by = slurm_allocation.with_allocation_labels(labels, os.environ)
-        policy = same_step_policy(context.settings, job, selected_by)
-        budget = mirror_policy(context.settings, job, selected_by) if policy else 0
+        all_labels = slurm_allocation.with_allocation_labels(labels, os.environ)
+        policy = same_step_policy(context.settings, job, all_labels)
+        budget = mirror_policy(context.settings, job, all_labels) if policy else 0
         if budget or (policy and not same_step):
             option = "--mirror" if budget else "--same-step"
             note(f"note: policy {policy} turns on {option}, if the job starts from the beginning")
@@ -147,31 +155,33 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
         **others: Any,
     ) -> Any:
         try:
-            passed = parse_variables(pass_env) if pass_env else context.settings.pass_env
+            passed_variables = parse_variables(pass_env) if pass_env else context.settings.pass_env
         except ValueError as error:
             raise UsageError(what=f"--pass-env: {error}") from error
         folder = Path()
-        around = caller_context.current
-        if around:
+        ordinary_caller = caller_context.current
+        if ordinary_caller:
             user = str(caller_context.ordinary_uid())
-            folder = Path(f"/proc/self/fd/{around.folder}").readlink()
+            folder = Path(f"/proc/self/fd/{ordinary_caller.folder}").readlink()
         job = check_name("job id", job_id)
-        labelled = parse_labels(labels)
-        labelled = with_between_steps(labelled, on=between_steps, gpu=gpu)
-        labelled = with_keeping(labelled, on=keep_communicators, gpu=gpu)
-        nodes = len(others["nodes"] or ())
+        job_labels = parse_labels(labels)
+        job_labels = with_between_steps(job_labels, on=between_steps, gpu=gpu)
+        job_labels = with_keeping(job_labels, on=keep_communicators, gpu=gpu)
+        node_count = len(others["nodes"] or ())
         budget = parse_mirror_option(mirror)
         request = StartRequest(
             job=job,
             command=cmd,
-            labels=_same_step_labels(context, job, labelled, nodes, same_step=same_step, budget=budget),
+            labels=_same_step_labels(
+                context, job, job_labels, node_count, same_step=same_step, budget=budget
+            ),
             needs_mirror=budget > 0,
             nproc_per_node=nproc_per_node,
             user=user,
             folder=absolute(folder),
             gpu=gpu,
             stdin=input_of(),
-            pass_env=(*passed, *of_other_clouds(context.settings.repository)),
+            pass_env=(*passed_variables, *of_other_clouds(context.settings.repository)),
             hide_gap="" if hide_gap is None else parse_names(hide_gap),
             lease=None if lease is None else _parse_lease(lease, on_nodes=others["nodes"] is not None),
             strict=context.settings.strict_start,
@@ -179,19 +189,21 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
         )
         return function(context, request, **others)
 
-    made: Callable[..., Any] = with_request
+    decorated: Callable[..., Any] = with_request
     for option in reversed(_OPTIONS):
-        made = option(made)
-    return made
+        decorated = option(decorated)
+    return decorated
 
 
 def _slurm_findings(context: CommandContext, nodes: list[str] | None) -> list[Finding]:
-    number = slurm_allocation.with_allocation_labels({}, caller_environment()).get(slurm_allocation.JOB_LABEL)
-    if not (nodes and number and context.settings.ask_slurm):
+    slurm_job = slurm_allocation.with_allocation_labels({}, caller_environment()).get(
+        slurm_allocation.JOB_LABEL
+    )
+    if not (nodes and slurm_job and context.settings.ask_slurm):
         return []
     from cw_snapshot.coordinator.schedulers import slurm_start_check
 
-    return slurm_start_check.findings(number, nodes)
+    return slurm_start_check.findings(slurm_job, nodes)
 
 
 def _parse_lease(text: str, *, on_nodes: bool) -> timedelta:
@@ -210,8 +222,8 @@ def _gpu_note(job: str, *, on_nodes: bool, keep: bool = False) -> str:
         preload = f"no library is preloaded, so a job with NCCL can't be taken: {why}"
     else:
         preload = "libcwnccl.so is preloaded"
-    added = map("=".join, for_snapshots(job, 0, caller_environment(), keep=keep).items())
-    return " ".join(["set for snapshots of the job's GPUs:", *added, f"({preload})"])
+    assignments = map("=".join, for_snapshots(job, 0, caller_environment(), keep=keep).items())
+    return " ".join(["set for snapshots of the job's GPUs:", *assignments, f"({preload})"])
 
 
 def print_start_findings(job: str, findings: Iterable[Mapping[str, Any]]) -> None:
@@ -224,17 +236,17 @@ def print_start_notes(request: StartRequest, *, on_nodes: bool) -> None:
     """Tell the user on stderr how a new job's environment differs from that of their shell: variables that
     are withheld or ignored, variables that are set for a GPU job, and a stdin that the job does not get.
     """
-    dropped = withheld(caller_environment(), request.pass_env)
-    if dropped:
+    withheld_names = withheld(caller_environment(), request.pass_env)
+    if withheld_names:
         note(
-            f"note: job {request.job} does not get {', '.join(dropped)}, which may hold the "
+            f"note: job {request.job} does not get {', '.join(withheld_names)}, which may hold the "
             "repository's credentials. If the job needs these variables, give --pass-env NAME or "
-            f"--pass-env '{dropped[0].partition('_')[0]}_*'"
+            f"--pass-env '{withheld_names[0].partition('_')[0]}_*'"
         )
-    odd = slurm_allocation.malformed_variables(caller_environment())
-    if odd:
+    malformed = slurm_allocation.malformed_variables(caller_environment())
+    if malformed:
         note(
-            f"warning: {', '.join(odd)} of job {request.job} is ignored: Slurm sets no such value. "
+            f"warning: {', '.join(malformed)} of job {request.job} is ignored: Slurm sets no such value. "
             "Policies will not know the job's label or time limit"
         )
     if request.gpu:

@@ -41,9 +41,9 @@ class _NeverFailingFile(io.FileIO):
                 if written is not None:
                     return written
                 # Another process made the shared pipe or terminal non-blocking, and it is full.
-                waiting = select.poll()
-                waiting.register(self, select.POLLOUT)
-                waiting.poll()
+                poller = select.poll()
+                poller.register(self, select.POLLOUT)
+                poller.poll()
             except OSError as error:
                 self.failure = error
         return memoryview(data).nbytes
@@ -93,10 +93,10 @@ def make_streams_safe() -> CommandOutput:
     return output
 
 
-def _text(sink: _NeverFailingFile, like: Any, *, each_line: bool = False) -> io.TextIOWrapper:
+def _text(sink: _NeverFailingFile, original: Any, *, each_line: bool = False) -> io.TextIOWrapper:
     return io.TextIOWrapper(
         io.BufferedWriter(sink),
-        encoding=getattr(like, "encoding", None) or "utf-8",
+        encoding=getattr(original, "encoding", None) or "utf-8",
         errors="backslashreplace",
         line_buffering=each_line or sink.isatty(),
     )

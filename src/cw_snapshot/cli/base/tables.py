@@ -36,8 +36,8 @@ def print_table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     truncate anything else."""
     rows = [heads, *([printable(cell) for cell in row] for row in rows)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    room = shutil.get_terminal_size().columns if sys.stdout.isatty() else 0
-    fits = sum(widths[:-1]) + 2 * len(widths) + _MIN_LAST_COLUMN <= room
+    terminal_width = shutil.get_terminal_size().columns if sys.stdout.isatty() else 0
+    can_truncate = sum(widths[:-1]) + 2 * len(widths) + _MIN_LAST_COLUMN <= terminal_width
     for row in rows:
         line = "  ".join(map(str.ljust, row, widths)).rstrip()
-        print(truncate(line, room) if fits else line)
+        print(truncate(line, terminal_width) if can_truncate else line)

@@ -74,10 +74,12 @@ def ask(path: Path, words: list[str], output: CommandOutput) -> int:
     """Have the agent run a command, and return the command's exit status."""
     environment = dict(os.environ)
     if words[0] != "run":
-        environment = {k: v for k, v in environment.items() if k.startswith(("CW_SNAPSHOT_", "SLURM_"))}
+        environment = {
+            name: value for name, value in environment.items() if name.startswith(("CW_SNAPSHOT_", "SLURM_"))
+        }
     elif input_of() != NO_INPUT:
         warn_once("the job does not get the input of this command; its stdin is empty")
-    data = json.dumps(asdict(UserRequest(words, environment, output.wanted))).encode()
+    request = json.dumps(asdict(UserRequest(words, environment, output.wanted))).encode()
     output.reports = words[0] in (*CHANGING, "wait") and {"--plan", "--dry-run"}.isdisjoint(words)
     # The agent reads the limits for a new job from this process.
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as agent, callers_limits():
@@ -90,8 +92,8 @@ def ask(path: Path, words: list[str], output: CommandOutput) -> int:
         if uid:
             raise UntrustedPathError(path=path, why=f"the socket's listener has uid {uid}, and is not root")
         with suppress(ConnectionError):  # it has refused us, and may have said why
-            for at in range(0, len(data), PACKET):
-                agent.send(REQUEST + data[at : at + PACKET])
+            for offset in range(0, len(request), PACKET):
+                agent.send(REQUEST + request[offset : offset + PACKET])
             agent.send(GO)
         _pass_signals_on(agent)
         return _print_answer(agent, output)
@@ -108,27 +110,27 @@ def _pass_signals_on(agent: socket.socket) -> None:
 
 
 def _print_answer(agent: socket.socket, output: CommandOutput) -> int:
-    result = bytearray()
+    result_pickle = bytearray()
     while True:
         try:
             packet = agent.recv(PACKET + 1)
         except ConnectionResetError:  # comes once, ahead of the packets that are left
             continue
         kind = packet[:1]
-        data = packet[1:]
+        payload = packet[1:]
         if kind in (STDOUT, STDERR):
             stream = (sys.stdout if kind == STDOUT else sys.stderr).buffer
-            stream.write(data)
+            stream.write(payload)
             stream.flush()
             if nobody_reads() and not output.reports:
                 return 0
         elif kind == RESULT:
-            result += data
+            result_pickle += payload
         elif kind == STATUS:
-            if result and (output.wanted or output.as_json):
-                output.result = result_pickles.loads(bytes(result), int(data))
+            if result_pickle and (output.wanted or output.as_json):
+                output.result = result_pickles.loads(bytes(result_pickle), int(payload))
             if not output.wanted and isinstance(output.result, CwError):  # refused with its request unread
                 print_json_error(output.result)
-            return int(data)
+            return int(payload)
         else:
             raise AgentHungUpError()

@@ -86,22 +86,22 @@ def check(main: click.Group, words: Sequence[str], names: Sequence[str], *, node
         raise OnlyForRootError(what=f"the command {name!r}")
     parser = command.make_parser(click.Context(command, **command.context_settings))
     try:
-        values, _, given = parser.parse_args(list(words[1:]))
+        values, _, used_options = parser.parse_args(list(words[1:]))
     except click.ClickException as error:
         raise UsageError(what=error.format_message()) from error
     allowed = {"--json", *ALLOWED[name].split(), *(["--nodes"] if nodes and name == "restore" else [])}
-    for option in given:
+    for option in used_options:
         if isinstance(option, click.Option) and option.opts[0] not in allowed:
             raise OnlyForRootError(what=f"`{name} {option.opts[0]}`")
     _check_values(values, names)
     return values
 
 
-def _check_values(values: Mapping[str, Any], names: Sequence[str]) -> None:
+def _check_values(values: Mapping[str, Any], prefixes: Sequence[str]) -> None:
     if values.get("files", "refuse") not in ("refuse", "rewind", "set-aside", "keep"):
         raise OnlyForRootError(what="`--files redirect`")
     if any(label.startswith("kubernetes.") for label in values.get("labels", ())):
         raise OnlyForRootError(what="the labels of pods")
     for key, option in (("job_id", "--job-id"), ("name", "--name")):
-        if key in values and not values[key].startswith(tuple(f"{name}." for name in names)):
-            raise NameNotYoursError(prefix=f"{names[0]}.", option=option, name=values[key])
+        if key in values and not values[key].startswith(tuple(f"{name}." for name in prefixes)):
+            raise NameNotYoursError(prefix=f"{prefixes[0]}.", option=option, name=values[key])

@@ -15,23 +15,25 @@ def version_lines() -> Iterator[str]:
     """Yield the lines of `--version`; scripts parse the first. If criu or our compiled code is missing, its
     line says so, and that is no error.
     """
-    ours = version("cw-snapshot")
-    yield f"cw-snapshot, version {ours}"
-    yield f"native parts {_native(ours)}"
+    package_version = version("cw-snapshot")
+    yield f"cw-snapshot, version {package_version}"
+    yield f"native parts {_native(package_version)}"
     yield f"criu {_criu()}"
     yield f"Python {platform.python_version()}, Linux {platform.release()}, {platform.machine()}"
 
 
-def _native(ours: str) -> str:
+def _native(package_version: str) -> str:
     try:
         folder = native_dir()
     except (CwError, OSError):
         return "not found: install cw-snapshot again"
     try:
-        found = (folder / "VERSION").read_text(errors="replace").strip()
+        native_version = (folder / "VERSION").read_text(errors="replace").strip()
     except OSError:
-        found = "of an unknown version"
-    return f"{found} ({folder})" + ("" if found == ours else ": install cw-snapshot again")
+        native_version = "of an unknown version"
+    return f"{native_version} ({folder})" + (
+        "" if native_version == package_version else ": install cw-snapshot again"
+    )
 
 
 def _criu() -> str:

@@ -49,7 +49,11 @@ class _PartialCommandLine:
         elif self.is_option(word):
             self.options_ended = word == "--"
             name, equals, value = word.partition("=")
-            options = (p for p in self.ctx.command.params if isinstance(p, click.Option) and not p.is_flag)
+            options = (
+                param
+                for param in self.ctx.command.params
+                if isinstance(param, click.Option) and not param.is_flag
+            )
             self.awaits = next((option for option in options if name in option.opts), None)
             if self.awaits and equals:
                 self.read(value)
@@ -68,27 +72,37 @@ class _PartialCommandLine:
 
     def parameter(self) -> click.Parameter | None:
         """Return the option or argument whose value the next word is."""
-        arguments = (p for p in self.ctx.command.params if isinstance(p, click.Argument))
-        fitting = (p for place, p in enumerate(arguments) if place == self.arguments or p.nargs == -1)
+        arguments = (param for param in self.ctx.command.params if isinstance(param, click.Argument))
+        fitting = (
+            param
+            for position, param in enumerate(arguments)
+            if position == self.arguments or param.nargs == -1
+        )
         return self.awaits or next(fitting, None)
 
 
 def complete(root: click.Group, words: Sequence[str]) -> list[str]:
     """Return the lines that `__complete` prints. The last of `words` is the one under the cursor."""
-    *before, partial = words or [""]
+    *earlier_words, partial = words or [""]
     line = _PartialCommandLine(click.Context(root, **root.context_settings))
-    kept = ""
-    if not all(map(line.read, before)):
+    prefix = ""
+    if not all(map(line.read, earlier_words)):
         return ["words"]
     if line.is_option(partial) and "=" in partial:
         option, _, partial = partial.partition("=")
-        kept = f"{option}="
+        prefix = f"{option}="
         line.read(option)
         if not line.awaits:
             return ["words"]
     if line.is_option(partial) or isinstance(line.ctx.command, click.Group):
-        items = line.ctx.command.shell_complete(line.ctx, partial)
-        return ["words", *(f"{item.value}\t{' '.join((item.help or '').split())}" for item in items)]
+        completions = line.ctx.command.shell_complete(line.ctx, partial)
+        return [
+            "words",
+            *(
+                f"{completion.value}\t{' '.join((completion.help or '').split())}"
+                for completion in completions
+            ),
+        ]
     parameter = line.parameter()
     if parameter is None:
         return ["words"]
@@ -96,12 +110,12 @@ def complete(root: click.Group, words: Sequence[str]) -> list[str]:
         return ["files"]
     if parameter.type.name == "A,B":
         others, comma, partial = partial.rpartition(",")
-        kept += others + comma
+        prefix += others + comma
     if parameter.name in _KINDS and not isinstance(parameter.type, click.types.IntParamType):
         values = known_names(_KINDS[parameter.name], line.given)
     else:
-        values = [item.value for item in parameter.shell_complete(line.ctx, partial)]
-    return ["words", *(kept + value for value in values if value.startswith(partial))]
+        values = [completion.value for completion in parameter.shell_complete(line.ctx, partial)]
+    return ["words", *(prefix + value for value in values if value.startswith(partial))]
 
 
 def _takes_paths(parameter: click.Parameter) -> bool:

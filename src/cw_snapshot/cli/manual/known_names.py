@@ -23,7 +23,7 @@ from cw_snapshot.coordinator.records.operation_records import is_node_part, oper
 _TIMEOUT = timedelta(seconds=2)
 _NEWEST = 200
 """How many of the newest operation records are read."""
-_PLAIN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]*")
+_SAFE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]*")
 """The pattern of the names that are safe to offer for completion. Other users may have written names into a
 repository, and bash puts a candidate on root's command line unquoted.
 """
@@ -42,20 +42,22 @@ def known_names(kind: NameKind, given: Mapping[str, str], patience: timedelta = 
 
     :param given: the options on the command line, by the name of the parameter.
     """
-    found: list[str] = []
+    names: list[str] = []
 
     def search() -> None:
         with suppress(Exception):  # the command itself will say what is wrong
             config = given_path(given["config"]) if "config" in given else None
             settings = load_settings(
-                os.environ, {n: given.get(n) for n in ("state_dir", "repository", "cluster")}, config
+                os.environ,
+                {setting: given.get(setting) for setting in ("state_dir", "repository", "cluster")},
+                config,
             )
-            found.extend(filter(_PLAIN.fullmatch, _names(kind, settings)))
+            names.extend(filter(_SAFE_NAME.fullmatch, _names(kind, settings)))
 
     thread = Thread(target=search, daemon=True)
     thread.start()
     thread.join(patience.total_seconds())
-    return sorted(set(found))
+    return sorted(set(names))
 
 
 def _names(kind: NameKind, settings: Settings) -> Iterator[str]:

@@ -29,8 +29,8 @@ def pages(ctx: click.Context, summary: str, version: str) -> Iterator[tuple[str,
     of its subcommands.
     """
     yield f"{_name(ctx)}.1", "\n".join(_page(ctx, summary, version)) + "\n"
-    for child, about in subcommands(ctx):
-        yield from pages(child, about, version)
+    for child, child_summary in subcommands(ctx):
+        yield from pages(child, child_summary, version)
 
 
 def _name(ctx: click.Context) -> str:
@@ -76,9 +76,13 @@ def _page(ctx: click.Context, summary: str, version: str) -> Iterator[str]:
             yield from _table(title.upper(), records)
         yield from _table("EXIT STATUS", command.exit_statuses())
     elif isinstance(command, CommandGroup):
-        yield from _table("OPTIONS", filter(None, (p.get_help_record(ctx) for p in command.get_params(ctx))))
+        yield from _table(
+            "OPTIONS", filter(None, (param.get_help_record(ctx) for param in command.get_params(ctx)))
+        )
         for title, commands in command.sections().items():
-            yield from _table(title.upper(), ((f"{_name(ctx)}-{n}(1)", text) for n, text in commands.items()))
+            yield from _table(
+                title.upper(), ((f"{_name(ctx)}-{name}(1)", text) for name, text in commands.items())
+            )
         yield from _table("EXIT STATUS", ((str(int(code)), text) for code, text in EXIT_MEANING.items()))
     if ctx.parent is None:
         yield from _table("FILES", _FILES)

@@ -20,13 +20,13 @@ TITLES = {
 }
 
 
-def headline(found: NetworkAudit) -> str:
-    return verdict_text(found.all_findings)
+def headline(audit: NetworkAudit) -> str:
+    return verdict_text(audit.all_findings)
 
 
-def render(found: NetworkAudit) -> bytes:
+def render(audit: NetworkAudit) -> bytes:
     """Return the page, in UTF-8."""
-    counts = f"{count_text(len(found.nodes), 'node')}, {count_text(len(found.nics), 'NIC')}"
-    subject = f"{truncate(compress(found.nodes), LONGEST)} · {counts} · {found.seconds:.0f} s"
-    picture = network_section(found.idle) if found.idle else ""
-    return render_findings("network audit", found.at, subject, found.findings, TITLES, picture)
+    counts = f"{count_text(len(audit.nodes), 'node')}, {count_text(len(audit.nics), 'NIC')}"
+    subject = f"{truncate(compress(audit.nodes), LONGEST)} · {counts} · {audit.seconds:.0f} s"
+    picture = network_section(audit.idle) if audit.idle else ""
+    return render_findings("network audit", audit.at, subject, audit.findings, TITLES, picture)

@@ -31,10 +31,10 @@ def _listed(names: Sequence[str]) -> str:
     return first_names(names, _AT_ONCE)
 
 
-def outages(found: StatusOverview) -> Iterator[Html]:
-    jobs = {rated.job.id: rated.job for rated in found.jobs}
-    cards = [_outage(outage, jobs[outage.job], found.at) for outage in found.outages]
-    if found.store and not found.store.usable:
+def outages(overview: StatusOverview) -> Iterator[Html]:
+    jobs = {risk.job.id: risk.job for risk in overview.jobs}
+    cards = [_outage(outage, jobs[outage.job], overview.at) for outage in overview.outages]
+    if overview.store and not overview.store.usable:
         text = "The cluster store is unreachable. Running jobs go on, and so do their takes."
         title = tag("h2", "No job can start, migrate or recover")
         cards.insert(0, tag("div.outage.risk", title, tag("p", text), *_command("", "cw-snapshot doctor")))
@@ -77,21 +77,23 @@ def _command(condition: str, command: str) -> Iterator[Html]:
         yield tag("pre", *(tag("span", word) if word != " " else word for word in re.split("( )", command)))
 
 
-def cluster(found: StatusOverview) -> Iterator[Html]:
-    if not (found.nodes or found.store):
+def cluster(overview: StatusOverview) -> Iterator[Html]:
+    if not (overview.nodes or overview.store):
         return
-    troubled = sorted((n for n in found.nodes if not n.answers or n.drained), key=lambda n: not n.is_gone)
-    store = found.store
-    warnings = [*found.warnings, *((*store.failures, *store.warnings) if store else ())]
+    troubled = sorted((n for n in overview.nodes if not n.answers or n.drained), key=lambda n: not n.is_gone)
+    store = overview.store
+    warnings = [*overview.warnings, *((*store.failures, *store.warnings) if store else ())]
     rows = [
         *(tag("p.watch", truncate(text, LONGEST)) for text in warnings),
         *first_few([_node(node) for node in troubled]),
     ]
-    others = [_node(node) for node in found.nodes if node.answers and not node.drained]
+    others = [_node(node) for node in overview.nodes if node.answers and not node.drained]
     if others:
         title = count_text(len(others), "other node" if troubled else "node")
         rows.append(tag("details", tag("summary", title), *others))
-    figures = tag("div.facts", _nodes_figure(found.nodes), _spares_figure(found.nodes), _store_figure(found))
+    figures = tag(
+        "div.facts", _nodes_figure(overview.nodes), _spares_figure(overview.nodes), _store_figure(overview)
+    )
     yield tag("section", tag("h2", "Cluster"), tag("div.card.lines", figures, *rows), id="cluster")
 
 
@@ -146,8 +148,8 @@ def _spares_figure(nodes: Sequence[NodeOverview]) -> Html:
     return figure("Spares", "none free", "a recovery would have to wait for a spare", "watch")
 
 
-def _store_figure(found: StatusOverview) -> Html:
-    store = found.store
+def _store_figure(overview: StatusOverview) -> Html:
+    store = overview.store
     if store is None:
         return figure("Cluster store", "this machine", "its state directory")
     summary = truncate(store.summary, LONGEST)
@@ -173,15 +175,15 @@ def _node(node: NodeOverview) -> Html:
     return tag(f"p.node{tone}", tag("b", node.name), f" {node.condition.value}", tag("span.dim", more))
 
 
-def recoveries(found: StatusOverview) -> Iterator[Html]:
+def recoveries(overview: StatusOverview) -> Iterator[Html]:
     recent = [
-        (op, rated.job.id)
-        for rated in found.jobs
-        for op in rated.job.operations
-        if op.kind == "recover" and op.outcome == "ok" and found.at - op.at < _DAY
+        (op, risk.job.id)
+        for risk in overview.jobs
+        for op in risk.job.operations
+        if op.kind == "recover" and op.outcome == "ok" and overview.at - op.at < _DAY
     ]
     rows = [
-        tag("p", tag("b", job), f" {op.text}", tag("span.dim", f" · {span_text(found.at - op.at)} ago"))
+        tag("p", tag("b", job), f" {op.text}", tag("span.dim", f" · {span_text(overview.at - op.at)} ago"))
         for op, job in sorted(recent, key=lambda pair: -pair[0].at)
     ]
     if rows:
@@ -190,9 +192,9 @@ def recoveries(found: StatusOverview) -> Iterator[Html]:
         )
 
 
-def savings(found: StatusOverview) -> Iterator[Html]:
+def savings(overview: StatusOverview) -> Iterator[Html]:
     """Yield the section that adds up all recorded recoveries, if there are any."""
-    total = add_up(found.recoveries, RestartBaseline())
+    total = add_up(overview.recoveries, RestartBaseline())
     if total.first_at is None:
         return
     figures = tag(

@@ -16,7 +16,7 @@ from cw_snapshot.cli.status_page.markup import Html, tag
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.fabric.verdict import DrawnLink, NetworkVerdict
 
-_WIDTH, _ROW, _BOX, _LETTER, _GAP = 1100, 110, 24, 7.5, 8
+_WIDTH, _TIER_DISTANCE, _BOX_HEIGHT, _LETTER_WIDTH, _GAP = 1100, 110, 24, 7.5, 8
 """In the picture's units: its width, the distance of two tiers, the height of a name's box, the width of a
 letter, and the least space between two boxes.
 """
@@ -62,7 +62,7 @@ def network_section(verdict: NetworkVerdict, dead_nodes: Collection[str] = ()) -
 
 
 def _legend(verdict: NetworkVerdict, dead_nodes: Collection[str]) -> Html:
-    states = {one.state for one in verdict.drawn}
+    states = {drawn.state for drawn in verdict.drawn}
     keys = [
         tag("small", tag("svg.fabric.key", _line(state, (0, 9), (44, 9)), viewBox="0 0 44 18"), text)
         for state, text in reversed(_STATES.items())
@@ -76,7 +76,7 @@ def _legend(verdict: NetworkVerdict, dead_nodes: Collection[str]) -> Html:
 
 def _dead_ends(links: Sequence[DrawnLink], dead_nodes: Collection[str]) -> tuple[list[str], list[str]]:
     """Return the dead nodes' NICs that have links in the picture, and the dead nodes that have none."""
-    nics = {name for one in links for name, tier in _ends_and_tiers(one) if tier == 0}
+    nics = {name for drawn in links for name, tier in _ends_and_tiers(drawn) if tier == 0}
     linked = sorted(nic for nic in nics if nic.partition(":")[0] in dead_nodes)
     return linked, sorted(set(dead_nodes) - {nic.partition(":")[0] for nic in linked}, key=_by_number)
 
@@ -88,24 +88,24 @@ def _picture(links: Sequence[DrawnLink], dead_nodes: Collection[str]) -> Html:
     # A dead node answers no trace, so its leaf may be unknown. It then stands alone, below the others.
     if unlinked:
         rows.append(unlinked)
-    at: dict[str, _Point] = {
-        name: (_WIDTH * (column + 0.5) / len(row), _BOX + _ROW * number)
+    positions: dict[str, _Point] = {
+        name: (_WIDTH * (column + 0.5) / len(row), _BOX_HEIGHT + _TIER_DISTANCE * number)
         for number, row in enumerate(rows)
         for column, name in enumerate(row)
     }
-    marked = [one for one in links if one.state in _MARKED]
+    marked = [drawn for drawn in links if drawn.state in _MARKED]
     marked.sort(key=lambda one: one.state != "faulty")
-    wanted = [*dict.fromkeys(name for one in marked for name in (one.link.source, one.link.target))]
+    important = [*dict.fromkeys(name for drawn in marked for name in (drawn.link.source, drawn.link.target))]
     lines = [
-        _line(state, *_ends(at[one.link.source], at[one.link.target]), f"{one.link}: {state}")
+        _line(state, *_ends(positions[one.link.source], positions[one.link.target]), f"{one.link}: {state}")
         for state in _STATES
         for one in links
         if one.state == state
     ]
-    names = [shape for row in rows for shape in _names(row, at, [*dead, *wanted], dead)]
-    facts = [*(f"{name}: no answer" for name in dead), *(f"{one.link}: {one.state}" for one in marked)]
+    names = [shape for row in rows for shape in _names(row, positions, [*dead, *important], dead)]
+    facts = [*(f"{name}: no answer" for name in dead), *(f"{drawn.link}: {drawn.state}" for drawn in marked)]
     label = "; ".join(["The links of the network", *facts])
-    box = f"0 0 {_WIDTH} {2 * _BOX + _ROW * (len(rows) - 1)}"
+    box = f"0 0 {_WIDTH} {2 * _BOX_HEIGHT + _TIER_DISTANCE * (len(rows) - 1)}"
     return tag("svg.fabric", *lines, *names, viewBox=box, role="img", aria_label=truncate(label, 400))
 
 
@@ -137,10 +137,10 @@ def _ends(source: _Point, target: _Point) -> tuple[_Point, _Point]:
     """Return where a link leaves one box and enters the other. The two directions run side by side."""
     down = (target[1] > source[1]) - (target[1] < source[1])
     if not down:
-        lift = math.copysign(_BOX / 2 + 4, target[0] - source[0])
+        lift = math.copysign(_BOX_HEIGHT / 2 + 4, target[0] - source[0])
         return (source[0], source[1] + lift), (target[0], target[1] + lift)
     side = 4 * down
-    edge = _BOX / 2 * down
+    edge = _BOX_HEIGHT / 2 * down
     return (source[0] + side, source[1] + edge), (target[0] + side, target[1] - edge)
 
 
@@ -156,24 +156,26 @@ def _line(state: str, source: _Point, target: _Point, title: str = "") -> Html:
 
 
 def _names(
-    row: Sequence[str], at: dict[str, _Point], wanted: Sequence[str], dead: Collection[str]
+    row: Sequence[str], positions: dict[str, _Point], important: Sequence[str], dead: Collection[str]
 ) -> Iterator[Html]:
-    """Yield a tier's switches or NICs: a box with the name where that fits, and else a dot. The `wanted`
+    """Yield a tier's switches or NICs: a box with the name where that fits, and else a dot. The `important`
     names get their room first.
     """
-    taken = list[tuple[float, float]]()
+    occupied = list[tuple[float, float]]()
     boxes = []
-    for name in dict.fromkeys([*(name for name in wanted if name in row), *row]):
-        (x, y), text = at[name], truncate(name, _LONGEST_NAME)
-        width = len(text) * _LETTER + 12
+    for name in dict.fromkeys([*(name for name in important if name in row), *row]):
+        (x, y), text = positions[name], truncate(name, _LONGEST_NAME)
+        width = len(text) * _LETTER_WIDTH + 12
         left = min(max(x - width / 2, 1), _WIDTH - width - 1)
-        crowded = width + _GAP > _WIDTH / len(row) and name not in wanted
-        if crowded or any(left < end + _GAP and start < left + width + _GAP for start, end in taken):
+        crowded = width + _GAP > _WIDTH / len(row) and name not in important
+        if crowded or any(left < end + _GAP and start < left + width + _GAP for start, end in occupied):
             yield tag("circle.dead" if name in dead else "circle", tag("title", name), cx=round(x), cy=y, r=3)
             continue
-        taken.append((left, left + width))
-        frame = tag("rect", x=round(left), y=y - _BOX / 2, width=round(width), height=_BOX, rx=5)
+        occupied.append((left, left + width))
+        frame = tag(
+            "rect", x=round(left), y=y - _BOX_HEIGHT / 2, width=round(width), height=_BOX_HEIGHT, rx=5
+        )
         words = tag("text", text, x=round(left + width / 2), y=y + 4)
-        selector = "g.dead" if name in dead else "g.end" if name in wanted else "g"
+        selector = "g.dead" if name in dead else "g.end" if name in important else "g"
         boxes.append(tag(selector, tag("title", name), frame, words))
     yield from boxes

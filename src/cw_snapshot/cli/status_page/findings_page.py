@@ -17,10 +17,12 @@ _MARKS = {Severity.OK: "ok", Severity.WARNING: "warning", Severity.REFUSAL: "fai
 
 def verdict_text(findings: Iterable[Finding]) -> str:
     counts = Counter(finding.severity for finding in findings)
-    bad = [
-        count_text(counts[one], _MARKS[one]) for one in (Severity.REFUSAL, Severity.WARNING) if counts[one]
+    problems = [
+        count_text(counts[severity], _MARKS[severity])
+        for severity in (Severity.REFUSAL, Severity.WARNING)
+        if counts[severity]
     ]
-    return " and ".join(bad) or "All checks pass"
+    return " and ".join(problems) or "All checks pass"
 
 
 def render_findings(
@@ -38,7 +40,7 @@ def render_findings(
     :param titles: the heading of each key of `parts`.
     :param picture: a section that comes before the findings.
     """
-    findings = [finding for own in parts.values() for finding in own]
+    findings = [finding for part_findings in parts.values() for finding in part_findings]
     header = tag(
         "header",
         tag("p.dim", tag("b", "cw-snapshot"), f" {command} · {utc_text(at)} UTC"),

@@ -9,8 +9,8 @@ from cw_snapshot.coordinator.admin.gpu_check.verdicts import GpuCheckReport
 
 
 def subject(report: GpuCheckReport) -> str:
-    made = [step for step in report.steps if step.verdict != "skipped"]
-    return f"{report.host}, {count_text(len(made), 'step')}, {sum(step.seconds for step in made):.0f} s"
+    steps = [step for step in report.steps if step.verdict != "skipped"]
+    return f"{report.host}, {count_text(len(steps), 'step')}, {sum(step.seconds for step in steps):.0f} s"
 
 
 def render(report: GpuCheckReport) -> bytes:

@@ -14,28 +14,28 @@ TITLES = {
     RiskLevel.SAFE: "Protected",
     RiskLevel.OVER: "Not running here",
 }
-_HEADLINE_LINK = 80
+_LONGEST_LINK_NAME = 80
 
 
-def headline_of(found: StatusOverview) -> tuple[RiskLevel, str]:
+def headline_of(overview: StatusOverview) -> tuple[RiskLevel, str]:
     """Return the most urgent fact, with its level."""
-    levels = [rated.level for rated in found.jobs]
-    down = found.outages
+    levels = [rated.level for rated in overview.jobs]
+    down = overview.outages
     if down:
         return RiskLevel.RISK, f"{count_text(len(down), 'job')} {'is' if len(down) == 1 else 'are'} down"
-    if found.store and not found.store.usable:
+    if overview.store and not overview.store.usable:
         return RiskLevel.RISK, "The cluster store is unreachable"
-    silent = sum(not node.answers for node in found.nodes)
+    silent = sum(not node.answers for node in overview.nodes)
     if silent and RiskLevel.RISK not in levels:
         return RiskLevel.WATCH, f"{count_text(silent, 'node')} {'does' if silent == 1 else 'do'} not answer"
-    if found.network and (faults := found.network.faults) and RiskLevel.RISK not in levels:
+    if overview.network and (faults := overview.network.faults) and RiskLevel.RISK not in levels:
         links = {fault.link for fault in faults}
         if len(links) > 1:
             return RiskLevel.WATCH, f"{len(links)} links are faulty"
-        return RiskLevel.WATCH, f"The link {truncate(str(faults[0].link), _HEADLINE_LINK)} is faulty"
-    if found.unread and RiskLevel.RISK not in levels:
+        return RiskLevel.WATCH, f"The link {truncate(str(faults[0].link), _LONGEST_LINK_NAME)} is faulty"
+    if overview.unread and RiskLevel.RISK not in levels:
         return RiskLevel.WATCH, "Some facts could not be read"
-    return _of_jobs(levels, found.fleet)
+    return _of_jobs(levels, overview.fleet)
 
 
 def _of_jobs(levels: list[RiskLevel], fleet: FleetView | None) -> tuple[RiskLevel, str]:

@@ -31,9 +31,13 @@ def tag(selector: str, *children: str, **attributes: object) -> Html:
     name, *classes = selector.split(".")
     if classes:
         attributes["class"] = " ".join(classes)
-    given = "".join(f' {key.replace("_", "-")}="{_text(str(value))}"' for key, value in attributes.items())
+    attribute_text = "".join(
+        f' {key.replace("_", "-")}="{_text(str(value))}"' for key, value in attributes.items()
+    )
     inner = "".join(child if isinstance(child, Html) else _text(child) for child in children)
-    return Html(f"<{name}{given}>" + ("" if name in ("meta", "link", "input") else f"{inner}</{name}>"))
+    return Html(
+        f"<{name}{attribute_text}>" + ("" if name in ("meta", "link", "input") else f"{inner}</{name}>")
+    )
 
 
 def _hash(source: str) -> str:

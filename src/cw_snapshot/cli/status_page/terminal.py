@@ -21,14 +21,14 @@ from cw_snapshot.coordinator.schedulers.host_lists import compress
 _NAMED_JOBS = 5
 
 
-def to_json(found: StatusOverview) -> dict[str, Any]:
+def to_json(overview: StatusOverview) -> dict[str, Any]:
     """Return the document `cluster-status`."""
     return {
-        "headline": headline_of(found)[1],
-        "at": found.at,
-        "runner": found.runner,
-        "nodes": [node.to_json() | {"drained": node.drained or None} for node in found.nodes],
-        "free_spares": _free_spares(found) if found.nodes else None,
+        "headline": headline_of(overview)[1],
+        "at": overview.at,
+        "runner": overview.runner,
+        "nodes": [node.to_json() | {"drained": node.drained or None} for node in overview.nodes],
+        "free_spares": _free_spares(overview) if overview.nodes else None,
         "jobs": [
             {
                 "id": risk.job.id,
@@ -38,34 +38,34 @@ def to_json(found: StatusOverview) -> dict[str, Any]:
                 "reasons": risk.reasons,
                 "at_risk_seconds": risk.loss,
             }
-            for risk in _current_jobs(found)
+            for risk in _current_jobs(overview)
         ],
-        "fleet": found.fleet.to_json() if found.fleet else None,
-        "down": [asdict(outage) for outage in found.outages],
-        "warnings": _warnings(found),
-        "unread": found.unread,
+        "fleet": overview.fleet.to_json() if overview.fleet else None,
+        "down": [asdict(outage) for outage in overview.outages],
+        "warnings": _warnings(overview),
+        "unread": overview.unread,
     }
 
 
-def print_overview(found: StatusOverview) -> None:
+def print_overview(overview: StatusOverview) -> None:
     """Print the verdict first, then the outages, the nodes, the jobs, and what could not be read."""
-    click.echo(f"{headline_of(found)[1]}  ({utc_text(found.at)} UTC)")
-    for outage in found.outages:
-        _print_lines(["", *_outage_lines(outage, found.at)])
-    if found.fleet:
-        _print_lines(list(_fleet_lines(found.fleet, headline_of(found)[1])))
-    if found.nodes:
+    click.echo(f"{headline_of(overview)[1]}  ({utc_text(overview.at)} UTC)")
+    for outage in overview.outages:
+        _print_lines(["", *_outage_lines(outage, overview.at)])
+    if overview.fleet:
+        _print_lines(list(_fleet_lines(overview.fleet, headline_of(overview)[1])))
+    if overview.nodes:
         click.echo()
-        print_table(("NODES", "STATE", "USE"), _node_rows(found.nodes))
-        answering = sum(node.answers for node in found.nodes)
-        spares = compress(_free_spares(found)) or "none"
-        _print_lines([f"{answering:,} of {len(found.nodes):,} nodes answer; free spares: {spares}"])
-    jobs = _current_jobs(found)
+        print_table(("NODES", "STATE", "USE"), _node_rows(overview.nodes))
+        answering = sum(node.answers for node in overview.nodes)
+        spares = compress(_free_spares(overview)) or "none"
+        _print_lines([f"{answering:,} of {len(overview.nodes):,} nodes answer; free spares: {spares}"])
+    jobs = _current_jobs(overview)
     if jobs:
         click.echo()
         print_table(("JOB", "STATE", "NODES", "WORK AT RISK", "NOTES"), [_job_row(risk) for risk in jobs])
-    remarks = [f"warning: {text}" for text in _warnings(found)]
-    remarks += [f"not checked: {text}" for text in found.unread]
+    remarks = [f"warning: {text}" for text in _warnings(overview)]
+    remarks += [f"not checked: {text}" for text in overview.unread]
     if remarks:
         _print_lines(["", *remarks])
 
@@ -75,25 +75,25 @@ def _print_lines(lines: list[str]) -> None:
         click.echo(printable(line.replace("\n", " ")))
 
 
-def _free_spares(found: StatusOverview) -> list[str]:
-    return [node.name for node in found.nodes if node.is_free_spare]
+def _free_spares(overview: StatusOverview) -> list[str]:
+    return [node.name for node in overview.nodes if node.is_free_spare]
 
 
-def _current_jobs(found: StatusOverview) -> list[Risk]:
+def _current_jobs(overview: StatusOverview) -> list[Risk]:
     """Leave out the jobs that have ended as they should."""
-    return [risk for risk in found.jobs if risk.level is not RiskLevel.OVER]
+    return [risk for risk in overview.jobs if risk.level is not RiskLevel.OVER]
 
 
-def _warnings(found: StatusOverview) -> list[str]:
-    warnings = list(found.warnings)
-    store = found.store
+def _warnings(overview: StatusOverview) -> list[str]:
+    warnings = list(overview.warnings)
+    store = overview.store
     if store:
         away = [] if store.usable else [f"the cluster store can't be used: {store.summary}"]
         warnings += [*away, *store.failures, *store.warnings]
-    for risk in found.jobs:
+    for risk in overview.jobs:
         warnings += [f"job {risk.job.id}: {obstacle}" for obstacle in risk.job.obstacles]
-    if found.prune_failure:
-        warnings.append(f"pruning fails: {found.prune_failure}")
+    if overview.prune_failure:
+        warnings.append(f"pruning fails: {overview.prune_failure}")
     return warnings
 
 
