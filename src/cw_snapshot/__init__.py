@@ -31,6 +31,7 @@ __all__ = [
     "take",
 ]
 
+# Where each public name is defined. `__getattr__` imports that module when the name is first used.
 _NAMES_BY_MODULE = {
     "_calls": (
         "cluster_status",

@@ -254,6 +254,7 @@ def _values(**values: object) -> list[str]:
 
 
 def _parse_row(row_type: type[_Row], document: Mapping[str, Any], time_field: str) -> _Row:
+    """Build a `Job` or `Snapshot` from its JSON. Keys that the type has no field for are ignored."""
     values = {field.name: document[field.name] for field in fields(row_type) if field.name in document}
     values[time_field] = datetime.fromisoformat(values[time_field])
     return row_type(**values)
@@ -286,7 +287,11 @@ def _memory_file() -> BinaryIO:
 
 
 def _call(command: str, options: list[str], argument: str | None, settings: Options) -> Any:
-    words = [*command.split(), "--json", *options, *([] if argument is None else ["--", argument])]
+    """Run a command in a child process, and log its stderr. Return its result, or raise its error."""
+    words = [*command.split(), "--json", *options]
+    if argument is not None:
+        words += ["--", argument]
+
     with _memory_file() as answer, _memory_file() as messages:
         child = subprocess.Popen(
             [sys.executable, "-I", "-m", "cw_snapshot._child", *words],
@@ -302,6 +307,7 @@ def _call(command: str, options: list[str], argument: str | None, settings: Opti
             child.terminate()
             child.wait()
             raise
+
         messages.seek(0)
         lines = messages.read().decode(errors="replace").splitlines()
         for line in lines:

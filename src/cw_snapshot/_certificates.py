@@ -19,7 +19,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 COORDINATOR = "cw-snapshot-coordinator"
 """Common name of certificates that may command agents. A node's own certificate may not: a compromised node
 must not command the others."""
-NODE, ETCD_MEMBER = "cw-snapshot-node", "cw-snapshot-etcd"
+NODE = "cw-snapshot-node"
+ETCD_MEMBER = "cw-snapshot-etcd"
 """The common names of the other certificates. Host names go into subjectAltName, since a common name has at
 most 64 characters.
 """
@@ -75,7 +76,9 @@ class CertificateAuthority(KeyPair):
         """
         key = _new_key()
         now = datetime.now(UTC)
-        subject = _name(f"{f'cw-snapshot {name}'[:55]} {os.urandom(4).hex()}")
+        # A common name has at most 64 characters, of which the space and the random digits take 9.
+        prefix = f"cw-snapshot {name}"[:55]
+        subject = _name(f"{prefix} {os.urandom(4).hex()}")
         certificate = (
             _builder(subject, subject, key, now - _BACKDATE, now + valid)
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
@@ -88,7 +91,7 @@ class CertificateAuthority(KeyPair):
     def load(cls, certificate_pem: bytes, key_pem: bytes) -> CertificateAuthority:
         """Parse an authority's certificate and key.
 
-        :raises ValueError: they are none. Its text is the reason.
+        :raises ValueError: they are not a self-signed CA certificate and its key. The text gives the reason.
         """
         certificate = x509.load_pem_x509_certificates(certificate_pem)[0]
         key = load_key(key_pem)
@@ -153,7 +156,7 @@ class CertificateAuthority(KeyPair):
 def load_key(pem: bytes) -> PrivateKey:
     """Parse a private key that can sign certificates, or be certified.
 
-    :raises ValueError: it is none. Its text is the reason.
+    :raises ValueError: `pem` holds no such key. The text gives the reason.
     """
     try:
         key = serialization.load_pem_private_key(pem, None)
@@ -174,13 +177,13 @@ def is_signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> 
 
 def hosts_of(certificate: x509.Certificate) -> list[str]:
     """Return the host names and IP addresses in a certificate's subjectAltName."""
-    return [
-        str(name.value)
-        for one in certificate.extensions
-        if isinstance(one.value, x509.SubjectAlternativeName)
-        for name in one.value
-        if isinstance(name, x509.DNSName | x509.IPAddress)
-    ]
+    hosts: list[str] = []
+    for extension in certificate.extensions:
+        if isinstance(extension.value, x509.SubjectAlternativeName):
+            hosts += [
+                str(name.value) for name in extension.value if isinstance(name, x509.DNSName | x509.IPAddress)
+            ]
+    return hosts
 
 
 def write_private(path: Path, data: bytes, *, durable: bool = False) -> None:

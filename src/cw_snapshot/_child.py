@@ -20,6 +20,7 @@ def main() -> int:
     from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps
 
     forbid_core_dumps()
+    # Only the pickle may reach the caller's stdout file, so what the command prints goes to /dev/null.
     with os.fdopen(os.dup(1), "wb") as answer:
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         return run(lambda result: pickle.dump(result, answer))

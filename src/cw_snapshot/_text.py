@@ -15,8 +15,10 @@ def first_lines(lines: Sequence[str], most: int) -> list[str]:
 
 def first_names(names: Sequence[str], most: int) -> str:
     """Return up to `most` names as a phrase, such as "a, b and 7 more"."""
-    shown = first_lines(names, most)
-    return " ".join([", ".join(shown[:most]), *shown[most:]])
+    lines = first_lines(names, most)
+    shown_names = ", ".join(lines[:most])
+    and_more = lines[most:]
+    return " ".join([shown_names, *and_more])
 
 
 def count_text(number: int, noun: str, plural: str = "") -> str:
@@ -24,4 +26,6 @@ def count_text(number: int, noun: str, plural: str = "") -> str:
 
     :param plural: the noun's plural, if it is not made by adding an s.
     """
-    return f"{number:,} {noun if number == 1 else plural or noun + 's'}"
+    if number != 1:
+        noun = plural or noun + "s"
+    return f"{number:,} {noun}"

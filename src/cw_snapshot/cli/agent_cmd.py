@@ -59,8 +59,11 @@ def agent_command(
         "key": key,
     }
     missing = [f"--{name}" for name, value in network_options.items() if not value]
-    if missing and (len(missing) < len(network_options) or not (user_socket or standby_dir)):
+    # The network's options go together. An agent that serves only users or containers needs none of them.
+    is_local_only = len(missing) == len(network_options) and bool(user_socket or standby_dir)
+    if missing and not is_local_only:
         raise UsageError(what=f"to serve the coordinator, the agent needs {', '.join(missing)}")
+
     context.store()
     context.mark_output_optional()
     stop_requested = threading.Event()
@@ -70,6 +73,7 @@ def agent_command(
     from cw_snapshot.coordinator.records.slurm.fleet_rules import RULES_FILE
 
     server = None
+    # This is `not missing`, spelled out for the type checker.
     if node and listen and authority and certificate and key:
         from cw_snapshot.coordinator.node.agent import Agent
         from cw_snapshot.coordinator.node.monitoring.checkup import reload_in_background

@@ -32,7 +32,9 @@ def check_command(context: CommandContext, file: Path | None) -> None:
     if path is None:
         raise NoClusterError()
     cluster_file = check_cluster_file(path)
-    store = cluster_file.store and ("etcd" if isinstance(cluster_file.store, EtcdConfig) else "kubernetes")
+    store = None
+    if cluster_file.store:
+        store = "etcd" if isinstance(cluster_file.store, EtcdConfig) else "kubernetes"
     spares = "any idle node" if cluster_file.spares is None else len(cluster_file.spares)
     context.emit(
         "cluster-check",

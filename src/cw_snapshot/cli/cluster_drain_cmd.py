@@ -11,6 +11,8 @@ from cw_snapshot.cli.cluster_nodes_cmd import open_membership
 from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import ExitCode
 
+_MAX_REASON_LENGTH = 500
+
 
 @command(
     "drain", ExitCode.NOT_FOUND, ExitCode.UNREACHABLE, meanings={ExitCode.NOT_FOUND: "there is no such node"}
@@ -32,9 +34,9 @@ def drain_command(context: CommandContext, reason: str | None, nodes: list[str])
     from cw_snapshot.coordinator.records import audit
 
     membership = open_membership(context, nodes)
-    stored_reason = (
-        " ".join((reason or "").encode(errors="replace").decode().split())[:500] or "no reason given"
-    )
+    valid_text = (reason or "").encode(errors="replace").decode()
+    single_line = " ".join(valid_text.split())
+    stored_reason = single_line[:_MAX_REASON_LENGTH] or "no reason given"
     with audit.action(context.settings, "drain", nodes=nodes, reason=stored_reason):
         for node in nodes:
             membership.drain(node, stored_reason)

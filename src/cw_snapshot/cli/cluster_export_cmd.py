@@ -28,6 +28,6 @@ def export_command(context: CommandContext, plan: bool) -> int:
 
     context.store()
     status = run_transfer(context, "export", export_records(context.settings, plan_only=plan), plan=plan)
-    if not (plan or status):
+    if status == ExitCode.OK and not plan:
         note("now take `store` out of the cluster file, and run commands on this machine only")
     return status

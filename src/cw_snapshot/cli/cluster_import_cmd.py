@@ -48,6 +48,7 @@ def import_command(context: CommandContext, plan: bool) -> int:
 
 def run_transfer(context: CommandContext, name: str, steps: Iterable[TransferResult], *, plan: bool) -> int:
     """Carry out an import or export, print its steps, and return the exit status."""
+    # `steps` is lazy: the work happens while it is turned into a list.
     if plan:
         finished_steps = list(steps)
     else:

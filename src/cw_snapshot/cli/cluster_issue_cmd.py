@@ -70,35 +70,42 @@ def issue_command(
         from cw_snapshot.coordinator.admin.setup.hosts import parse_hosts, resolve
         from cw_snapshot.coordinator.schedulers.host_lists import compress
 
-    with (setup := SetupFolder(folder)).locked():
-        before = setup.nodes()
+    setup = SetupFolder(folder)
+    with setup.locked():
+        nodes_before = setup.nodes()
         members_before = setup.etcd_members()
         nodes = setup.endpoints(
-            named_hosts(hosts, slurm, partition, exclude, before if everybody else ()), port
+            named_hosts(hosts, slurm, partition, exclude, nodes_before if everybody else ()), port
         )
-        named = dict.fromkeys(members_before if everybody else (), "") | parse_hosts([etcd or ""])
-        members = resolve(named, members_before)
-        if not (nodes or members or everybody):
+        etcd_hosts = dict.fromkeys(members_before if everybody else (), "") | parse_hosts([etcd or ""])
+        members = resolve(etcd_hosts, members_before)
+        has_hosts = nodes or members
+        if not has_hosts and not everybody:
             raise UsageError(what="name the nodes, or give --slurm, --partition, --etcd or --all")
-        end = setup.issue(nodes, members, timedelta(days=days))
+        expiry = setup.issue(nodes, members, timedelta(days=days))
 
-    new = [node for node, endpoint in nodes.items() if before.get(node) != endpoint]
-    renewed = [node for node in nodes if before.get(node) == nodes[node]]
-    steps = _copy_steps(folder, new, renewed, len({*before, *nodes}))
+    new = [node for node, endpoint in nodes.items() if nodes_before.get(node) != endpoint]
+    renewed = [node for node in nodes if nodes_before.get(node) == nodes[node]]
+    steps = _copy_steps(folder, new, renewed, len({*nodes_before, *nodes}))
     if members:
         what = "copy the etcd members' files, and start them as docs/guides/etcd.md says"
         steps.append((what, [copy_command(folder, "etcd", members)]))
-    if new or members.items() - members_before.items() or not setup.cluster_file.exists():
+    addresses_changed = new or members.items() - members_before.items()
+    if addresses_changed or not setup.cluster_file.exists():
         option = f" --etcd {quote(compress({**members_before, **members}))}" if members else ""
         steps.append(("write the cluster file", [command_line(f"write{option}", folder)]))
     else:
         steps.append(("copy coordinator.pem to the other machines that run commands, if there are any", []))
-    whom = [f"{len(nodes)} node(s)", *([f"{len(members)} etcd member(s)"] if members else [])]
-    done = (
-        f"Issued the files of {', '.join(whom)} and the coordinator in {folder}, valid until {end:%Y-%m-%d}."
+
+    recipients = [f"{len(nodes)} node(s)"]
+    if members:
+        recipients.append(f"{len(members)} etcd member(s)")
+    summary = (
+        f"Issued the files of {', '.join(recipients)} and the coordinator in {folder}, "
+        f"valid until {expiry:%Y-%m-%d}."
     )
-    document = {"folder": str(folder), "nodes": nodes, "etcd": members, "expires": end.isoformat()}
-    report(context, "cluster-issue", document, done, steps)
+    document = {"folder": str(folder), "nodes": nodes, "etcd": members, "expires": expiry.isoformat()}
+    report(context, "cluster-issue", document, summary, steps)
 
 
 def _copy_steps(folder: Path, new: list[str], renewed: list[str], count: int) -> list[Step]:
@@ -108,17 +115,17 @@ def _copy_steps(folder: Path, new: list[str], renewed: list[str], count: int) ->
     """
     steps: list[Step] = []
     if new:
-        some = None if len(new) == count else new
+        hosts = None if len(new) == count else new
         start = for_each(
             folder,
             "nodes",
-            some,
+            hosts,
             "ssh {} 'systemctl enable cw-snapshot-agent; systemctl restart cw-snapshot-agent'",
         )
         steps.append(
             (
                 "copy the nodes' files, and start the agents",
-                [copy_command(folder, "nodes", some, new=True), start],
+                [copy_command(folder, "nodes", hosts, new=True), start],
             )
         )
     if renewed:

@@ -25,7 +25,7 @@ def open_membership(context: CommandContext, nodes: Sequence[str] = ()) -> Membe
 
     cluster = context.cluster()
     for node in nodes:
-        cluster.address(node)
+        cluster.address(node)  # raises for an unknown node
     context.store()
     return Membership.of(context.settings)
 
@@ -47,16 +47,25 @@ def _ask_agents(context: CommandContext, listing: NodeListing) -> dict[str, Node
 
 
 def _row(status: NodeStatus, overview: NodeOverview | None, *, any_spare: bool) -> tuple[str, ...]:
+    """Return a node's row. `overview` comes from asking its agent, and is None if no agent was asked."""
     if not status.spare:
         spare = "-"
     elif overview:
         spare = "free" if overview.is_free_spare else "not free"
     else:
         spare = "if idle" if any_spare else "yes"
-    marks = [word for word, is_set in (("off", status.off), ("drained", status.drained)) if is_set]
-    if overview and not (overview.answers or status.off):
-        marks.insert(0, overview.condition.word)
-    jobs = (",".join(overview.jobs) or "-") if overview and overview.answers else "?"
+
+    marks = []
+    if status.off:
+        marks.append("off")
+    elif overview and not overview.answers:
+        marks.append(overview.condition.word)
+    if status.drained:
+        marks.append("drained")
+
+    jobs = "?"
+    if overview and overview.answers:
+        jobs = ",".join(overview.jobs) or "-"
     why = status.reason or (f"about to get {status.held_by}" if status.held_by else "-")
     return status.node, status.address, spare, ", ".join(marks) or "in service", jobs, why
 

@@ -75,9 +75,15 @@ def rotate_command(context: CommandContext, folder: Path, days: int | None, forc
 
     if days and step == "finish":
         raise UsageError(what="--days is for the steps `begin` and `switch`")
-    with (setup := SetupFolder(folder)).locked():
-        own = setup.cluster_file
-        cluster_to_check = None if force else own if own.exists() else context.settings.cluster or own
+    setup = SetupFolder(folder)
+    with setup.locked():
+        if force:
+            cluster_to_check = None
+        elif setup.cluster_file.exists():
+            cluster_to_check = setup.cluster_file
+        else:
+            cluster_to_check = context.settings.cluster or setup.cluster_file
+
         if step == "begin":
             rotation.begin(setup, timedelta(days=days or AUTHORITY_DAYS))
         elif step == "switch":

@@ -77,7 +77,7 @@ def savings_command(
         _seconds("--restart-time", restart_time, defaults.restart_seconds),
     )
     now = time.time()
-    since = now - _seconds("--last", last, now)
+    since = now - _seconds("--last", last, default=now)
     if last is not None and not last.strip()[-1].isalpha():
         raise UsageError(what=f"--last {last} has no unit: write {last}d for days, or {last}h for hours")
     context.store()

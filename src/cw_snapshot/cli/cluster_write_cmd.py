@@ -83,10 +83,13 @@ def write_command(
     setup = SetupFolder(folder)
     issued = setup.nodes()
     path = setup.cluster_file
-    addresses = named_hosts(hosts, slurm, partition, exclude, () if hosts or slurm or partition else issued)
+    nodes_are_named = hosts or slurm or partition
+    addresses = named_hosts(hosts, slurm, partition, exclude, () if nodes_are_named else issued)
     spare_hosts = parse_hosts([spares or ""])
+    # A spare that is not among the nodes is added to them, if its address is known.
     for name, address in spare_hosts.items():
-        if name not in addresses and (address or name in issued):
+        has_address = address or name in issued
+        if name not in addresses and has_address:
             addresses[name] = address
     if not addresses:
         raise UsageError(what=f"name the nodes, or give --slurm: no node's files were issued in {folder}")
@@ -127,13 +130,16 @@ def _next_steps(
                 [f"export CW_SNAPSHOT_CLUSTER={quote(str(path))}"],
             )
         )
-    if old_file and old_file.store and (old_file.nodes, old_file.spares) != (file.nodes, file.spares):
+    had_store = old_file and old_file.store
+    nodes_changed = old_file and (old_file.nodes, old_file.spares) != (file.nodes, file.spares)
+    if had_store and nodes_changed:
         what = (
             "copy the cluster file to the other machines that run commands, and publish it to the "
             "cluster store"
         )
         steps.append((what, ["cw-snapshot cluster publish"]))
-    if old_file and file.store and not old_file.store:
+    store_is_new = file.store and not had_store
+    if old_file and store_is_new:
         steps.append(("move the jobs' records into etcd, as docs/guides/cluster-store.md says", []))
     steps.append(("check the cluster", ["cw-snapshot doctor"]))
     return steps

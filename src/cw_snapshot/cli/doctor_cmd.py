@@ -43,9 +43,8 @@ def _agent_for_users() -> Finding | None:
     if path:
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as agent:
             agent.setblocking(False)
-            agent.connect(
-                f"/proc/self/fd/{os.open(path, os.O_PATH)}"
-            )  # the path may be too long to connect to
+            path_fd = os.open(path, os.O_PATH)  # the path may be too long for a socket's address
+            agent.connect(f"/proc/self/fd/{path_fd}")
             what = f"the agent at {path} runs your commands; only root can check criu, kernel and repository"
             return Finding("root", Severity.OK, what)
     return None
@@ -103,7 +102,8 @@ def doctor_command(context: CommandContext, fix: bool) -> int:
     from cw_snapshot.snapshot.preflight.machine.machine_checks import all_checks
 
     findings = [*all_checks(), *gpu_doctor.findings(context.settings)]
-    if os.geteuid() != 0 and (agent_finding := _agent_for_users()):
+    agent_finding = _agent_for_users() if os.geteuid() != 0 else None
+    if agent_finding:
         # The agent runs this user's commands with root's settings, so only root can check those.
         findings = [agent_finding if finding.code == "root" else finding for finding in findings]
     else:
@@ -112,6 +112,7 @@ def doctor_command(context: CommandContext, fix: bool) -> int:
         findings += outgrown_findings(context.settings)
         findings += check_store_contract(context.settings)
         findings += check_job_leases(context.settings, fix=fix)
+
     if os.geteuid() == 0:
         for leftover in find_leftovers():
             try:

@@ -73,6 +73,7 @@ def drill_command(
     limit = parse_run_for(run_for)
     min_age = parse_run_for(gap, "--gap") if gap else timedelta()
     context.store()
+    # Start this same command again in namespaces of its own. Only that second run gets past this block.
     if _INSIDE not in os.environ:
         os.environ[_INSIDE] = "1"
         words = isolated_command([sys.executable, "-I", "-m", "cw_snapshot.cli", *arguments()])

@@ -89,13 +89,16 @@ def explain_goodput(
     inputs = read_inputs(file) if file else GoodputInputs(example, EXAMPLES[example])
     if jobs is not None:
         inputs = _with_measured(context, inputs, jobs)
-    given = {"example": inputs.example, "inputs": {name: asdict(i) for name, i in inputs.values.items()}}
+    inputs_document = {
+        "example": inputs.example,
+        "inputs": {name: asdict(figure) for name, figure in inputs.values.items()},
+    }
     if print_inputs:
-        context.answer("goodput-inputs", given, lambda: click.echo(inputs.to_yaml()))
+        context.answer("goodput-inputs", inputs_document, lambda: click.echo(inputs.to_yaml()))
         return
     results = compare_strategies(inputs.fleet())
     document = {
-        **given,
+        **inputs_document,
         "results": [asdict(result) for result in results],
         "least": best_strategies(results),
         "published": [asdict(published) for published in inputs.published()],
@@ -111,11 +114,16 @@ def _with_measured(context: CommandContext, inputs: GoodputInputs, jobs: str) ->
     from cw_snapshot.coordinator.records.store.opening import open_store
 
     running = [job for job in context.store().cluster.active() if fnmatchcase(job.id, jobs)]
-    mirrors = [state for job in running if (state := mirror_state(job, context.cluster()))]
-    history = [one for one in read_recoveries(open_store(context.settings)) if fnmatchcase(one.job, jobs)]
-    recorded = inputs_from_recoveries([one.same_step for one in history if one.same_step])
-    known = inputs.with_measured(recorded)
-    step = None if known.values["step"].origin == "assumption" else known.fleet().step
+    states = [mirror_state(job, context.cluster()) for job in running]
+    mirrors = [state for state in states if state]
+    history = [
+        recovery
+        for recovery in read_recoveries(open_store(context.settings))
+        if fnmatchcase(recovery.job, jobs)
+    ]
+    recorded = inputs_from_recoveries([recovery.same_step for recovery in history if recovery.same_step])
+    with_recoveries = inputs.with_measured(recorded)
+    step = None if with_recoveries.values["step"].origin == "assumption" else with_recoveries.fleet().step
     measured = inputs_from_mirrors(mirrors, step) | recorded
     if not measured:
         raise NothingMeasuredError(jobs=jobs)
@@ -135,53 +143,69 @@ def _notes(inputs: GoodputInputs) -> list[str]:
         notes.append(
             "same-step needs replicas or --mirror; if `ps` does not say ready, set same_step_rollbacks: 100%"
         )
-    if any(one.origin == "measured" for one in inputs.values.values()):
+    if any(figure.origin == "measured" for figure in inputs.values.values()):
         notes.append("measured inputs are not scaled: they hold only for jobs of the measured size")
-    fitted = [name for name, given in inputs.values.items() if given.origin == "fitted"]
+    fitted = [name for name, figure in inputs.values.items() if figure.origin == "fitted"]
     if fitted:
         notes.append(
             "these inputs were fitted to the published results, so agreement is no proof: "
             f"{', '.join(fitted)}"
         )
-    plain = inputs.without_unit()
-    if plain:
-        notes.append(f"these inputs have no unit, and were read as seconds: {', '.join(plain)}")
-    if any(given.origin == "assumption" for given in inputs.values.values()):
+    unitless = inputs.without_unit()
+    if unitless:
+        notes.append(f"these inputs have no unit, and were read as seconds: {', '.join(unitless)}")
+    if any(figure.origin == "assumption" for figure in inputs.values.values()):
         notes.append("the result rests on assumptions: --print-inputs prints a file for your own numbers")
     return notes
 
 
 def _print(inputs: GoodputInputs, results: list[StrategyResult], cheapest: list[str]) -> None:
-    given = [(name, i.value, i.origin, i.source) for name, i in inputs.values.items()]
-    print_table(("INPUT", "VALUE", "ORIGIN", "SOURCE"), given)
+    input_rows = [
+        (name, figure.value, figure.origin, figure.source) for name, figure in inputs.values.items()
+    ]
+    print_table(("INPUT", "VALUE", "ORIGIN", "SOURCE"), input_rows)
     click.echo()
     heads = ("STRATEGY", "INTERVAL", "LINEAR LOSS", "SIMULATED LOSS", "RUN TIME", "COST A MONTH")
     print_table(heads, [_row(result) for result in results])
     click.echo()
-    split = [(r.strategy, r.simulated.parts) for r in results if r.simulated]
-    if split:
-        rows = [(name, *map(_percent, parts.values())) for name, parts in split]
-        print_table(("SIMULATED LOSS OF", *map(str.upper, split[0][1])), rows)
-        best, *close = cheapest
-        click.echo(f"\nloses least: {best}" + (f"; too close to call: {', '.join(close)}" if close else ""))
+
+    breakdowns = [(result.strategy, result.simulated.parts) for result in results if result.simulated]
+    if breakdowns:
+        rows = [(name, *map(_percent, parts.values())) for name, parts in breakdowns]
+        _, first_parts = breakdowns[0]
+        print_table(("SIMULATED LOSS OF", *map(str.upper, first_parts)), rows)
+        best, *runners_up = cheapest
+        click.echo(
+            f"\nloses least: {best}" + (f"; too close to call: {', '.join(runners_up)}" if runners_up else "")
+        )
     else:
         click.echo("every strategy loses over 90%")
+
     by_name = {result.strategy: result for result in results}
-    for p in inputs.published():
-        ours = getattr(getattr(by_name[p.strategy], p.model), p.field)
-        text = "{:.1%}".format if p.field == "loss" else _time
-        click.echo(f"{p.strategy}: published {text(p.value)}, {p.model} {text(ours)} with fitted inputs")
+    for published in inputs.published():
+        estimate = getattr(by_name[published.strategy], published.model)
+        our_value = getattr(estimate, published.field)
+        to_text = "{:.1%}".format if published.field == "loss" else _time
+        click.echo(
+            f"{published.strategy}: published {to_text(published.value)}, "
+            f"{published.model} {to_text(our_value)} with fitted inputs"
+        )
     for remark in _notes(inputs):
         click.echo(f"note: {remark}")
 
 
-def _row(r: StrategyResult) -> tuple[str, ...]:
-    interval = _time(r.interval_seconds) if r.interval_seconds else "-"
-    start = (r.strategy, interval, _percent(r.linear.loss) if r.linear else "over 90%")
-    e = r.simulated
-    if e is None:
-        return (*start, "over 90%", "-", "-")
-    return (*start, f"{e.loss:.2%} ± {e.margin:.2%}", _time(e.wall_seconds), f"{e.cost_per_month:,.0f}")
+def _row(result: StrategyResult) -> tuple[str, ...]:
+    interval = _time(result.interval_seconds) if result.interval_seconds else "-"
+    first_cells = (result.strategy, interval, _percent(result.linear.loss) if result.linear else "over 90%")
+    simulated = result.simulated
+    if simulated is None:
+        return (*first_cells, "over 90%", "-", "-")
+    return (
+        *first_cells,
+        f"{simulated.loss:.2%} ± {simulated.margin:.2%}",
+        _time(simulated.wall_seconds),
+        f"{simulated.cost_per_month:,.0f}",
+    )
 
 
 def _percent(share: float) -> str:

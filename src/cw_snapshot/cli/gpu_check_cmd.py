@@ -36,10 +36,10 @@ _MEANINGS = {
 def _existing(option: str, path: Path | None) -> Path | None:
     if path and not path.exists():
         raise UsageError(what=f"{path}, which {option} names, does not exist")
-    return path and absolute(path)
+    return absolute(path) if path else None
 
 
-@command("gpu-check", *list(_MEANINGS)[1:], meanings=_MEANINGS)
+@command("gpu-check", *(code for code in _MEANINGS if code is not ExitCode.OK), meanings=_MEANINGS)
 @settings_options("cluster")
 @click.option(
     "--only",
@@ -120,7 +120,9 @@ def gpu_check_command(
         if any((only, python, nccl, libcuda, work, archive, output)):
             raise UsageError(what="--store runs no steps: run the check first, then give --store its archive")
         return _store_verdict(context, store, nodes)
-    if nodes and not (context.settings.cluster and work):
+
+    can_check_nodes = context.settings.cluster and work
+    if nodes and not can_check_nodes:
         raise UsageError(what="--nodes needs --cluster, and --work with a folder that all nodes share")
     _check_options(limit, python, work)
     page = page_file(output, "cw-snapshot-gpu-check.html", force=force)
@@ -137,6 +139,7 @@ def gpu_check_command(
         limit=limit,
         cycles=cycles,
     )
+
     report = run_check(options, render)
     findings = [finding for part_findings in report.findings.values() for finding in part_findings]
     code = exit_code(findings) if report.complete else ExitCode.ABORTED
@@ -162,7 +165,8 @@ def _check_options(limit: float, python: str | None, work: Path | None) -> None:
     # Otherwise a typing mistake would only skip steps, and waste the time for which the node was drained.
     if python and not shutil.which(python):
         raise UsageError(what=f"{python}, which --python names, is not a program that can be run")
-    if work and work.exists() and not work.is_dir():
+    work_is_no_folder = work and work.exists() and not work.is_dir()
+    if work_is_no_folder:
         raise UsageError(what=f"{work}, which --work names, is not a folder")
 
 

@@ -88,7 +88,8 @@ def parse() -> GpuCheckOptions:
     default_cluster = os.environ.get("CW_SNAPSHOT_CLUSTER")
     if default_cluster:
         options.cluster = options.cluster or Path(default_cluster).absolute()
-    if options.nodes and not (options.cluster and options.work):
+    can_check_nodes = options.cluster and options.work
+    if options.nodes and not can_check_nodes:
         parser.error("--nodes needs --cluster, and --work with a folder that all nodes share")
     if min(options.limit, options.cycles) <= 0:
         parser.error("--limit and --cycles must be positive")
@@ -101,10 +102,12 @@ def main() -> int | str:
         report = run_check(options, render)
     except (CwError, OSError) as error:
         return f"gpu_check: {error}"
-    rows = [
-        (s.name, s.verdict, f"{s.seconds:g}", " ".join(s.why.split())[:200] or s.facts.get("result", ""))
-        for s in report.steps
-    ]
+    rows = []
+    for step in report.steps:
+        short_reason = " ".join(step.why.split())[:200]
+        rows.append(
+            (step.name, step.verdict, f"{step.seconds:g}", short_reason or step.facts.get("result", ""))
+        )
     print_table(("STEP", "VERDICT", "SECONDS", "NOTE"), rows)
     print(
         f"\nVerdicts and logs are in {options.archive}. Please send that archive to cw-snapshot's "

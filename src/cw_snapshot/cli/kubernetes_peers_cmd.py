@@ -63,6 +63,6 @@ def kubernetes_peers_command(
     peers = ClusterFileWriter(KubernetesApi.in_cluster(), namespace, name, folder, store)
     if join is None or authority is None:
         signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-        peers.follow(note)
+        peers.follow(note)  # never returns
     issue(authority / "tls.crt", authority / "tls.key", join, folder)
     peers.refresh(time.monotonic())

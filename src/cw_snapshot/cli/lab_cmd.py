@@ -102,7 +102,8 @@ def status_command(context: CommandContext, name: str | None) -> None:
     """
     require_root()
     chosen_labs = [labs.find(name)] if name is not None else labs.list_labs()
-    documents = [document for lab in chosen_labs if (document := _describe_if_there(lab)) is not None]
+    descriptions = [_describe_if_there(lab) for lab in chosen_labs]
+    documents = [document for document in descriptions if document is not None]
     context.answer("lab-status", {"labs": documents}, lambda: _print_nodes(documents))
 
 
@@ -160,8 +161,9 @@ def cut_command(context: CommandContext, name: str, silent: bool, node: str, nic
     if node in lab.plan.routers and nic in lab.plan.routers:
         link = fabric.find_link(lab.plan, node, nic)
         fabric.set_cut(lab.plan, lab.folder, link, cut=not silent)
-        for direction in (link, link.reverse) if silent else ():
-            fabric.degrade(lab.folder, direction, loss=1)
+        if silent:
+            for direction in (link, link.reverse):
+                fabric.degrade(lab.folder, direction, loss=1)
     else:
         network.cut(lab.plan, lab.node(node), nic, silent=silent)
     link_state = network.LinkState.SILENT if silent else network.LinkState.CUT
@@ -233,10 +235,11 @@ def degrade_command(
         raise UsageError(what="--queue must be 0.5ms to 20ms")
     lab = labs.find(name)
     link = fabric.find_link(lab.plan, source, target)
-    if any(
+    is_cut = any(
         fault["cut"] and fault["source"] == link.source and fault["target"] == link.target
         for fault in fabric.faults(lab.folder)
-    ):
+    )
+    if is_cut:
         raise UsageError(what=f"that link is cut: run `cw-snapshot lab reconnect {source} {target}` first")
     fabric.degrade(lab.folder, link, loss or 0, queue or 0)
     fault = {
@@ -250,12 +253,15 @@ def degrade_command(
 
 
 def _fault_text(fault: dict[str, Any]) -> str:
-    parts = {
-        f"{100 * fault['loss']:g} % loss": fault["loss"],
-        f"a queue of {1e3 * fault['queue_seconds']:g} ms": fault["queue_seconds"],
-    }
-    what = "cut" if fault["cut"] else ", ".join(text for text, value in parts.items() if value) or "up"
-    return f"{fault['source']} -> {fault['target']}: {what}"
+    direction = f"{fault['source']} -> {fault['target']}"
+    if fault["cut"]:
+        return f"{direction}: cut"
+    parts = []
+    if fault["loss"]:
+        parts.append(f"{100 * fault['loss']:g} % loss")
+    if fault["queue_seconds"]:
+        parts.append(f"a queue of {1e3 * fault['queue_seconds']:g} ms")
+    return f"{direction}: {', '.join(parts) or 'up'}"
 
 
 @command("kill", ExitCode.NOT_FOUND)
@@ -359,9 +365,11 @@ def _change(
     change: Callable[[Lab], None],
     change_etcd: Callable[[Lab, list[str]], None] | None = None,
 ) -> None:
+    """Apply `change` to a node, or `change_etcd` if `node` names etcd members. Print the new state."""
     require_root()
     lab = labs.find(name)
-    if change_etcd and (members := lab.etcd_members(node)):
+    members = lab.etcd_members(node) if change_etcd else []
+    if change_etcd and members:
         change_etcd(lab, members)
         state = lab.etcd.state(members[0])
     else:
@@ -430,7 +438,10 @@ def _print_nodes(documents: list[dict[str, Any]]) -> None:
         for nic in node["nics"]
     ]
     print_table(("LAB", "NODE", "MANAGEMENT", "NIC", "IPV4", "IPV6", "LINK", "PROCESSES", "STATE"), rows)
-    for lab in (lab for lab in documents if lab["spines"]):
+
+    for lab in documents:
+        if not lab["spines"]:
+            continue
         leaves = groupby(lab["nodes"], key=lambda node: node["leaf"])
         rows_of_leaves = [
             (lab["lab"], leaf, " ".join(node["node"] for node in leaf_nodes), " ".join(lab["spines"]))

@@ -33,7 +33,20 @@ _PERIOD = 1.0
 _PROBES_PERIOD = timedelta(seconds=5)
 """How often --watch renews the probes' verdict, which asks all nodes that probe."""
 _HEADS = ("NODE", "RANK", "PID", "NIC", "LANES UP", "SENT", "RECEIVED", "RATE", "RTT", "LOST", "LAST EVENT")
-_RAIL_HEADS = (*_HEADS[:3], "RAIL", "STATE", "IN USE", "AWAY", *_HEADS[5:8], "SWITCHES", "LAST EVENT")
+_RAIL_HEADS = (
+    "NODE",
+    "RANK",
+    "PID",
+    "RAIL",
+    "STATE",
+    "IN USE",
+    "AWAY",
+    "SENT",
+    "RECEIVED",
+    "RATE",
+    "SWITCHES",
+    "LAST EVENT",
+)
 _MODES = {"--test": ("nodes", "nics", "within", "factor"), "JOB": ("watch", "last")}
 """The options that are valid in only one of the two forms, `links --test` and `links JOB`. `links --test` is
 the former spelling of `network test`.
@@ -84,9 +97,10 @@ def links_command(
     \b
     cw-snapshot links llama --watch
     """
-    if not (plugin or profiler or test or job is not None):
+    chosen_modes = [plugin or job is not None, profiler, test]
+    if not any(chosen_modes):
         raise UsageError(what="name a job. To test links without one, use `cw-snapshot network test`")
-    if sum((plugin or job is not None, profiler, test)) > 1:
+    if sum(chosen_modes) > 1:
         raise UsageError(what="give only one of JOB, --test, --plugin and --profiler")
     other_mode = "JOB" if test else "--test"
     for name in _MODES[other_mode]:
@@ -114,10 +128,13 @@ def _show(context: CommandContext, job: str, watch: bool, last: float) -> None:
         reading = probes.fresh(timedelta())
         if reading.problem and context.json:
             note(reading.problem)
-        # The delays are those of the whole cluster.
-        network = reading.verdict and {k: v for k, v in reading.verdict.to_json().items() if k != "delays"}
+        network = None
+        if reading.verdict:
+            # Leave out the delays, which are those of the whole cluster.
+            network = {key: value for key, value in reading.verdict.to_json().items() if key != "delays"}
         context.answer("links", document | {"network": network}, lambda: _print(uses, {}, straggler, reading))
         return
+
     probes.follow(_PROBES_PERIOD)
     queried_at = time.monotonic()
     rates: Mapping[tuple[str, int, str], float] = {}
@@ -142,10 +159,12 @@ def _query_links(context: CommandContext, job: str) -> tuple[list[NicUse], list[
     that did not answer.
     """
     processes, silent = find_job(job, context.job_environment()).link_counters()
-    silent += [process["silent"] for found in processes.values() for process in found if "silent" in process]
-    uses = [
-        use for node, found in processes.items() for process in found for use in nic_usage.uses(node, process)
-    ]
+    uses: list[NicUse] = []
+    for node, node_processes in processes.items():
+        for process in node_processes:
+            if "silent" in process:
+                silent.append(process["silent"])
+            uses += nic_usage.uses(node, process)
     return sorted(uses, key=lambda use: (use.rank is None, use.rank or 0, use.node, use.pid)), silent
 
 
@@ -233,6 +252,5 @@ def _straggler_lines(straggler: Straggler) -> list[str]:
         "none": "nobody",
         "unknown": "unknown",
     }[straggler.kind]
-    return [
-        printable(line) for line in (f"the job waits for: {who}", *(f"  {e}" for e in straggler.evidence))
-    ]
+    evidence = [f"  {line}" for line in straggler.evidence]
+    return [printable(line) for line in (f"the job waits for: {who}", *evidence)]

@@ -113,8 +113,10 @@ def list_command(context: CommandContext, job: str | None) -> int:
     repository = context.repository()
     refs = repository.list_snapshots(job)
     caches = CachedSnapshots(context.settings, job)
+    # Drafts are the snapshots that are in the nodes' caches, and not yet in the repository.
     drafts = caches.recoverable(repository, refs)
-    if job is not None and not refs and not drafts:
+    has_entries = refs or drafts
+    if job is not None and not has_entries:
         raise SnapshotNotFoundError(token=f"latest:{job}")
     commits, damaged = repository.read_commits(refs)
     pinned = list_pins(repository)

@@ -103,20 +103,24 @@ def _print_json(job: str, readers: Mapping[str, ReadLog], tail: int | None) -> N
     """Print a job's logs as the JSON document of `logs --json`, block by block: a log may be larger than our
     memory.
     """
-    paths = {name: read(0, 0).path for name, read in readers.items()}  # an error now is the only document
+    # Ask every log for its path before anything is printed, so that an early error is the only document.
+    paths = {name: read(0, 0).path for name, read in readers.items()}
     write = sys.stdout.write
-    begun = False
+    # A local job has one log without a name, whose fields are at the top. Otherwise each tree has an object.
+    is_local = "" in readers
     write(f'{{"schema": "cw-snapshot/logs/1", "job": {json.dumps(job)}, ')
-    write("" if "" in readers else '"trees": [')
+    if not is_local:
+        write('"trees": [')
     try:
-        for name, read in readers.items():
-            write(f'{"}, " if begun else ""}{{"node": {json.dumps(name)}, ' if name else "")
-            begun = True
+        for index, (name, read) in enumerate(readers.items()):
+            if name:
+                end_of_previous = "}, " if index else ""
+                write(f'{end_of_previous}{{"node": {json.dumps(name)}, ')
             write(f'"path": {json.dumps(paths[name])}, "output": "')
             try:
                 blocks = (block.data for block in read_to_present_end(read, tail))
                 for text in codecs.iterdecode(blocks, "utf-8", "replace"):
-                    write(json.dumps(text)[1:-1])
+                    write(json.dumps(text)[1:-1])  # escaped, without the quotes
                     if nobody_reads():
                         return
             finally:
@@ -128,4 +132,4 @@ def _print_json(job: str, readers: Mapping[str, ReadLog], tail: int | None) -> N
             output.as_json = False  # no second document
         raise
     finally:
-        write("}\n" if "" in readers else "}]}\n")
+        write("}\n" if is_local else "}]}\n")

@@ -147,6 +147,7 @@ def run(receive: Callable[[object], None] | None = None) -> int:
     status = _status(words, output)
     if receive:
         receive(output.result)
+
     write_error = output.end()
     if write_error is None:
         return status
@@ -162,6 +163,8 @@ def run(receive: Callable[[object], None] | None = None) -> int:
 
 
 def _status(words: list[str], output: CommandOutput) -> int:
+    """Run the command, print its error if it has one, and return the exit status."""
+
     def fail(error: CwError) -> int:
         output.result = error
         return report_error(error, as_json=_as_json(words, output))
@@ -184,7 +187,7 @@ def _status(words: list[str], output: CommandOutput) -> int:
     except (click.Abort, KeyboardInterrupt):
         return fail(CommandInterruptedError())
     except CwError as error:
-        log_unexpected(error)  # an InternalError
+        log_unexpected(error)  # for the traceback, if it is an InternalError
         return fail(error)
     except OSError as error:
         log_unexpected(error)

@@ -111,7 +111,8 @@ def migrate_command(
             what="--live-gpu needs --or-restart; without that, a job on GPUs migrates live anyway"
         )
     if settle:
-        if sources or destinations or plan:
+        describes_new_migration = sources or destinations or plan
+        if describes_new_migration:
             raise UsageError(what="--settle finishes the last migration; omit --from, --to and --plan")
         settle_migration(context, job, assume_dead)
         return
@@ -119,21 +120,26 @@ def migrate_command(
         raise UsageError(what="--assume-dead is an option of `settle`. To replace a dead node, use `recover`")
     if not sources:
         raise UsageError(what="name the node to leave with --from NODE")
-    old = _joined(sources)
-    new = _joined(destinations)
+
+    old_nodes = _joined(sources)
+    new_nodes = _joined(destinations)
     nodes = nodes_of(context, job)
     from cw_snapshot.coordinator.node.phases.refusals import MigrationRefusedError
     from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
     from cw_snapshot.coordinator.operations.migration.evacuate import EvacuationOptions, evacuate
     from cw_snapshot.coordinator.operations.migration.plan import MigrationRequest
 
-    site = ClusterExecutor(context.store(), context.settings, [*nodes, *new])
-    request = MigrationRequest(job, old, new, interfaces, force, gpu=live_gpu, resets_idle=or_restart)
-    how = EvacuationOptions(or_restart, gpu or live_gpu, drain, plan, if_idle)
+    executor = ClusterExecutor(context.store(), context.settings, [*nodes, *new_nodes])
+    request = MigrationRequest(
+        job, old_nodes, new_nodes, interfaces, force, gpu=live_gpu, resets_idle=or_restart
+    )
+    options = EvacuationOptions(or_restart, gpu or live_gpu, drain, plan, if_idle)
     with TerminalProgress() as display:
-        report = evacuate(request, how, site, display)
-    if plan and not force and (bad := refusals(report.findings)):
-        raise MigrationRefusedError(bad)
+        report = evacuate(request, options, executor, display)
+    if plan and not force:
+        blocking_findings = refusals(report.findings)
+        if blocking_findings:
+            raise MigrationRefusedError(blocking_findings)
     _note_remarks(report)
     if plan:
         context.answer("migrate-plan", report.to_json(), lambda: _print_plan(report))
@@ -155,9 +161,9 @@ def _print_plan(report: MigrationReport) -> None:
         return
     click.echo(f"job {report.job} can migrate with a pause of about {report.predicted_pause_seconds:.1f} s")
     _print_trees(
-        f"tree {t['tree']}: {t['from']} -> {t['to']}, {size_text(t['bytes'])}, of which "
-        f"{size_text(t['changing_bytes'])} change; link {size_text(t['link_bytes_per_second'])}/s"
-        for t in report.trees
+        f"tree {tree['tree']}: {tree['from']} -> {tree['to']}, {size_text(tree['bytes'])}, of which "
+        f"{size_text(tree['changing_bytes'])} change; link {size_text(tree['link_bytes_per_second'])}/s"
+        for tree in report.trees
     )
     if report.gpu_pauses:
         click.echo(f"  the pause: {report.predicted_parts_text}")
@@ -167,15 +173,14 @@ def _print_plan(report: MigrationReport) -> None:
 
 def _print_report(report: MigrationReport) -> None:
     paused = "" if report.pause_seconds is None else f"; it paused for {report.pause_seconds:.2f} s"
-    by = f" by way of snapshot {report.snapshot}" if report.snapshot else ""
-    click.echo(f"job {report.job} has migrated{by}{paused}")
+    via_snapshot = f" by way of snapshot {report.snapshot}" if report.snapshot else ""
+    click.echo(f"job {report.job} has migrated{via_snapshot}{paused}")
     lines = []
-    for t in report.trees:
-        line = f"tree {t['tree']}: {t['from']} -> {t['to']}"
-        if "ahead_bytes" in t:
-            line += (
-                f", {size_text(t['ahead_bytes'])} pre-copied, {size_text(t['changed_bytes'])} in the pause"
-            )
+    for tree in report.trees:
+        line = f"tree {tree['tree']}: {tree['from']} -> {tree['to']}"
+        if "ahead_bytes" in tree:
+            line += f", {size_text(tree['ahead_bytes'])} pre-copied"
+            line += f", {size_text(tree['changed_bytes'])} in the pause"
         lines.append(line)
     _print_trees(lines)
     if report.communicators:

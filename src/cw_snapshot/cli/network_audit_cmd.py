@@ -28,7 +28,7 @@ _MEANINGS = {
 }
 
 
-@command("audit", *list(_MEANINGS)[1:], meanings=_MEANINGS)
+@command("audit", *(code for code in _MEANINGS if code is not ExitCode.OK), meanings=_MEANINGS)
 @settings_options("repository", "cluster")
 @click.option("--nodes", type=NodeNames(), help="The nodes to audit (all of the cluster).")
 @click.option("--nics", metavar="NAMES", default=NICS, help=f"The NICs to test, in NCCL's syntax ({NICS}).")

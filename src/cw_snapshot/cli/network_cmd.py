@@ -108,7 +108,12 @@ network_command.add_command(plugin_path_command)
 
 
 def print_plugin_path(context: CommandContext, *, profiler: bool, rccl: bool = False) -> None:
-    path = str(profiler_plugin() if profiler else rccl_net_plugin() if rccl else net_plugin())
+    if profiler:
+        path = str(profiler_plugin())
+    elif rccl:
+        path = str(rccl_net_plugin())
+    else:
+        path = str(net_plugin())
     context.answer("links-plugin", {"path": path}, lambda: click.echo(path))
 
 

@@ -77,9 +77,10 @@ def disable_command(context: CommandContext, node: str | None, within: float, ni
         while nic_use["users"]:
             time.sleep(_POLL_SECONDS)
             previous_users = nic_use["users"]
-            nic_use = set_disabled(None)
+            nic_use = set_disabled(None)  # only look
+            # Only our plugin leaves a NIC by itself, so it is of no use to wait for other users.
             settled = previous_users == nic_use["users"] and all(
-                one["cause"].startswith("other") for one in previous_users
+                user["cause"].startswith("other") for user in previous_users
             )
             if settled or time.monotonic() > deadline:
                 break
@@ -87,10 +88,8 @@ def disable_command(context: CommandContext, node: str | None, within: float, ni
     state = "disabled, but STILL IN USE:" if users else "disabled, and no job uses it"
     _emit(context, "network-disable", node, nic_use, [state, *map(_user_line, users)])
     if users:
-        note(
-            "the NIC stays disabled until `cw-snapshot network enable "
-            f"{nic}{f' --node {node}' if node else ''}`"
-        )
+        node_option = f" --node {node}" if node else ""
+        note(f"the NIC stays disabled until `cw-snapshot network enable {nic}{node_option}`")
     return int(ExitCode.WARNINGS if users else ExitCode.OK)
 
 
@@ -140,10 +139,12 @@ def _user_line(user: NicUserJson) -> str:
 def _emit(
     context: CommandContext, schema: str, node: str | None, nic_use: NicUseAnswer, lines: list[str]
 ) -> None:
-    main_name, *other_names = nic_use["names"]
-    nic = (
-        main_name + (f" ({', '.join(other_names)})" if other_names else "") + (f" of {node}" if node else "")
-    )
+    """Print the result. The first of `lines` is the NIC's state, which gets the NIC's names put before it."""
+    nic, *other_names = nic_use["names"]
+    if other_names:
+        nic += f" ({', '.join(other_names)})"
+    if node:
+        nic += f" of {node}"
     lines[0] = f"{nic} is {lines[0]}"
     others = [name for name in nic_use["disabled"] if name not in nic_use["names"]]
     if others:

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.fabric.verdict import FabricLink, NetworkVerdict
 
 NICS = "^docker,virbr"
+# The limits of --for, in seconds.
 _SHORTEST = 3
 _LONGEST = 3600
 _MAX_SHOWN = 5
@@ -47,15 +48,19 @@ dscp_option = click.option(
 
 def choose_dscp(given: int | None) -> int:
     """Return --dscp, or else the DSCP of the traffic class that NCCL is told to use here."""
-    if given is not None or not (text := os.getenv("NCCL_IB_TC", "").strip()):
-        return given or 0
+    if given is not None:
+        return given
+    text = os.getenv("NCCL_IB_TC", "").strip()
+    if not text:
+        return 0
     try:
-        return max(int(text, 0), 0) >> 2 & 63
+        traffic_class = max(int(text, 0), 0)
+        return (traffic_class >> 2) & 63  # the DSCP is the upper six bits of that byte
     except ValueError:
         raise UsageError(what=f"NCCL_IB_TC is {text!r}, which is not a number: give --dscp") from None
 
 
-@command("probe", *list(_MEANINGS)[1:], meanings=_MEANINGS)
+@command("probe", *(code for code in _MEANINGS if code is not ExitCode.OK), meanings=_MEANINGS)
 @settings_options("cluster")
 @click.option("--nodes", type=NodeNames(), help="The nodes to probe between (all of the cluster).")
 @click.option(
@@ -100,12 +105,13 @@ def probe_command(
         for name in ("nodes", "nics", "seconds", "dscp", "always")
         if source(name) is ParameterSource.COMMANDLINE
     }
-    if (off and typed_options) or (always and "seconds" in typed_options):
-        raise UsageError(
-            what="--off takes no other option" if off else "--always has no end: leave out --for"
-        )
+    if off and typed_options:
+        raise UsageError(what="--off takes no other option")
+    if always and "seconds" in typed_options:
+        raise UsageError(what="--always has no end: leave out --for")
     if not _SHORTEST <= seconds <= _LONGEST:
         raise UsageError(what=f"--for must be {_SHORTEST}s to 1h; to probe for longer, give --always")
+
     cluster_nodes = list(context.cluster().nodes)
     if off:
         errors = run.turn_off(context.settings, cluster_nodes)
@@ -115,9 +121,10 @@ def probe_command(
         context.emit(
             "network-probe-always",
             document,
-            lambda: click.echo("probing is off" + " on the other nodes" * bool(errors)),
+            lambda: click.echo("probing is off on the other nodes" if errors else "probing is off"),
         )
         return int(ExitCode.ABORTED if errors else ExitCode.OK)
+
     chosen_nodes = list(dict.fromkeys(nodes or cluster_nodes))
     if len(chosen_nodes) < 2:
         raise UsageError(what="probes need at least two nodes: give --nodes A,B")
@@ -147,18 +154,17 @@ def probe_command(
 
 def delay_lines(verdict: NetworkVerdict) -> Iterator[str]:
     if verdict.delays:
-        worst = max(verdict.delays, key=lambda one: one.delay_us)
-        usual, error = (
-            median(getattr(one, name) for one in verdict.delays) for name in ("delay_us", "error_us")
-        )
+        worst = max(verdict.delays, key=lambda delay: delay.delay_us)
+        median_delay = median(delay.delay_us for delay in verdict.delays)
+        median_error = median(delay.error_us for delay in verdict.delays)
         yield printable(
-            f"one-way delay: {usual:.1f} ± {error:.1f} µs (median); the longest is {worst.delay_us:.1f} ± "
-            f"{worst.error_us:.1f} µs, {worst.source} -> {worst.target}"
+            f"one-way delay: {median_delay:.1f} ± {median_error:.1f} µs (median); "
+            f"the longest is {worst.delay_us:.1f} ± {worst.error_us:.1f} µs, {worst.source} -> {worst.target}"
         )
 
 
 def verdict_lines(verdict: NetworkVerdict) -> list[str]:
-    """Return what was not seen, and last the verdict."""
+    """Return the lines about the probes: first what they could not judge, then their verdict."""
     lines = [
         f"routes in {network} could not be traced, so a fault there can be narrowed down only to a NIC: {why}"
         for network, why in verdict.untraced.items()
@@ -190,4 +196,5 @@ def verdict_lines(verdict: NetworkVerdict) -> list[str]:
 
 
 def _listed(links: list[FabricLink]) -> str:
-    return ", ".join(link.with_port for link in links[:_MAX_SHOWN]) + ", …" * (len(links) > _MAX_SHOWN)
+    shown = ", ".join(link.with_port for link in links[:_MAX_SHOWN])
+    return f"{shown}, …" if len(links) > _MAX_SHOWN else shown

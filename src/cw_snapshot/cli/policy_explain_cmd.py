@@ -91,20 +91,20 @@ def _explanations(
     settings = context.settings
     repository = context.repository()
     documents = cluster_documents(settings)
-    on_nodes = {j.id for j in jobs if j.hosts and not j.namespace}
+    on_nodes = {job.id for job in jobs if job.hosts and not job.namespace}
 
     def state_of(job: str) -> state.PolicyJobState:
         place = documents if job in on_nodes else settings.state_dir
         return state.StateStore(place, boot_id()).load(job, now, runs=True)
 
-    charts = HealingStateStore(documents, boot_id())
-    return explanation.explain(document, jobs, state_of, repository, now, charts)
+    healing_states = HealingStateStore(documents, boot_id())
+    return explanation.explain(document, jobs, state_of, repository, now, healing_states)
 
 
-def _drop_runs_of(down: list[OutageReport], found: list[PolicyExplanation]) -> None:
-    """A job that is down won't be taken as planned."""
-    for explanation in found:
-        if any(outage.job == explanation.job for outage in down):
+def _drop_runs_of(outages: list[OutageReport], explanations: list[PolicyExplanation]) -> None:
+    """Remove the planned runs of the jobs that are down, since those runs won't happen."""
+    for explanation in explanations:
+        if any(outage.job == explanation.job for outage in outages):
             explanation.runs = []
 
 
@@ -120,34 +120,40 @@ def _explain(context: CommandContext, only: str | None, picture: Path | None, fi
     context.store()
     document = parser.read_policy(file)
     settings = settings_of(document, context.settings)
-    cluster = read_overview(settings, _TIMEOUT, snapshots=False) if settings.cluster else None
-    down = [outage for outage in cluster.outages if only in (None, outage.job)] if cluster else []
-    if down and not context.json:  # at once: what follows waits for the dead nodes, and needs the store
-        _print_outages(down)
+    overview = read_overview(settings, _TIMEOUT, snapshots=False) if settings.cluster else None
+    outages = [outage for outage in overview.outages if only in (None, outage.job)] if overview else []
+    if outages and not context.json:  # at once: what follows waits for the dead nodes, and needs the store
+        _print_outages(outages)
     now = clocks.Instant.now()
     jobs = [
         job
         for job in discovery.running_jobs(settings, now, note, AllocationEndTimes())
         if only in (None, job.id)
     ]
-    if only is not None and not (jobs or down):
+    has_jobs = jobs or outages
+    if only is not None and not has_jobs:
         raise UsageError(what=f"no job {only} runs here")
-    found = _explanations(replace(context, settings=settings), document, jobs, now)
-    _drop_runs_of(down, found)
+
+    explanations = _explanations(replace(context, settings=settings), document, jobs, now)
+    _drop_runs_of(outages, explanations)
     if picture is not None:
-        _plot(picture, found)
-    works = cluster.runner if cluster else runner_is_active(settings.state_dir)
+        _plot(picture, explanations)
+    has_runner = overview.runner if overview else runner_is_active(settings.state_dir)
     context.answer(
         "policy-explain",
-        {"jobs": [e.to_json() for e in found], "down": [asdict(one) for one in down], "runner": works},
-        lambda: _print(found) if found or not down else None,
+        {
+            "jobs": [explanation.to_json() for explanation in explanations],
+            "down": [asdict(outage) for outage in outages],
+            "runner": has_runner,
+        },
+        lambda: _print(explanations) if explanations or not outages else None,
     )
-    if not works:
+    if not has_runner:
         note("no runner is active here: to take snapshots, start `cw-snapshot policy run FILE`")
 
 
-def _print_outages(down: list[OutageReport]) -> None:
-    for outage in down:
+def _print_outages(outages: list[OutageReport]) -> None:
+    for outage in outages:
         since = (
             time.strftime(" since %Y-%m-%d %H:%M:%S UTC", time.gmtime(outage.since)) if outage.since else ""
         )
@@ -155,16 +161,16 @@ def _print_outages(down: list[OutageReport]) -> None:
             f"{outage.job} is DOWN{since}: {outage.cause}",
             f"  {'the policy' if outage.by_policy else 'the job'} waits for {outage.waits_for}",
             *(f"  {line}" for line in outage.why.splitlines()),
-            outage.command and f"  {outage.condition or 'Type'}:",
-            outage.command and f"    {outage.command}",
         ]
-        click.echo("\n".join(printable(line) for line in lines if line) + "\n")
+        if outage.command:
+            lines += [f"  {outage.condition or 'Type'}:", f"    {outage.command}"]
+        click.echo("\n".join(printable(line) for line in lines) + "\n")
 
 
-def _print(found: list[PolicyExplanation]) -> None:
-    if not found:
+def _print(explanations: list[PolicyExplanation]) -> None:
+    if not explanations:
         click.echo("no job runs here")
-    for job in found:
+    for job in explanations:
         if job.policy is None:
             click.echo(f"{job.job}: no policy selects it\n")
             continue
@@ -175,42 +181,48 @@ def _print(found: list[PolicyExplanation]) -> None:
             click.echo(f"  every {job.interval.seconds / 60:.3g} min: {job.interval.why}")
         if job.runs:
             print_table(
-                ("  NEXT RUNS (UTC)", "WHY"), [(f"  {r.at:%Y-%m-%d %H:%M:%S}", r.why.value) for r in job.runs]
+                ("  NEXT RUNS (UTC)", "WHY"),
+                [(f"  {run.at:%Y-%m-%d %H:%M:%S}", run.why.value) for run in job.runs],
             )
         for remark in job.notes:
             click.echo(f"  {remark}")
         if job.costs:
             rows = [
-                (f"  {c['interval_seconds'] / 60:.0f} min", f"{c['paused']:.3%}", f"{c['lost']:.3%}")
-                for c in job.costs
+                (f"  {cost['interval_seconds'] / 60:.0f} min", f"{cost['paused']:.3%}", f"{cost['lost']:.3%}")
+                for cost in job.costs
             ]
             print_table(("  INTERVAL", "PAUSES", "WORK DONE AGAIN"), rows)
         if job.own_checkpoints:
             _print_comparison(job.own_checkpoints)
         if job.verdicts:
             verdicts = [
-                (f"  {v.ref.snapshot}", "keep" if v.stays else "delete", ", ".join(v.reasons))
-                for v in job.verdicts
+                (
+                    f"  {verdict.ref.snapshot}",
+                    "keep" if verdict.stays else "delete",
+                    ", ".join(verdict.reasons),
+                )
+                for verdict in job.verdicts
             ]
             print_table(("  SNAPSHOT", "", "BECAUSE OF"), verdicts)
         click.echo()
 
 
-def _print_comparison(c: CheckpointComparison) -> None:
+def _print_comparison(comparison: CheckpointComparison) -> None:
     from cw_snapshot.coordinator.policy.explain.own_checkpoints import FORMULA
 
-    every = f"{c.interval_seconds:.0f} s"
+    every = f"{comparison.interval_seconds:.0f} s"
     click.echo(
         f"  cost = {FORMULA}\n"
-        f"       = {c.pause_seconds:.2f} s / {every} + ({every} / 2 + {c.durable_seconds:.0f} s) / "
-        f"{c.mtbf_seconds:.0f} s = {c.cost:.3%} of the job's time\n"
+        f"       = {comparison.pause_seconds:.2f} s / {every} + "
+        f"({every} / 2 + {comparison.durable_seconds:.0f} s) / "
+        f"{comparison.mtbf_seconds:.0f} s = {comparison.cost:.3%} of the job's time\n"
         "  the job's own checkpoints cost less if each stops the job for less than "
-        f"{c.break_even_seconds:.2f} s"
+        f"{comparison.break_even_seconds:.2f} s"
     )
-    if c.break_even_bytes is not None:
+    if comparison.break_even_bytes is not None:
         click.echo(
-            f"  that is {size_text(c.break_even_bytes)} at the rate at which the job's snapshots of "
-            f"{size_text(c.seen_bytes)} are stored"
+            f"  that is {size_text(comparison.break_even_bytes)} at the rate at which the job's snapshots of "
+            f"{size_text(comparison.seen_bytes)} are stored"
         )
 
 
@@ -224,10 +236,10 @@ def _warn_of_witnesses(context: CommandContext, only: str | None) -> None:
             note(f"warning: {line}")
 
 
-def _plot(target: Path, found: list[PolicyExplanation]) -> None:
+def _plot(target: Path, explanations: list[PolicyExplanation]) -> None:
     from cw_snapshot.coordinator.policy.explain.plot import plot
 
-    measured = {job.job: job.measured for job in found if job.measured is not None}
+    measured = {job.job: job.measured for job in explanations if job.measured is not None}
     if not measured:
         raise UsageError(what="nothing to plot: no job with `optimal` in its schedule has a snapshot yet")
     plot(target, measured)

@@ -50,20 +50,22 @@ _CACHE_FACTOR = 4
 """A rendered status page is reused for at least this multiple of the time that it took to render, which
 bounds the time spent on rendering.
 """
-_LONGEST = 180.0
+_RENDER_TIMEOUT = 180.0
 """The timeout for rendering a page, in seconds. `report` gives up on the store and the nodes much sooner."""
 
 
 def _listen(what: str, address: str) -> tuple[socket.socket, str]:
+    """Listen at HOST:PORT for `what`, the page or the metrics. Return the socket and the host."""
     host, _, port = address.rpartition(":")
     host = host.strip("[]") or "127.0.0.1"
     try:
-        families = {found[0] for found in socket.getaddrinfo(host, None)}
+        families = {family for family, *_ in socket.getaddrinfo(host, None)}
         family = socket.AF_INET if socket.AF_INET in families else socket.AF_INET6
         dual_stack = host == "::" and what == "metrics"  # Prometheus may come by IPv4
-        return socket.create_server(
+        listener = socket.create_server(
             (host, int(port)), family=family, backlog=socket.SOMAXCONN, dualstack_ipv6=dual_stack
-        ), host
+        )
+        return listener, host
     except (ValueError, OverflowError, OSError) as error:
         raise UsageError(what=f"{what} can't be served at {address!r}: {error}") from error
 
@@ -79,8 +81,10 @@ class PageServer:
 
     def __init__(self, page: str | None, metrics: str | None, config: Path | None) -> None:
         self._metrics = None if metrics is None else _listen("metrics", metrics)[0]
-        self._page: socket.socket | None
-        self._page, self._host = (None, "") if page is None else _listen("the page", page)
+        self._page: socket.socket | None = None
+        self._host = ""
+        if page is not None:
+            self._page, self._host = _listen("the page", page)
         self._environment = os.environ | ({"CW_SNAPSHOT_CONFIG": str(config.absolute())} if config else {})
         self._newest: dict[str, str] = {}
         """The newest JSON line of settings and of metrics, which a restarted server gets again."""
@@ -124,7 +128,8 @@ class PageServer:
             listener.close()
 
     def _start(self) -> subprocess.Popen[bytes]:
-        page, metrics = (listener.fileno() if listener else -1 for listener in (self._page, self._metrics))
+        page = self._page.fileno() if self._page else -1
+        metrics = self._metrics.fileno() if self._metrics else -1
         return subprocess.Popen(
             [sys.executable, "-I", "-m", __name__, str(page), self._host, str(metrics)],
             env={**self._environment, **log_variables()},
@@ -148,9 +153,11 @@ class PageServer:
             with suppress(OSError, ValueError), self._process.stdin as pipe:
                 while not self._closed:
                     self._changed.clear()
-                    pipe.write("".join(f"{line}\n" for line in [*self._newest.values()]).encode())
+                    lines = list(self._newest.values())  # a copy, since the runner's thread adds to it
+                    pipe.write("".join(f"{line}\n" for line in lines).encode())
                     pipe.flush()
                     self._changed.wait()
+            # The pipe has broken because the server has died, or `close` was called.
             time.sleep(_RESTART_SECONDS)
             with self._lock, suppress(OSError):
                 self._kill()
@@ -191,11 +198,10 @@ class _PageCache:
                 env=os.environ | json.loads(self.settings),
                 input=b"",
                 capture_output=True,
-                timeout=_LONGEST,
+                timeout=_RENDER_TIMEOUT,
             )
-            if process.returncode == 0 and (
-                policy := re.search(rb'Policy" content="([^"]+)', process.stdout)
-            ):
+            policy = re.search(rb'Policy" content="([^"]+)', process.stdout)
+            if process.returncode == 0 and policy:
                 self.policy = html.unescape(policy[1].decode())
                 return gzip.compress(process.stdout, 3)
             why = process.stderr.decode(errors="replace").strip() or f"exit status {process.returncode}"
@@ -217,6 +223,7 @@ class _HttpHandler(BaseHTTPRequestHandler):
 
         def answer(connection: socket.socket) -> None:
             with suppress(ValueError):
+                # A handler of http.server answers its request in its constructor.
                 cls(connection, unused, unused)
 
         cls.acceptor = Acceptor(socket.socket(fileno=fd), answer, CLIENT_TIME)
@@ -254,9 +261,13 @@ class _PageHttpHandler(_HttpHandler):
     def do_GET(self) -> None:
         if not self._is_for_us():
             self._send(HTTPStatus.MISDIRECTED_REQUEST, b"Use an IP address, or the name given to --page.\n")
-        elif self.path.partition("?")[0] != "/":
+            return
+        if self.path.partition("?")[0] != "/":
             self._send(HTTPStatus.NOT_FOUND, b"The page is at /.\n")
-        elif (page := self._page()) is None:
+            return
+
+        page = self._page()
+        if page is None:
             self._send(HTTPStatus.SERVICE_UNAVAILABLE, b"The page can't be made; see the runner's log.\n")
         elif "gzip" in self.headers.get("Accept-Encoding", ""):
             self._send(HTTPStatus.OK, page, gzipped=True)
@@ -304,15 +315,18 @@ def main(page: str, host: str, metrics: str = "-1") -> None:
     set_up_logging("page-server")
     os.nice(10)
     _PageHttpHandler.names = {"localhost", host.lower(), platform.node().lower()}
-    _MetricsHttpHandler.registry.register(collector := _MetricsCollector())
+    collector = _MetricsCollector()
+    _MetricsHttpHandler.registry.register(collector)
     if metrics != "-1":
         _MetricsHttpHandler.serve(int(metrics))
     for line in sys.stdin:
+        # A JSON list is metrics, and an object is settings.
         if line.startswith("["):
             collector.line = line
-        elif line != (before := _PageHttpHandler.pages.settings):
+        elif line != _PageHttpHandler.pages.settings:
+            are_first_settings = not _PageHttpHandler.pages.settings
             _PageHttpHandler.pages = _PageCache(line)
-            if not before and page != "-1":
+            if are_first_settings and page != "-1":  # no page can be rendered without settings
                 _PageHttpHandler.serve(int(page))
     os.killpg(os.getpid(), signal.SIGKILL)  # this also kills a running `report`
 

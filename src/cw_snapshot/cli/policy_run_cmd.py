@@ -100,14 +100,15 @@ def run_command(
     slurm_fleet = SlurmFleet(election, _log_event)
     api = kubernetes_api(settings)
     kubernetes_fleet = KubernetesFleet(api, settings, lambda: election.leads, _log_event) if api else None
-    node_metrics = (
-        _node_metrics(settings, lambda: election.leads, slurm_fleet) if metrics or metrics_file else list
-    )
+
+    # Where no metrics are wanted, `list` and `dict` serve as sources that return nothing.
+    wants_metrics = metrics or metrics_file
+    node_metrics = _node_metrics(settings, lambda: election.leads, slurm_fleet) if wants_metrics else list
     policy_metrics = PolicyMetrics(
         metrics_file,
         healing.supervisors.values(),
         takes.newest,
-        _expiries(settings) if metrics or metrics_file else dict,
+        _expiries(settings) if wants_metrics else dict,
         election,
         fabric,
         lambda: [
@@ -120,6 +121,7 @@ def run_command(
     server: PageServer | None = None
 
     def apply_policy(document: PolicyDocument) -> CommandTaskExecutor:
+        """Pass a newly loaded policy file to all parts of the runner. Return the executor of its tasks."""
         policy_settings = settings_of(document, settings)
         if server is not None:
             server.show(policy_settings)
@@ -164,7 +166,7 @@ def run_command(
             policy_metrics.publish = server.publish
             for line in server.addresses():
                 note(line)
-        if settings.cluster and (metrics or metrics_file):
+        if settings.cluster and wants_metrics:
             # Only the leader: in Kubernetes every node has a runner, and each reading asks all nodes.
             fabric.follow(RUNNER_INTERVAL, lambda: election.leads)
         runtime.run_main(work())

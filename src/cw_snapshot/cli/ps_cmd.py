@@ -57,8 +57,8 @@ class _JobAnswers:
 
 
 def _cluster_for(context: CommandContext, jobs: list[ClusterJob]) -> Cluster:
-    """Return the cluster in which nothing waits any more for the dead ones among these jobs' nodes and
-    witnesses.
+    """Return the cluster, set up to skip those nodes and witnesses of `jobs` that are unreachable or off, so
+    that no later call waits for them.
     """
     from cw_snapshot.coordinator.cluster.connections.reachability import skipping_unreachable
     from cw_snapshot.coordinator.cluster.loss.evidence import marked_off
@@ -179,7 +179,7 @@ def _cluster_rows(jobs: list[ClusterJob], states: dict[str, str]) -> list[tuple[
 def _same_step_states(
     cluster: Cluster | None, jobs: list[ClusterJob], states: dict[str, str]
 ) -> dict[str, Readiness]:
-    """Return what a death would do now, for each running job that was started with --same-step."""
+    """Return how a node's death would be recovered now, for each running job that has --same-step."""
     same_step_jobs = [job for job in jobs if states[job.id] == "running" and wants_same_step(job.labels)]
     if not (same_step_jobs and cluster):
         return {}
@@ -201,8 +201,10 @@ def _same_step_fields(state: Readiness | None) -> dict[str, Any]:
 
 def _note_same_step(job: str, state: Readiness) -> None:
     note(printable(f"same-step recovery of job {job}: {state.verdict}"))
-    if state.mirror and not (state.mirror.problem and state.mirror.problem in state.verdict):
-        note(printable(f"  mirror: {state.mirror.summary()}"))
+    if state.mirror:
+        verdict_has_problem = state.mirror.problem and state.mirror.problem in state.verdict
+        if not verdict_has_problem:
+            note(printable(f"  mirror: {state.mirror.summary()}"))
     if state.steps_since_take is not None:
         steps = f"{state.skippable_steps} of the {state.steps_since_take} steps"
         note(f"  a recovery could skip {steps} since the last take")
@@ -256,13 +258,18 @@ def ps_command(context: CommandContext, everything: bool) -> None:
     local_findings = {view.record.id: running_findings.of_view(view) for view in views}
     answers_by_job, cluster = _ask_all(context, on_nodes, records, listed)
     states = {job: answers.state for job, answers in answers_by_job.items()}
-    if everything:  # it sees what an older release in another container, or another machine, has started
+
+    if everything:
+        # --all has read every record, so use it to repair the lists of running jobs. They may lack what an
+        # older release in another container, or another machine, has started.
         store.index.add_missing(view.record.id for view in views if view.runs)
         running = {job for job, state in states.items() if state in ("running", "partial")}
         on_nodes.list_again(running - listed)
+
     records = [_read_again(on_nodes, job, answers_by_job[job.id]) for job in records]
     cluster_jobs = [job for job in records if everything or states[job.id] not in ("ended", "lost")]
-    store_outage = next(filter(None, map(on_nodes.outage, ["", *states])), None)
+    store_errors = (on_nodes.outage(job_id) for job_id in ["", *states])  # "" stands for the list of jobs
+    store_outage = next((error for error in store_errors if error), None)
     down = _down_jobs(context, cluster, answers_by_job, listed, store_usable=store_outage is None)
     same_step = _same_step_states(cluster, cluster_jobs, states)
 

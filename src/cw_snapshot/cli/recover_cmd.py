@@ -131,6 +131,7 @@ def recover_command(
     except ValueError as error:
         raise UsageError(what=f"--proof-timeout: {error}") from error
     pattern = DEFAULT_STEP_PATTERN if step_pattern is None else _pattern(step_pattern)
+
     environment = context.job_environment()
     if environment.store.knows(job) and find_job(job, environment).current_nodes() is None:
         raise UsageError(
@@ -140,7 +141,7 @@ def recover_command(
     dead_nodes = _nodes(assume_dead)
     broken_nodes = _nodes(broken)
     for node in (*(spares or ()), *broken_nodes):
-        cluster.address(node)
+        cluster.address(node)  # raises for an unknown node
     outage = noted_outage(context.settings, job)
     request = RecoverRequest(
         job,

@@ -79,7 +79,8 @@ def chosen(
     repository: Repository, snapshots: tuple[str, ...], job: str | None, every: bool
 ) -> list[SnapshotRef]:
     """Return the snapshots named on the command line, without duplicates, by job and oldest first."""
-    if bool(snapshots) + (job is not None) + every != 1:
+    selectors = [bool(snapshots), job is not None, every]
+    if sum(selectors) != 1:
         raise UsageError(what="name snapshots, or one job with --job, or give --all")
     if snapshots:
         return sorted({repository.find(token) for token in snapshots})
@@ -94,8 +95,11 @@ def _open_target(url: str, passphrase_file: Path | None, key_file: Path | None) 
     from cw_snapshot.coordinator.config.open_repository import read_key_file, read_passphrase
     from cw_snapshot.storage.catalog.repository import Repository
 
-    keys: list[Secret] = [read_passphrase(passphrase_file)] if passphrase_file else []
-    keys += [read_key_file(key_file)] if key_file else []
+    keys: list[Secret] = []
+    if passphrase_file:
+        keys.append(read_passphrase(passphrase_file))
+    if key_file:
+        keys.append(read_key_file(key_file))
     try:
         return Repository.open(url, keys)
     except KeyNeededError as error:
@@ -161,6 +165,7 @@ def copy_command(
             "warning: the target is not encrypted: its readers can see the memory of the copied jobs. "
             "`repo init --encrypt` creates an encrypted repository"
         )
+
     refs = chosen(source, snapshots, job, every)
     outcomes: list[_CopyResult] = []
     with TerminalProgress() as display:
@@ -192,7 +197,8 @@ def copy_command(
                 with audit.on_repository(context.settings, "copy", source, ref, to=target.backend.location):
                     outcomes.append(_CopyResult(ref, "copied", copier.copy(commit), kind=kind))
             except (IntegrityError, SnapshotNotFoundError) as error:  # the others may be intact
-                # A training frees its expired checkpoints at once, and the oldest are copied first.
+                # What looks like damage may be a deletion: a training deletes its oldest checkpoints as soon
+                # as they expire, and those are the ones that are copied first.
                 if source.backend.head(ref.name) is None:
                     if len(refs) == 1:
                         raise SnapshotNotFoundError(token=f"{ref.job}/{ref.snapshot}") from error

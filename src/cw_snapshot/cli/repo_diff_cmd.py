@@ -52,7 +52,8 @@ def _row(process: ProcessDiff) -> Sequence[str]:
 
 
 def _file_lines(files: ListDiff[FileView]) -> list[str]:
-    before, after = ({file.path: size_text(file.size) for file in side} for side in (files.went, files.came))
+    before = {file.path: size_text(file.size) for file in files.went}
+    after = {file.path: size_text(file.size) for file in files.came}
     lines = [f"  - {path}  [{size}]" for path, size in before.items() if path not in after]
     lines += [f"  + {path}  [{size}]" for path, size in after.items() if path not in before]
     return lines + [f"  {path}  [{size} -> {after[path]}]" for path, size in before.items() if path in after]
@@ -111,10 +112,11 @@ def diff_command(context: CommandContext, secrets: bool, first: str, second: str
     repository = context.repository()
     commits = [repository.read_commit(repository.find(token)) for token in (first, second)]
     with ExitStack() as audit_actions:
-        for commit in commits if secrets else ():
-            audit_actions.enter_context(
-                audit.on_repository(context.settings, "reveal", repository, commit.ref)
-            )
+        if secrets:
+            for commit in commits:
+                audit_actions.enter_context(
+                    audit.on_repository(context.settings, "reveal", repository, commit.ref)
+                )
         before, after = load_views(repository, commits[0], commits[1], threads=context.settings.threads)
     diff = compare_snapshots(before, after, None if secrets else Redactor())
     names = {

@@ -67,6 +67,7 @@ def init_command(context: CommandContext, encrypt: bool, chunk_size: str | None,
         raise UsageError(what="a passphrase or key file is given, but not --encrypt: give both, or neither")
     if encrypt and not keys:
         keys = [ask_new_passphrase("--passphrase-file or --key-file")]
+
     backend = open_backend(url, create=True)
     options = {"encrypt": encrypt, "large": large}
     with audit.action(context.settings, "init", repository=backend.location, options=options):

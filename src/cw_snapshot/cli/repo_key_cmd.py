@@ -31,8 +31,8 @@ def key_command() -> None:
 
 
 def _keyring(repository: Repository) -> tuple[Keyring, bytes]:
-    """Return the keyring of an encrypted repository, and its master key, of which each passphrase or key file
-    in the keyring unlocks a copy.
+    """Return the keyring of an encrypted repository, and its master key. Each passphrase or key file in the
+    keyring unlocks a copy of the master key.
     """
     from cw_snapshot.storage.encryption.keyring import Keyring
 
@@ -55,7 +55,8 @@ def list_command(context: CommandContext) -> int:
     cw-snapshot repo key list
     """
     repository = context.repository()
-    keys, problems = _keyring(repository)[0].list()
+    keyring, _ = _keyring(repository)
+    keys, problems = keyring.list()
 
     def text() -> None:
         rows = [(key.id, key.kind, f"{key.created:%Y-%m-%d %H:%M}", key.label or "-") for key in keys]
@@ -102,9 +103,12 @@ def add_command(
         secret = read_passphrase(new_passphrase_file)
     else:
         secret = ask_new_passphrase("--new-passphrase-file or --new-key-file")
-    existing_id = keyring.find_key_id(secret)  # a duplicate would still work after one copy is removed
+
+    # No secret is added twice: it would still open the repository after one of its keys was removed.
+    existing_id = keyring.find_key_id(secret)
     with audit.on_repository(context.settings, "key-add", repository, options={"label": label}) as audit_line:
-        key_id = audit_line["key"] = existing_id or keyring.add(master, secret, label)
+        key_id = existing_id or keyring.add(master, secret, label)
+        audit_line["key"] = key_id
     message = f"that passphrase or key file is already key {key_id}" if existing_id else f"added key {key_id}"
     context.emit("repo-key-add", {"id": key_id}, lambda: click.echo(message))
 
@@ -133,7 +137,8 @@ def remove_command(context: CommandContext, key: str) -> None:
     """
     repository = context.repository()
     with audit.on_repository(context.settings, "key-remove", repository, key=key):
-        _keyring(repository)[0].remove(key, repository.opened_by)
+        keyring, _ = _keyring(repository)
+        keyring.remove(key, repository.opened_by)
     context.emit("repo-key-remove", {"removed": key}, lambda: click.echo(f"removed key {key}"))
 
 

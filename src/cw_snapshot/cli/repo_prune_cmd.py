@@ -188,32 +188,32 @@ def prune_command(
     from cw_snapshot.storage.maintenance.prune_pace import falling_behind
     from cw_snapshot.storage.maintenance.prune_turns import prune_turn
 
+    max_unused_source = click.get_current_context().get_parameter_source("max_unused")
     options = PruneOptions(
         policy=_policy({name: counts[f"keep_{name}"] for name in _RULES}, keep_within, time_zone),
         job=job,
         grace=_duration(grace, "--free-after"),
         most_unused=parse_share(max_unused, "--max-unused", least=0),
-        repack_located=click.get_current_context().get_parameter_source("max_unused")
-        is not ParameterSource.DEFAULT,
+        repack_located=max_unused_source is not ParameterSource.DEFAULT,
         alone=alone,
         dry_run=dry_run,
         threads=context.settings.threads,
         folders=_folders(folders),
     )
     _check_combination(options, scheduled=scheduled, on_agents=on_agents)
+
     repository = context.repository()
     leader.require_leader(context.settings)
     if job is not None and not repository.list_snapshots(job):
         raise SnapshotNotFoundError(token=f"latest:{job}")
     agents = _agents(context, repository, required=on_agents) if on_agents or scheduled else None
     _note_empty_folders(repository, options.folders or ())
+
     audit_fields = {"job": job, "repository": repository.backend.location, "options": {"dry_run": dry_run}}
     result = PruneResult()
-    with (
-        prune_turn(repository.backend, options.grace)
-        if scheduled
-        else nullcontext(options.grace) as agreed_grace
-    ):
+    # Scheduled prunes take turns and agree on one grace period. None means that it is not our turn.
+    turn = prune_turn(repository.backend, options.grace) if scheduled else nullcontext(options.grace)
+    with turn as agreed_grace:
         if agreed_grace is not None:
             with audit.action(context.settings, "prune", **audit_fields) as audit_line:
                 result = prune(
@@ -222,6 +222,7 @@ def prune_command(
                 audit_line["deleted_packs"] = result.deleted
                 if result.problems:
                     audit_line |= audit.outcome_of(result.problems[0])
+
     versioned = bool(result.deleted or result.marked) and repository.backend.keeps_deleted()
     document = _document(result, dry_run=dry_run, versioned=versioned, skipped=agreed_grace is None)
     ran_on_agents = agents is not None and bool(agents.folders_by_node)
@@ -271,11 +272,13 @@ def _check_combination(options: PruneOptions, *, scheduled: bool, on_agents: boo
         raise UsageError(
             what="--job only chooses the job that the retention rules apply to: give at least one --keep rule"
         )
-    if scheduled and (options.alone or options.dry_run or has_rules):
+    must_run_now = options.alone or options.dry_run or has_rules
+    if scheduled and must_run_now:
         raise UsageError(
             what="--scheduled may do nothing, so it does not go with --alone, --dry-run or --keep"
         )
-    if options.folders and (has_rules or scheduled):
+    needs_whole_repository = has_rules or scheduled
+    if options.folders and needs_whole_repository:
         raise UsageError(what="--folder frees only packs, so it does not go with --keep or --scheduled")
     if on_agents and options.alone:
         raise UsageError(
@@ -287,7 +290,10 @@ def _check_combination(options: PruneOptions, *, scheduled: bool, on_agents: boo
 def _agents(
     context: CommandContext, repository: Repository, *, required: bool
 ) -> FolderPruneDispatcher | None:
-    """Return what prunes folders on the agents. Unless that is `required`, return None where it can't be."""
+    """Return the dispatcher that has the cluster's agents prune the folders.
+
+    If the agents can't be used, return None, or raise an error if they are `required`.
+    """
     possible = repository.config.large and context.settings.cluster is not None and not context.own_repository
     if not (required or possible):
         return None

@@ -23,7 +23,9 @@ _COUNTS = {
 
 
 def _saved(before: int, after: int) -> str:
-    return f"{size_text(before - after):>10}  {(before - after) / before if before else 0:.0%}"
+    saved_bytes = before - after
+    share = saved_bytes / before if before else 0
+    return f"{size_text(saved_bytes):>10}  {share:.0%}"
 
 
 def _print(stats: RepositoryStats, *, large: bool) -> None:
@@ -31,8 +33,10 @@ def _print(stats: RepositoryStats, *, large: bool) -> None:
     counts = []
     for kind, template in _COUNTS.items():
         usages = [usage for job, usage in stats.jobs.items() if stats.kinds[job] is kind]
-        if usages or (kind is EntryKind.SNAPSHOT and not stats.jobs):
+        if usages:
             counts.append(template.format(sum(usage.snapshots for usage in usages), len(usages)))
+    if not stats.jobs:
+        counts.append(_COUNTS[EntryKind.SNAPSHOT].format(0, 0))
     click.echo(", ".join(counts) + (", in a large repository" if large else ""))
     tensor_kinds = set(stats.kinds.values()) - {EntryKind.SNAPSHOT}
     click.echo(

@@ -63,7 +63,12 @@ def verify_command(
 
     if read_data and sample is not None:
         raise UsageError(what="--read-data reads everything and --sample only a part: give one of them")
-    share = 1.0 if read_data else parse_share(sample) if sample is not None else 0.0
+    if read_data:
+        share = 1.0
+    elif sample is not None:
+        share = parse_share(sample)
+    else:
+        share = 0.0
     repository = context.repository()
     result = verify_repository(
         repository,

@@ -41,7 +41,7 @@ def parse_files(text: str) -> tuple[FilePolicy, Path | None]:
     """
     word, _, folder = text.partition("=")
     policy = FilePolicy(word)
-    if (policy is FilePolicy.REDIRECT) != bool(folder):
+    if (policy is FilePolicy.REDIRECT) != bool(folder):  # `redirect` needs a folder, and the others take none
         raise ValueError(text)
     return policy, absolute(folder) if folder else None
 
@@ -72,9 +72,11 @@ class _RestoreCommand(CliCommand):
 
 def join_redirect(args: list[str]) -> list[str]:
     """Write `--files redirect DIR` as `--files redirect=DIR`."""
-    for index, word in enumerate(args[:-2]):
-        if word == "--files" and args[index + 1] == "redirect" and not args[index + 2].startswith("-"):
-            return [*args[:index], "--files", f"redirect={args[index + 2]}", *args[index + 3 :]]
+    for index in range(len(args) - 2):
+        option, policy, folder = args[index : index + 3]
+        is_redirect = option == "--files" and policy == "redirect"
+        if is_redirect and not folder.startswith("-"):
+            return [*args[:index], "--files", f"redirect={folder}", *args[index + 3 :]]
     return args
 
 
@@ -213,6 +215,7 @@ def restore_command(
         raise UsageError(what="--assume-dead applies to the nodes of a cluster; give --nodes too")
     if nodes is not None and into is not None:
         raise UsageError(what="--into names a container of this node; leave out --nodes")
+
     store = context.store()
     repository = context.repository()
     ref = repository.find(snapshot)
@@ -226,6 +229,7 @@ def restore_command(
     request = RestoreRequest(
         ref, policy, folder, assume_dead, targets, lease=timedelta() if no_lease else None
     )
+
     with heavy_imports():  # gRPC for the agents, or numpy without them
         executor = executor_on(nodes, store, context.settings)
     with TerminalProgress() as display:

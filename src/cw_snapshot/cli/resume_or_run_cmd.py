@@ -107,7 +107,8 @@ def resume_or_run_command(
         from cw_snapshot.coordinator.recovery.resume.other_runs import NewRun
         from cw_snapshot.coordinator.recovery.resume.supervised import FileOptions, SupervisedJob
 
-    if (on_signal or queue_again) and detach:
+    needs_supervision = on_signal or queue_again
+    if needs_supervision and detach:
         raise UsageError(what="--detach returns at once, so leave out --on-signal and --requeue")
     notice = notice_of(on_signal, grace)
     handle = job_on(request.job, nodes, context.job_environment())
@@ -133,6 +134,7 @@ def resume_or_run_command(
         defer_until_supervised()
         print_start_notes(request, on_nodes=nodes is not None)
         handle.start(request)
+
     description = handle.describe()
     print_start_findings(request.job, description["start_findings"])
     if resumption.snapshot and description["command"] != list(request.command):
@@ -149,6 +151,7 @@ def resume_or_run_command(
     )
     if detach:
         return 0
+
     output_thread = Thread(target=_print_output, args=(context, request.job, job.log_begin), daemon=True)
     if not context.json:  # its document is all that is printed
         output_thread.start()
@@ -158,8 +161,10 @@ def resume_or_run_command(
         return int(ExitCode.ABORTED)
     if output_thread.is_alive():
         output_thread.join(_FINAL_OUTPUT_SECONDS)
-    if status == ExitCode.AGAIN and queue_again and (wrong := requeue(os.environ)):
-        note(f"the job could not be queued again: {wrong}")
+    if status == ExitCode.AGAIN and queue_again:
+        problem = requeue(os.environ)
+        if problem:
+            note(f"the job could not be queued again: {problem}")
     return status
 
 
@@ -176,13 +181,13 @@ def _supervise(job: SupervisedJob, notice: PreemptionNotice | None) -> int | Non
     :returns: the job's exit status, 75 if it was saved, or None if we were interrupted and it keeps running.
     """
     if notice:
-        notice.listen()  # it may be one of the signals that interrupt
+        notice.listen()  # not done yet if the notice's signal is one that interrupts commands
     try:
         with interruptible(spared=notice.number if notice else None):
-            deliver_deferred()  # those that came while the job was restored or started
+            deliver_deferred()  # signals that came while the job was restored or started
             if notice and _save(job, notice):
                 return int(ExitCode.AGAIN)
-            deliver_deferred()  # those that came while a failed take cleaned up
+            deliver_deferred()  # signals that came while a failed take cleaned up
             return job.wait()
     except CwError as error:
         signal_name = causing_signal(error)

@@ -40,7 +40,9 @@ def rm_command(
     \b
     cw-snapshot rm 20261130T160742Z-1a2b3c4d
     """
-    if bool(jobs) == bool(snapshots) or (jobs and force):
+    deletes_snapshots = snapshots and not jobs
+    removes_jobs = jobs and not snapshots and not force
+    if not (deletes_snapshots or removes_jobs):
         raise UsageError(what="name the snapshots to delete; to remove an ended job, use `rm-job JOB`")
     if jobs:
         from cw_snapshot.cli.rm_job_cmd import remove_jobs
@@ -55,11 +57,15 @@ def rm_command(
     caches = CachedSnapshots(context.settings)
     refs = _resolve(context, repository, caches, snapshots)
     pinned = list_pins(repository)
-    if not force and (kept := [f"{ref.job}/{ref.snapshot}" for ref in refs if ref in pinned]):
-        raise SnapshotPinnedError(count=len(kept), evidence=kept)
+    pinned_names = [f"{ref.job}/{ref.snapshot}" for ref in refs if ref in pinned]
+    if pinned_names and not force:
+        raise SnapshotPinnedError(count=len(pinned_names), evidence=pinned_names)
+
     for ref in refs:
         try:
-            with nullcontext(True) if force else holding_off_pins(repository, ref) as may_delete:
+            # Somebody may pin the snapshot after the check above.
+            pin_check = nullcontext(True) if force else holding_off_pins(repository, ref)
+            with pin_check as may_delete:
                 if not may_delete:
                     raise SnapshotPinnedError(count=1, evidence=[f"{ref.job}/{ref.snapshot}"])
                 caches.delete(repository, ref)
@@ -92,8 +98,14 @@ def _resolve(
             if error.exit_code is ExitCode.NOT_FOUND and _is_job(context, token):
                 error.evidence.append(f"{token} is a job: `rm-job {token}` removes it and its logs")
             raise
+
+    # `latest:JOB` skips bad snapshots. A user who wants to delete the bad newest snapshot would otherwise
+    # delete the good one before it.
     for token, ref in ref_by_token.items():
-        if token.startswith("latest:") and (last := repository.history_for(token)[-1]) != ref:
+        if not token.startswith("latest:"):
+            continue
+        last = repository.history_for(token)[-1]
+        if last != ref:
             raise UsageError(
                 what=(
                     f"{token} is {ref.snapshot}, the newest good snapshot, and not {last.snapshot}: "

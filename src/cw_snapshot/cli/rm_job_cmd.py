@@ -43,21 +43,23 @@ def rm_job_command(context: CommandContext, jobs: tuple[str, ...]) -> None:
 
 def remove_jobs(context: CommandContext, jobs: Sequence[str]) -> None:
     store = context.store()
-    state = context.settings.state_dir
+    state_dir = context.settings.state_dir
     uid = caller_context.ordinary_uid()
+    # Check all jobs before any is removed.
     for job in jobs:
-        here = removal.stores_with_job(state, job, uid)
-        if not (here or store.cluster.find(job)):
+        local_stores = removal.stores_with_job(state_dir, job, uid)
+        if not (local_stores or store.cluster.find(job)):
             raise JobNotFoundError(job=job)
-        if any(one.find(job).runs for one in here):
+        if any(local_store.find(job).runs for local_store in local_stores):
             raise removal.JobNotEndedError(job=job)
+
     removed: list[str] = []
     for job in dict.fromkeys(jobs):
         try:
             with audit.action(context.settings, "remove", job=job):
                 if store.cluster.find(job):
                     _remove_from_nodes(context, job)
-                removal.remove(state, job, uid)
+                removal.remove(state_dir, job, uid)
         except CwError as error:
             error.evidence += [f"removed before: {name}" for name in removed]
             raise
@@ -82,22 +84,24 @@ def _remove_from_nodes(context: CommandContext, job: str) -> None:
     jobs = context.store().cluster
     cluster = context.cluster()
     with jobs.restart_lock(job), jobs.lock(job):
-        known = jobs.find(job)
-        if known is None:
+        record = jobs.find(job)
+        if record is None:
             raise BusyError(job=job)
         try:
-            awake = refuse_if_running(job, nodes_that_may_run(jobs, known), cluster, patient=False)
+            reachable = refuse_if_running(job, nodes_that_may_run(jobs, record), cluster, patient=False)
         except ClusterJobRunsError as error:
             raise removal.JobNotEndedError(job=job) from error
-        with awake.connect(list(awake.nodes)) as clients:
+        with reachable.connect(list(reachable.nodes)) as clients:
             answers = ask_each(
-                topics.REMOVE, {n: (one, topics.RemoveQuestion(job=job)) for n, one in clients.items()}
+                topics.REMOVE,
+                {node: (client, topics.RemoveQuestion(job=job)) for node, client in clients.items()},
             )
-        answers_of({node: answer for node, answer in answers.items() if node in known.nodes})
+        # This raises if one of the job's own nodes has failed. The other nodes only get the warning below.
+        answers_of({node: answer for node, answer in answers.items() if node in record.nodes})
         jobs.forget(job)
-    left = [node for node in cluster.nodes if not isinstance(answers.get(node), dict)]
-    if left:
+    unconfirmed_nodes = [node for node in cluster.nodes if not isinstance(answers.get(node), dict)]
+    if unconfirmed_nodes:
         note(
-            f"warning: logs of {job} may be left on {nodes_text(left)}; run `rm-job {job}` on those "
-            "nodes to remove the logs"
+            f"warning: logs of {job} may be left on {nodes_text(unconfirmed_nodes)}; "
+            f"run `rm-job {job}` on those nodes to remove the logs"
         )

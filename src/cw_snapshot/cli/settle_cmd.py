@@ -64,7 +64,8 @@ def nodes_of(context: CommandContext, job: str) -> list[str]:
     """
     store = context.store()
     may_be_container = not store.knows(job) or store.find(job).record.standby
-    if may_be_container and context.settings.cluster and not store.on_nodes(job):
+    may_be_container_on_node = may_be_container and context.settings.cluster and not store.on_nodes(job)
+    if may_be_container_on_node:
         return []
     nodes = find_job(job, context.job_environment()).current_nodes()
     if nodes is None:
@@ -78,13 +79,14 @@ def settle_migration(context: CommandContext, job: str, assume_dead: tuple[str, 
 
     jobs = context.store().cluster
     with audit.action(context.settings, "settle", job=job, options={"assume_dead": list(assume_dead)}):
-        nodes_of(context, job)
+        nodes_of(context, job)  # raises if the job is unknown, or is not on a cluster
         with jobs.lock(job):
             migration = jobs.open_migration(job)
             settlement = (
                 settle(jobs, migration, context.cluster(), assume_dead=assume_dead) if migration else None
             )
             record = jobs.find(job)
+        # A job of one container has no record in the cluster, so derive one from the migration's.
         if migration and migration.alone and settlement:
             is_committed = settlement.verdict.value == "went"
             record = replace(
@@ -92,8 +94,9 @@ def settle_migration(context: CommandContext, job: str, assume_dead: tuple[str, 
             )
         if record is None:
             raise JobNotFoundError(job=job)
-        for line in refuse_if_waiting(record, settlement) if settlement else ():
-            note(f"note: {line}")
+        if settlement:
+            for line in refuse_if_waiting(record, settlement):
+                note(f"note: {line}")
     verdict = settlement.verdict.value if settlement else None
     text = f"{_OUTCOMES[verdict]}; the nodes of job {job} are {nodes_text(dict.fromkeys(record.nodes))}"
     context.emit(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
@@ -57,16 +58,18 @@ def _print_tree(node: str, tree: Mapping[str, Any], *, environment: bool) -> Non
         click.echo("environment of the root")
         for variable in tree["processes"][0]["environment"]:
             click.echo(f"  {printable(variable)}")
+
     changes = tree.get("changes")
     if changes:
         click.echo(f"the container's own files: {changes['entries']} names, {size_text(changes['bytes'])}")
     stored_paths = changes["held"] if changes else ()
-    written = [f for f in tree["files"] if f["flags"] & 3]
+    written = [file for file in tree["files"] if file["flags"] & (os.O_WRONLY | os.O_RDWR)]
     click.echo(f"files: {len(tree['files'])} open or mapped, {len(written)} for writing")
     for file in written:
-        mode = "append" if file["flags"] & 0o2000 else "write"
+        mode = "append" if file["flags"] & os.O_APPEND else "write"
         carried = ", stored in the snapshot" if file["carried"] or file["path"] in stored_paths else ""
         click.echo(f"  {printable(file['path'])}  [{mode}, {size_text(file['size'])}{carried}]")
+
     click.echo(f"sockets: {len(tree['sockets'])}")
     for socket in tree["sockets"]:
         if socket["kind"] != "unix":
@@ -75,7 +78,7 @@ def _print_tree(node: str, tree: Mapping[str, Any], *, environment: bool) -> Non
 
 
 def _print_trees(trees: Mapping[str, Any], *, environment: bool) -> None:
-    """Print each tree. Of a large job, one stands for all that have its kernel, criu and programs."""
+    """Print each tree. Of a large job, print one tree for each combination of kernel, criu and programs."""
     alike: dict[object, list[str]] = {}
     for node, tree in trees.items():
         programs = sorted(process.get("comm", "") for process in tree["processes"])

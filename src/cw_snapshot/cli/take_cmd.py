@@ -49,7 +49,9 @@ def _warn(report: TakeReport) -> None:
 
 def pause_warning(predicted: Prediction | None, actual: float | None) -> str:
     """Return a remark if the pause was far longer than predicted, and otherwise an empty string."""
-    if predicted is None or actual is None or actual < 3 * predicted.pause_seconds + 0.1:
+    if predicted is None or actual is None:
+        return ""
+    if actual < 3 * predicted.pause_seconds + 0.1:
         return ""
     return f"the pause was predicted as {seconds_text(predicted.pause_seconds)}; was the machine busy?"
 
@@ -162,21 +164,23 @@ def take_command(
     notice = notice_of(on_signal, grace)
     if notice and plan:
         raise UsageError(what="--plan returns at once, so leave out --on-signal")
-    if [pid, container, pod].count(None) < 2:
+    if sum([pid is not None, container is not None, pod is not None]) > 1:
         raise UsageError(what="give only one of --pid, --container and --pod")
+
     store = context.store()
     if container is not None or pod is not None:
-        job, pid = job_in(
-            by_pod(pod or "") if container is None else by_name(container), job, context.settings
-        )
+        target = by_pod(pod or "") if container is None else by_name(container)
+        job, pid = job_in(target, job, context.settings)
     elif pid is not None:
         for view in store.all_running(note):
-            if view.state is JobState.RUNNING and view.record.init == pid:  # which `ps` shows
+            # `ps` shows the pid of a job's init, so a user may give that pid in place of the job's name.
+            if view.state is JobState.RUNNING and view.record.init == pid:
                 raise UsageError(
                     what=f"process {pid} belongs to job {view.record.id}; take that job by its name"
                 )
     elif not job:
         raise UsageError(what="name a job, or a process with --pid, --container or --pod")
+
     request = TakeRequest(
         job or f"pid-{pid}", pid or 0, stop=stop_job, name=name, force=force, collapse=collapse, gpu=gpu
     )

@@ -68,7 +68,10 @@ def _receive(connection: socket.socket) -> UserRequest:
     request = bytearray()
     deadline = time.monotonic() + connections.REQUEST_SECONDS
     with suppress(TimeoutError):
-        while (seconds_left := deadline - time.monotonic()) > 0:
+        while True:
+            seconds_left = deadline - time.monotonic()
+            if seconds_left <= 0:
+                break
             connection.settimeout(seconds_left)
             packet = connection.recv(packets.PACKET + 1)
             if packet == packets.GO:
@@ -91,6 +94,8 @@ def _admit(peer: local_socket.SocketPeer, request: UserRequest, settings: Settin
     caller_confinement.refuse_non_local_user(peer)
     values = check(command_line.main, request.words, id_prefixes(peer.uid), nodes=settings.user_nodes)
     connections.claim_slot(user_limits.kind_of(request.words[0], values))
+
+    # The command runs with the agent's settings. Refuse a user who means others, rather than ignore that.
     for name in ("CW_SNAPSHOT_REPOSITORY", "CW_SNAPSHOT_STATE_DIR", "CW_SNAPSHOT_CLUSTER"):
         value = request.environment.get(name)
         if value and value.rstrip("/") != os.environ.get(name, "").rstrip("/"):
@@ -108,12 +113,14 @@ def _admit(peer: local_socket.SocketPeer, request: UserRequest, settings: Settin
     }
     if not settings.strict_start and _STRICT in request.environment:  # a user can't turn it off
         os.environ[_STRICT] = request.environment[_STRICT]
+
     command = request.words[0]
     if command in ("run", "restore"):
         caller_confinement.refuse_sandbox(peer)
         if not values.get("nodes"):  # with --nodes, each node counts the user's jobs itself
             running_jobs.check_job_limit(settings, of_uid(peer.uid))
-    if command in ("run", "restore", "logs"):  # a log is as large as its job likes
+    # What these commands start or read is charged to the user's cgroups. A job can make its log any size.
+    if command in ("run", "restore", "logs"):
         caller_confinement.join_cgroups(peer)
     folder = os.open(f"/proc/{peer.pid}/cwd", os.O_PATH) if command == "run" else -1
     caller_context.current = caller_confinement.caller_context_of(peer, folder, request.environment)
@@ -125,18 +132,18 @@ def _run(
     result_fd: int,
 ) -> int:
     """Run the user's command in the child process, or report why it is refused. Return its exit status."""
-    # Only the client knows whether an unread request had --json; it prints the result then.
-    request = (
-        UserRequest(["connect"], {}, wants_result=True)
-        if isinstance(request_or_error, Exception)
-        else request_or_error[1]
-    )
+    if isinstance(request_or_error, Exception):
+        # Only the client knows whether an unread request had --json; it prints the result then.
+        request = UserRequest(["connect"], {}, wants_result=True)
+    else:
+        _, request = request_or_error
 
     def conclude(result: object, *, denied: bool = False) -> None:
-        # Another user's job or snapshot is reported as not found, so audit that too.
-        hidden = (ExitCode.NOT_FOUND, ExitCode.NOT_PERMITTED)
-        if isinstance(result, CwError) and (denied or result.exit_code in hidden):
-            audit.denied(settings, request.words[0], result)
+        if isinstance(result, CwError):
+            # Another user's job or snapshot is reported as not found, so audit that too.
+            may_be_denial = result.exit_code in (ExitCode.NOT_FOUND, ExitCode.NOT_PERMITTED)
+            if denied or may_be_denial:
+                audit.denied(settings, request.words[0], result)
         if request.wants_result:
             with os.fdopen(result_fd, "wb") as answer:
                 answer.write(result_pickles.dumps(result))
@@ -169,7 +176,10 @@ class OutputRelay:
         self._may_wait = may_wait
         self._unsent: deque[bytes] = deque()
         self._backlog = 0
-        self._gone = self._interrupted = self._stalled = False
+        self._gone = False
+        """The client has hung up, or we have given up on it. Further output is dropped."""
+        self._interrupted = False
+        self._stalled = False
         self._last_progress = time.monotonic()
         """The monotonic time at which the user's client last accepted a packet of output, or had none
         waiting. It shows when a client has stopped reading.
@@ -183,23 +193,24 @@ class OutputRelay:
         client = self._client.fileno()
         child_pidfd = os.pidfd_open(self._child)
         while True:
-            poller = select.poll()
-            for fd in (child_pidfd, *(() if self._may_wait and self._backlog > _BACKLOG else self._pipes)):
-                poller.register(fd, select.POLLIN)
-            if not self._gone:  # we never read from it again, so a flood costs nothing
-                hear = 0 if self._interrupted else select.POLLIN
-                poller.register(client, hear | (select.POLLOUT if self._unsent else 0))
-            ready = dict(poller.poll(self._timeout_ms() if self._may_wait else None))
+            ready = self._poll(child_pidfd)
             if child_pidfd in ready:
                 os.close(child_pidfd)
-                return os.waitstatus_to_exitcode(os.waitpid(self._child, 0)[1])
+                _, wait_status = os.waitpid(self._child, 0)
+                return os.waitstatus_to_exitcode(wait_status)
+
             for fd in ready.keys() & self._pipes.keys():
                 self._read(fd)
             self._send()
             if self._may_wait:
                 self._give_up_if_stalled()
-            self._gone |= bool(ready.get(client, 0) & select.POLLHUP) or self._backlog > _LARGEST_BACKLOG
-            if (self._gone or ready.get(client, 0) & select.POLLIN) and not self._interrupted:
+
+            client_events = ready.get(client, 0)
+            if client_events & select.POLLHUP or self._backlog > _LARGEST_BACKLOG:
+                self._gone = True
+            # After its request, any packet from the client counts as INTERRUPT.
+            should_interrupt = self._gone or client_events & select.POLLIN
+            if should_interrupt and not self._interrupted:
                 self._interrupted = True
                 os.kill(self._child, signal.SIGINT)
 
@@ -212,7 +223,9 @@ class OutputRelay:
             with suppress(BlockingIOError):
                 while fd in self._pipes:
                     self._read(fd)
-        self._queue(last := packets.STATUS + b"%d" % status)
+        status_packet = packets.STATUS + b"%d" % status
+        self._queue(status_packet)
+
         poller = select.poll()
         poller.register(self._client, select.POLLOUT)
         self._send()
@@ -221,7 +234,26 @@ class OutputRelay:
             self._send()
             self._give_up_if_stalled()
         if self._stalled:
-            self._report_stall(last)
+            self._report_stall(status_packet)
+
+    def _poll(self, child_pidfd: int) -> dict[int, int]:
+        """Wait for the command's end, its output or the client. Return the events by descriptor."""
+        poller = select.poll()
+        poller.register(child_pidfd, select.POLLIN)
+
+        # While we don't read the command's pipes, they fill up and make it wait.
+        is_throttled = self._may_wait and self._backlog > _BACKLOG
+        if not is_throttled:
+            for fd in self._pipes:
+                poller.register(fd, select.POLLIN)
+
+        if not self._gone:
+            # We notice the client's first packet but never read one, so a flood of packets costs nothing.
+            events = 0 if self._interrupted else select.POLLIN
+            if self._unsent:
+                events |= select.POLLOUT
+            poller.register(self._client.fileno(), events)
+        return dict(poller.poll(self._timeout_ms() if self._may_wait else None))
 
     def _timeout_ms(self) -> float | None:
         seconds_left = self._last_progress + user_limits.UNREAD_SECONDS - time.monotonic()
@@ -229,8 +261,9 @@ class OutputRelay:
 
     def _give_up_if_stalled(self) -> None:
         if self._timeout_ms() == 0:
-            self._gone = self._stalled = True
-            self._send()
+            self._gone = True
+            self._stalled = True
+            self._send()  # drops the unsent output
 
     def _report_stall(self, status: bytes) -> None:
         """Tell a client that has stopped reading, in case it reads again, that output was lost. A command
@@ -240,7 +273,8 @@ class OutputRelay:
         fix = "write the output to a file, and read it there."
         error = LimitError("time that a client reads nothing", allowed, "output was lost", fix)
         _, text, refusal_status = user_limits.refusal(error)
-        with suppress(OSError):  # the buffer is full; the kernel doubles the size that it is given
+        with suppress(OSError):
+            # The send buffer is full. This makes room, since the kernel doubles the size that it is given.
             size = self._client.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF)
             self._client.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, size)
             self._client.send(text)
@@ -275,16 +309,21 @@ class OutputRelay:
 def main() -> int:
     connection = socket.socket(fileno=int(sys.argv[1]))
     settings = load_settings(os.environ, {})
-    # Records are about the machine and other people's jobs: they stay in the agent's log.
+    # Log records may be about the machine and other people's jobs, so they go to the agent's own stderr.
     set_up_logging("user-service", stream=os.fdopen(os.dup(2), "w"))
     pid, uid, _ = local_socket.credentials(connection)
     requester.act_for({"uid": uid, "via": caller_context.SOCKET, "pid": pid, **requester.login_of(pid)})
+
     request_or_error: tuple[local_socket.SocketPeer, UserRequest] | Exception
     try:
         request_or_error = local_socket.peer_of(connection), _receive(connection)
     except (CwError, OSError) as error:
         request_or_error = error
-    pipes = {kind: os.pipe() for kind in (packets.STDOUT, packets.STDERR, packets.RESULT)}
+
+    readers: dict[bytes, int] = {}
+    writers: dict[bytes, int] = {}
+    for kind in (packets.STDOUT, packets.STDERR, packets.RESULT):
+        readers[kind], writers[kind] = os.pipe()
     parent = os.getpid()
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.pthread_sigmask(signal.SIG_SETMASK, {signal.SIGINT})  # until the command starts
@@ -292,15 +331,23 @@ def main() -> int:
     if not child:
         local_socket.die_with(parent, signal.SIGINT)
         connection.close()
-        for reader, _ in pipes.values():
+        for reader in readers.values():
             os.close(reader)
-        os.dup2(pipes[packets.STDOUT][1], 1)
-        os.dup2(pipes[packets.STDERR][1], 2)
-        return _run(request_or_error, settings, pipes[packets.RESULT][1])
-    may_wait = isinstance(request_or_error, tuple) and request_or_error[1].words[0] not in packets.CHANGING
-    relay = OutputRelay(connection, child, {ends[0]: kind for kind, ends in pipes.items()}, may_wait=may_wait)
+        os.dup2(writers[packets.STDOUT], 1)
+        os.dup2(writers[packets.STDERR], 2)
+        return _run(request_or_error, settings, writers[packets.RESULT])
+
+    may_wait = False
+    if not isinstance(request_or_error, Exception):
+        _, request = request_or_error
+        may_wait = request.words[0] not in packets.CHANGING
+    relay = OutputRelay(connection, child, {fd: kind for kind, fd in readers.items()}, may_wait=may_wait)
     status = relay.until_end()
-    relay.finish(ExitCode.ABORTED if status == -signal.SIGINT else status if status >= 0 else 128 - status)
+    if status == -signal.SIGINT:
+        status = ExitCode.ABORTED
+    elif status < 0:
+        status = 128 - status  # 128 plus the signal, as a shell reports it
+    relay.finish(status)
     return 0
 
 

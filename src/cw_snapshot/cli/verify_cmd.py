@@ -62,15 +62,14 @@ def _fix_after_verify(problem: CwError, *, marked: bool, everything: bool, tenso
             "`cw-snapshot repo verify --read-data --mark` marks all damaged snapshots, and keeps new "
             "snapshots from relying on damaged packs. Until then, restore an undamaged snapshot."
         )
-    return (
+    fix = (
         "take a new snapshot if the job still runs. The new snapshot uses no data that was found "
         "damaged. It also repairs older snapshots where the job still has the same pages. Otherwise "
         "restore a sound snapshot; `cw-snapshot rm` deletes damaged snapshots."
-    ) + (
-        ""
-        if everything
-        else " `cw-snapshot repo verify --read-data --mark` checks the rest of the repository."
     )
+    if not everything:
+        fix += " `cw-snapshot repo verify --read-data --mark` checks the rest of the repository."
+    return fix
 
 
 def print_problems(
@@ -147,6 +146,7 @@ def verify_command(context: CommandContext, sample: str, seed: int | None, mark:
                 mark_bad(repository, result.ref)
                 CachedSnapshots(context.settings, result.ref.job).forget(repository, [result.ref])
             elif not result.harmed and result.chunks_read == result.chunks:
+                # Only a check of every chunk clears the mark; a sample may have missed the damage.
                 unmark_bad(repository, result.ref)
     document = {
         "job": result.ref.job,

@@ -96,10 +96,11 @@ def follow_command(
     from cw_snapshot.tensors.replica import Replica, export_checkpoint
     from cw_snapshot.tensors.series import LATEST, Series
 
-    if not once and (context.json or at is not None or prefix is not None):
+    needs_once = context.json or at is not None or prefix is not None
+    if needs_once and not once:
         raise UsageError(what="--at, --prefix and --json need --once")
     series = Series(context.repository(), name, None)
-    # An exported checkpoint may be meant for anything, so any names will do there.
+    # An exported checkpoint need not be for an inference engine, so its tensors may have any names.
     copy = FolderCopy(folder, name, readers, for_engine=prefix is None)
     with interruptible():
         if not once:
@@ -108,7 +109,8 @@ def follow_command(
                 note(f"waiting for the first version of {name}")
             elif kind_of(newest) is EntryKind.CHECKPOINT:
                 raise UsageError(what=f"{name} holds checkpoints: export one with --once")
-            _follow(Replica(series, copy), copy, then, every)
+            _follow(Replica(series, copy), copy, then, every)  # never returns
+
         commit = series.find(at or LATEST)
         if kind_of(commit) is EntryKind.CHECKPOINT:
             version = export_checkpoint(series, commit, copy, prefix)
@@ -136,9 +138,8 @@ def _follow(replica: Replica, copy: FolderCopy, then: str | None, every: float) 
         pause = every
         try:
             in_folder = copy.version  # another process may have changed it
-            staged = replica.stage_other_than(
-                delivered_id if in_folder and in_folder.id == delivered_id else None
-            )
+            is_still_there = in_folder and in_folder.id == delivered_id
+            staged = replica.stage_other_than(delivered_id if is_still_there else None)
             if staged:
                 version = staged.version
                 del staged  # a file that is mapped can't be used again for a later version

@@ -115,6 +115,7 @@ class CwError(Exception):
 
 
 def _bare(kind: type[CwError], message: str) -> CwError:
+    """Create an error without running its constructor. Pickles refer to this function by its name."""
     return kind.__new__(kind, message)
 
 

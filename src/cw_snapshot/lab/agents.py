@@ -134,7 +134,9 @@ def _start(plan: LabTopology, folder: Path, node: LabNode) -> subprocess.Popen[s
     environment = {name: value for name, value in os.environ.items() if not name.startswith("CW_SNAPSHOT_")}
     environment.pop("KUBERNETES_SERVICE_HOST", None)  # a lab's nodes are no pods, even if it runs in one
     inherited_settings = {name: value for name, value in os.environ.items() if name in _INHERITED_SETTINGS}
-    # Keep our locks held until it has entered its namespace: before that it can't be found there.
+
+    # The child keeps our locks until it has entered the node's namespace, since it can't be found there any
+    # earlier. bash then closes their descriptors, and becomes the agent.
     redirections = " ".join(f"{fd}>&-" for fd in namespaces.inherited)
     close_locks = ["bash", "-c", f'exec "$@" {redirections}', "bash"]
     with (state_dir / "agent.log").open("a") as log:
@@ -176,7 +178,7 @@ def namespaces_of(folder: Path) -> set[int]:
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
             words = (process / "cmdline").read_bytes().decode(errors="replace").split("\0")
-            if _AGENT[-1] in words and any(word.startswith(f"{folder}/nodes/") for word in words):
+            if "agent" in words and any(word.startswith(f"{folder}/nodes/") for word in words):
                 inodes.add((process / "ns/net").stat().st_ino)
     return inodes - {host_inode}
 

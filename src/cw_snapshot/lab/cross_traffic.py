@@ -1,7 +1,8 @@
 """A program that fills a link's queue in bursts: cross_traffic.py INTERFACE SECONDS. It prints a line when it
 begins.
 
-A lab can't count on netem. So the link is slowed, and frames that nobody wants wait in front of the others.
+A lab can't count on the kernel having netem, which delays packets. So `QDISC` slows the link down, and this
+program sends filler frames, behind which the real traffic must wait.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from contextlib import suppress
 
 QDISC = "tbf rate 50mbit burst 1600 limit 1000000"
 _FRAME = bytes.fromhex("020000000001" * 2 + "88b5").ljust(1250, b"\0")
-"""With the EtherType for local experiments."""
+"""A filler frame: two made-up MAC addresses, the EtherType for local experiments, and zeros."""
 _FRAME_SECONDS = len(_FRAME) * 8 / 50e6
 
 

@@ -97,25 +97,24 @@ class LabEtcd:
         """Start a new cluster, in which only the coordinator's certificate may use our keys."""
         self.folder.mkdir(mode=0o700)
         self.revive()
-        for words in _ROLES if authentication else ():
-            self.control(*words)
+        if authentication:
+            for words in _ROLES:
+                self.control(*words)
 
     def state(self, member: str) -> str:
         """Return `up`, `isolated` (stopped) or `killed`."""
         pid = self.pid(member)
         if pid is not None:
             with suppress(OSError):
-                stopped = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].startswith("T")
-                return "isolated" if stopped else "up"
+                return "isolated" if _process_state(pid) == "T" else "up"
         return "killed"
 
     def pid(self, member: str) -> int | None:
         """Return the pid of a member, or None if it has no process."""
         with suppress(OSError, ValueError):
             pid = int((self.folder / f"{member}.pid").read_text())
-            if os.fsencode(self._data_option(member)) in Path(f"/proc/{pid}/cmdline").read_bytes().split(
-                b"\0"
-            ):
+            words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+            if os.fsencode(self._data_option(member)) in words:  # the pid may have been reused
                 return pid
         return None
 
@@ -138,7 +137,7 @@ class LabEtcd:
     def revive(self, *members: str) -> None:
         """Restart or continue members. If a majority then runs, wait until each that runs answers.
 
-        :raises EtcdNotStartedError: one does not.
+        :raises EtcdNotStartedError: a member has exited, or does not answer.
         """
         self._signal(members, signal.SIGCONT)
         for member in members or self.addresses:
@@ -148,8 +147,12 @@ class LabEtcd:
         for member in members or self.addresses:
             if member not in running:
                 raise EtcdNotStartedError(why=f"{member} has exited", evidence=self._last_lines())
+
+        has_majority = 2 * len(running) > len(self.addresses)
+        if not has_majority:  # no member can answer
+            return
         deadline = time.monotonic() + _PATIENCE_SECONDS
-        for member in running if 2 * len(running) > len(self.addresses) else ():
+        for member in running:
             while self._etcdctl(("get", PREFIX), [member], seconds=2).returncode:
                 if self.pid(member) is None or time.monotonic() > deadline:
                     raise EtcdNotStartedError(why=f"{member} does not answer", evidence=self._last_lines())
@@ -183,10 +186,10 @@ class LabEtcd:
         return subprocess.run(command, env={}, capture_output=True, text=True, errors="replace", check=False)
 
     def _start(self, member: str) -> None:
-        peers = {
-            one: f"http://{'127.0.0.1' if self.namespace else address}:{port}"
-            for port, (one, address) in enumerate(self.addresses.items(), _FIRST_PEER_PORT)
-        }
+        peers = {}
+        for port, (name, address) in enumerate(self.addresses.items(), _FIRST_PEER_PORT):
+            host = "127.0.0.1" if self.namespace else address
+            peers[name] = f"http://{host}:{port}"
         options = {
             "name": member,
             "listen-client-urls": f"https://{self.endpoints[member]}",
@@ -204,7 +207,9 @@ class LabEtcd:
             "unsafe-no-fsync": "true",
         }
         words = [self._data_option(member), *(f"--{name}={value}" for name, value in options.items())]
-        # Keep the labs' lock held until it has entered its namespace: before that it can't be found there.
+
+        # The child keeps the labs' lock until it has entered the namespace, since it can't be found there any
+        # earlier. bash then starts etcd in the background without that descriptor, and prints its pid.
         close_locks = " ".join(f"{fd}>&-" for fd in namespaces.inherited)
         enter = namespaces.command_prefix(self.namespace) if self.namespace else []
         detached = ["bash", "-c", f'"$@" >&2 {close_locks} & echo $!', "bash"]
@@ -221,7 +226,8 @@ class LabEtcd:
                 check=False,
             ).stdout
         (self.folder / f"{member}.pid").write_bytes(pid)
-        # Its command line is empty for an instant of exec(2).
+
+        # Wait for the exec(2). During it the command line is empty, and `pid` would take the member for dead.
         deadline = time.monotonic() + _PATIENCE_SECONDS
         while time.monotonic() < deadline and _is_starting(pid):
             time.sleep(0.005)
@@ -230,7 +236,8 @@ class LabEtcd:
         return f"--data-dir={self.folder / member}"
 
     def _pids(self, members: Sequence[str]) -> list[int]:
-        return [pid for member in members or self.addresses if (pid := self.pid(member)) is not None]
+        pids = [self.pid(member) for member in members or self.addresses]
+        return [pid for pid in pids if pid is not None]
 
     def _signal(self, members: Sequence[str], number: signal.Signals) -> None:
         for pid in self._pids(members):
@@ -245,10 +252,17 @@ class LabEtcd:
         ]
 
 
+def _process_state(pid: int) -> str:
+    """Return the state's letter from /proc/PID/stat, such as T for stopped or Z for a zombie."""
+    _, _, after_name = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")
+    return after_name[:1]
+
+
 def _is_starting(pid: bytes) -> bool:
     """Return whether a process lives, and has not yet become etcd."""
     with suppress(OSError, ValueError):
-        process = Path(f"/proc/{int(pid)}")
-        lives = not (process / "stat").read_text().rpartition(") ")[2].startswith("Z")
-        return lives and not (process / "cmdline").read_bytes().partition(b"\0")[0].endswith(b"etcd")
+        if _process_state(int(pid)) == "Z":
+            return False
+        executable, _, _ = Path(f"/proc/{int(pid)}/cmdline").read_bytes().partition(b"\0")
+        return not executable.endswith(b"etcd")
     return False

@@ -20,7 +20,6 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -67,8 +66,11 @@ class LabLink:
 
 def _address(plan: LabTopology, router: str, other: str) -> str:
     """Return a router's address on its cable to another."""
-    leaf, spine = (int(name.removeprefix("leaf").removeprefix("spine")) for name in sorted((router, other)))
-    return f"10.{plan.block}.{(160 if router.startswith('leaf') else 192) + spine}.{leaf}"
+    leaf, spine = sorted((router, other))
+    leaf_number = int(leaf.removeprefix("leaf"))
+    spine_number = int(spine.removeprefix("spine"))
+    first_subnet = 160 if router == leaf else 192
+    return f"10.{plan.block}.{first_subnet + spine_number}.{leaf_number}"
 
 
 def _nics(plan: LabTopology) -> Iterator[tuple[LabNode, LabPort]]:
@@ -91,7 +93,7 @@ def _set_sysctls(namespace: str, settings: dict[str, int]) -> None:
 
 
 def lift_icmp_limit(plan: LabTopology) -> None:
-    """Let the routers answer every trace. Like switches that run Linux, they answer a host once a second."""
+    """Let the routers answer every trace. By default, like Linux switches, they answer once a second."""
     for name in plan.routers:
         _set_sysctls(plan.namespace_of(name), {"icmp_ratemask": 0})
 
@@ -103,12 +105,13 @@ def create(plan: LabTopology) -> None:
     for name in plan.routers:
         _set_sysctls(plan.namespace_of(name), _ANY_SOURCE | _ROUTER_SETTINGS)
         for other in plan.neighbours(name):
-            if name < other:  # a leaf, and so first
+            if name < other:  # the leaf creates the cable, since its commands run before the spine's
                 commands[name].append(
                     f"link add {other} type veth peer name {name} netns {plan.namespace_of(other)}"
                 )
             cable = f"{_address(plan, name, other)} peer {_address(plan, other, name)}"
             commands[name] += [f"address add {cable} dev {other}", f"link set {other} up"]
+
     for node, port in _nics(plan):
         leaf_port = f"{port.name}-l"
         cables += [
@@ -121,10 +124,12 @@ def create(plan: LabTopology) -> None:
         ]
         for spine in plan.neighbours(node.leaf):
             commands[spine].append(f"route add {port.ipv4.ip} via {_address(plan, node.leaf, spine)}")
+
     namespaces.batch(cables, namespace=plan.switch)
     for name, router_commands in commands.items():
         namespaces.batch(router_commands, namespace=plan.namespace_of(name))
     _route(plan, set())
+
     for node in plan.members:
         # Routers answer traces from addresses that a node reaches by another NIC.
         _set_sysctls(node.namespace, _ANY_SOURCE | {f"conf/{port.nic}/rp_filter": 0 for port in node.nics})
@@ -142,28 +147,32 @@ def _route(plan: LabTopology, cut: set[frozenset[str]]) -> None:
     for leaf in plan.routers[: plan.leaves]:
         commands = []
         for node, port in _nics(plan):
-            spines = [
-                one
-                for one in plan.neighbours(leaf)
-                if not {frozenset((one, leaf)), frozenset((one, node.leaf))} & cut
-            ]
-            hops = " ".join(f"nexthop via {_address(plan, spine, leaf)}" for spine in spines)
-            if node.leaf != leaf:
-                commands.append(
-                    f"route replace {port.ipv4.ip} {hops}"
-                    if hops
-                    else f"route replace blackhole {port.ipv4.ip}"
-                )
+            if node.leaf == leaf:
+                continue
+            hops = []
+            for spine in plan.neighbours(leaf):
+                cables = {frozenset((spine, leaf)), frozenset((spine, node.leaf))}
+                if cables.isdisjoint(cut):
+                    hops.append(f"nexthop via {_address(plan, spine, leaf)}")
+            if hops:
+                commands.append(f"route replace {port.ipv4.ip} {' '.join(hops)}")
+            else:
+                commands.append(f"route replace blackhole {port.ipv4.ip}")
         namespaces.batch(commands, namespace=plan.namespace_of(leaf))
 
 
 def find_link(plan: LabTopology, source: str, target: str) -> LabLink:
     """Return the link between two ends. Each is a router, NODE:NIC, or a node for its first NIC."""
-    for one, other in product(plan.routers, repeat=2):
-        if (one, other) == (source, target) and other in plan.neighbours(one):
-            return LabLink(one, other, (plan.namespace_of(one), other), (plan.namespace_of(other), one))
-    for node, port in _nics(plan) if plan.leaves else ():
-        # On the bridge's two ports: a queue on the node itself would lie before its timestamps.
+    if source in plan.routers and target in plan.neighbours(source):
+        # A router's interface is named after the router at the other end of its cable.
+        return LabLink(
+            source, target, (plan.namespace_of(source), target), (plan.namespace_of(target), source)
+        )
+
+    nics = _nics(plan) if plan.leaves else ()
+    for node, port in nics:
+        # The link's ends are the bridge's two ports. A queue on the node itself would delay packets before
+        # they get their timestamps.
         uplink = LabLink(
             f"{node.name}:{port.nic}", node.leaf, (plan.switch, f"{port.name}-l"), (plan.switch, port.name)
         )
@@ -193,24 +202,33 @@ def degrade(
 
     :param loss: the share of packets to drop.
     :param queue_seconds: other traffic comes in bursts that fill a queue of this length.
-    :param cut: only note that; see `set_cut`.
+    :param cut: record the link as cut. That changes no route; `set_cut` does.
     """
-    (entry_namespace, device), mark = link.entry, _mark(folder, link)
+    entry_namespace, device = link.entry
+    exit_namespace, exit_device = link.exit
+    mark = _mark(folder, link)
     inside = namespaces.command_prefix(entry_namespace)
-    pid = 0
+
+    # Remove the earlier queue, and the process that filled it.
     with suppress(FileNotFoundError, ProcessLookupError):
         previous_sender = json.loads(mark.read_text())["pid"]
         if previous_sender in namespaces.processes([entry_namespace]):
             os.kill(previous_sender, signal.SIGKILL)
     with suppress(namespaces.IpFailedError):  # it has none
         namespaces.run([*inside, "tc", "qdisc", "delete", "dev", device, "root"])
-    table = f"table netdev fault_{link.exit[1].replace('-', '_')}"
+
+    # Packets are dropped where they leave the cable.
+    table = f"table netdev fault_{exit_device.replace('-', '_')}"
     rule = "drop" if loss == 1 else f"numgen random mod 1000000 < {round(loss * 1e6)} drop"
     # ARP passes, or the opposite direction would fail too.
-    hook = f'type filter hook ingress device "{link.exit[1]}" priority 0'
+    hook = f'type filter hook ingress device "{exit_device}" priority 0'
     chain = f"{table} {{\nchain loss {{\n{hook}; meta protocol ip {rule}\n}}\n}}\n"
-    script = f"add {table}\ndelete {table}\n" + chain * bool(loss)
-    namespaces.run([*namespaces.command_prefix(link.exit[0]), tool("nft"), "-f", "-"], script)
+    script = f"add {table}\ndelete {table}\n"  # `delete` alone would fail if there is no such table
+    if loss:
+        script += chain
+    namespaces.run([*namespaces.command_prefix(exit_namespace), tool("nft"), "-f", "-"], script)
+
+    pid = 0
     if queue_seconds:
         namespaces.run([*inside, "tc", "qdisc", "add", "dev", device, "root", *cross_traffic.QDISC.split()])
         command = [*inside, sys.executable, "-I", "-S", cross_traffic.__file__, device, str(queue_seconds)]
@@ -221,9 +239,12 @@ def degrade(
         assert sender.stdout
         with sender.stdout:
             sender.stdout.readline()
-        pid, sender.returncode = sender.pid, 0  # it keeps running; we never wait for it
+        pid = sender.pid
+        sender.returncode = 0  # it keeps running; we never wait for it
+
     mark.unlink(missing_ok=True)
-    if loss or queue_seconds or cut:
+    has_fault = loss or queue_seconds or cut
+    if has_fault:
         fault = {
             "source": link.source,
             "target": link.target,
@@ -237,8 +258,8 @@ def degrade(
 
 
 def set_cut(plan: LabTopology, folder: Path, link: LabLink, *, cut: bool) -> None:
-    """Make both directions of a link healthy, or cut one between routers. It then drops everything, and a
-    moment later leaves the routes.
+    """Make both directions of a link healthy, or cut a link between routers. A cut link drops every packet,
+    and is taken out of the routes a moment later.
     """
     for direction in (link, link.reverse):
         degrade(folder, direction, loss=cut, cut=cut)

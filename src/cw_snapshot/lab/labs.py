@@ -246,25 +246,25 @@ def up(
     :raises LabDiffersError: the lab is already up, with another shape or without etcd.
     """
     _check(name, nodes, nics)
-    if (leaves or spines) and not (2 <= leaves <= min(nodes, MAX_LEAVES) and 1 <= spines <= MAX_SPINES):
+    has_routers = leaves or spines
+    routers_fit = 2 <= leaves <= min(nodes, MAX_LEAVES) and 1 <= spines <= MAX_SPINES
+    if has_routers and not routers_fit:
         raise UsageError(
             what=f"a leaf-spine lab has 2 to {MAX_LEAVES} leaves, each with a node, "
             f"and 1 to {MAX_SPINES} spines; not {leaves} leaves, {spines} spines and {nodes} nodes"
         )
-    for needed in ("etcd", "etcdctl") if etcd else ():
-        program(needed)
+    if etcd:  # raise now if a program is missing, before anything is created
+        program("etcd")
+        program("etcdctl")
+
     with _lock():
         existing = _read(name)
         if existing is not None and not network.missing_parts(existing.plan):
-            lacks = ", and without etcd" if etcd and not existing.has_etcd else ""
-            if lacks or existing.plan != LabTopology(name, nodes, nics, existing.plan.block, leaves, spines):
-                if existing.plan.leaves or leaves:
-                    lacks = f", {existing.plan.leaves} leaves and {existing.plan.spines} spines{lacks}"
-                raise LabDiffersError(
-                    lab=name, nodes=existing.plan.nodes, nics=existing.plan.nics, etcd=lacks
-                )
+            requested_plan = LabTopology(name, nodes, nics, existing.plan.block, leaves, spines)
+            _refuse_if_different(existing, requested_plan, etcd=etcd)
             agents.start_missing(existing.plan, existing.folder)
             return existing, False
+
         _remove(name)
         plan = LabTopology(name, nodes, nics, _choose_block(name), leaves, spines)
         lab = Lab(plan, FOLDER / name)
@@ -278,12 +278,24 @@ def up(
     return lab, True
 
 
+def _refuse_if_different(lab: Lab, requested_plan: LabTopology, *, etcd: bool) -> None:
+    lacks_etcd = etcd and not lab.has_etcd
+    if lab.plan == requested_plan and not lacks_etcd:
+        return
+    details = ""
+    if lab.plan.leaves or requested_plan.leaves:
+        details += f", {lab.plan.leaves} leaves and {lab.plan.spines} spines"
+    if lacks_etcd:
+        details += ", and without etcd"
+    raise LabDiffersError(lab=requested_plan.name, nodes=lab.plan.nodes, nics=lab.plan.nics, etcd=details)
+
+
 def down(name: str) -> None:
     """Kill everything that runs in a lab and remove it.
 
     :raises LabNotFoundError: there is no trace of such a lab.
     """
-    _check(name, 1, 1)
+    _check(name, nodes=1, nics=1)  # only the name matters here
     with _lock():
         if _read(name) is None and not network.namespaces_of(name):
             raise LabNotFoundError(lab=name)
@@ -307,7 +319,8 @@ def find(name: str) -> Lab:
 def list_labs() -> list[Lab]:
     """Return all labs whose creation has finished."""
     entries = sorted(FOLDER.iterdir()) if FOLDER.is_dir() else []
-    return [lab for entry in entries if entry.is_dir() and (lab := _read(entry.name)) is not None]
+    labs = [_read(entry.name) for entry in entries if entry.is_dir()]
+    return [lab for lab in labs if lab is not None]
 
 
 def _check(name: str, nodes: int, nics: int) -> None:
@@ -343,9 +356,10 @@ def _remove(name: str) -> None:
 def _write(plan: LabTopology) -> None:
     folder = FOLDER / plan.name
     temporary = folder / "lab.json.new"
-    # In a file of their own: earlier releases read every lab's record, and fail at an unknown field.
     record = asdict(plan)
-    (folder / _ROUTERS).write_text(json.dumps({key: record.pop(key) for key in ("leaves", "spines")}) + "\n")
+    # The routers get their own file: earlier releases read every lab's record, and fail at an unknown field.
+    routers = {"leaves": record.pop("leaves"), "spines": record.pop("spines")}
+    (folder / _ROUTERS).write_text(json.dumps(routers) + "\n")
     temporary.write_text(json.dumps({"schema": SCHEMA, **record}, indent=1) + "\n")
     temporary.replace(folder / "lab.json")
 

@@ -60,7 +60,7 @@ def batch(commands: Iterable[str], *, namespace: str | None = None) -> None:
 
 
 def run(command: Sequence[str], given: str = "") -> str:
-    """Run a command of iproute2; returns its output.
+    """Run a command of iproute2 with `given` as its stdin, and return its output.
 
     :raises IpFailedError: with its error output.
     """
@@ -136,7 +136,10 @@ def stop_processes(name: str) -> None:
     Otherwise one of them could see another die and record that, which a real power loss never allows.
     """
     stopped: set[int] = set()
-    while new_pids := processes([name]).keys() - stopped:
+    while True:  # repeat for processes forked meanwhile
+        new_pids = processes([name]).keys() - stopped
+        if not new_pids:
+            return
         for pid in sorted(new_pids):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGSTOP)
@@ -157,11 +160,13 @@ def kill_processes(names: Sequence[str], patience: timedelta, unnamed: Collectio
     :raises NamespaceBusyError: some processes did not exit.
     """
     deadline = time.monotonic() + patience.total_seconds()
-    while survivors := processes(names, unnamed):
+    while True:  # repeat for processes forked meanwhile
+        survivors = processes(names, unnamed)
+        if not survivors:
+            return
         if time.monotonic() > deadline:
             raise NamespaceBusyError(evidence=[f"pid {pid} ({comm})" for pid, comm in survivors.items()])
         for pid in survivors:
-            # Repeat for processes forked meanwhile.
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         time.sleep(0.02)

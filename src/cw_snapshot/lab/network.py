@@ -29,6 +29,9 @@ _NODE_SETTINGS = (
     ("net.ipv4.conf.all.arp_ignore", "1"),
     ("net.ipv4.conf.all.arp_announce", "2"),
 )
+# The states of a bridge's port, as `bridge link set` takes them.
+_PORT_DISABLED = "0"
+_PORT_FORWARDING = "3"
 _CARRIER_SECONDS = 10
 """How long a repair waits for the bridge to notice a link's carrier. The kernel reports carriers from a work
 queue, at times only once a second (net/core/link_watch.c).
@@ -128,12 +131,11 @@ def _make_node(plan: LabTopology, node: LabNode) -> None:
     namespaces.run([*namespaces.command_prefix(node.namespace), "sh", "-c", script])
     commands = ["link set lo up"]
     for port in (node.management, *node.nics):
-        commands += [
-            f"address add {port.ipv4} dev {port.nic}",
-            # The address is ours alone: skip the second of duplicate address detection.
-            *[f"address add {port.ipv6} dev {port.nic} nodad"] * (not port.gateway),
-            f"link set {port.nic} up",
-        ]
+        commands.append(f"address add {port.ipv4} dev {port.nic}")
+        if not port.gateway:  # a NIC that leads to a leaf gets no IPv6 address
+            # The address is ours alone: skip duplicate address detection, which takes a second.
+            commands.append(f"address add {port.ipv6} dev {port.nic} nodad")
+        commands.append(f"link set {port.nic} up")
     if node.nics:
         commands.append(f"route add default via {plan.gateway} dev {node.nics[0].nic} onlink")
     namespaces.batch(commands, namespace=node.namespace)
@@ -193,7 +195,8 @@ def connect(plan: LabTopology, node: LabNode, *, on: bool) -> None:
     """
     states = links(plan)
     ports = [port for port in (*node.nics, node.management) if states[port.name] is not LinkState.CUT]
-    commands = "".join(f"link set dev {port.name} state {3 if on else 0}\n" for port in ports)
+    state = _PORT_FORWARDING if on else _PORT_DISABLED
+    commands = "".join(f"link set dev {port.name} state {state}\n" for port in ports)
     namespaces.run(["bridge", "-n", plan.switch, "-batch", "-"], commands)
     if on:  # an unanswered ARP request would fail the next connection
         namespaces.ip("neighbour", "flush", "to", node.address, "dev", plan.host_interface)
@@ -208,11 +211,10 @@ def _port(node: LabNode, nic: str) -> LabPort:
 
 def _set_forwarding(plan: LabTopology, port: LabPort, *, on: bool) -> None:
     """Turn forwarding on a bridge port on or off. A disabled port drops every frame but keeps its carrier
-    (net/bridge/br_stp.c, br_set_state; 0 is disabled, 3 forwarding).
+    (net/bridge/br_stp.c, br_set_state).
     """
-    namespaces.run(
-        ["bridge", "-n", plan.switch, "link", "set", "dev", port.name, "state", "3" if on else "0"]
-    )
+    state = _PORT_FORWARDING if on else _PORT_DISABLED
+    namespaces.run(["bridge", "-n", plan.switch, "link", "set", "dev", port.name, "state", state])
 
 
 def links(plan: LabTopology) -> dict[str, LinkState]:

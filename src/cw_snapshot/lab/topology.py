@@ -30,10 +30,12 @@ MANAGEMENT = "mgmt0"
 HOST_PORT = "host"
 """The name of the interface that leads to the host, in the namespace that holds the lab's bridges."""
 
-_FIRST_BLOCK, _BLOCKS = 64, 64
+_FIRST_BLOCK = 64
+_BLOCKS = 64
 """The first value and the number of values of N in 10.N.0.0/16, a lab's network: 10.64.0.0/16 to
 10.127.0.0/16.
 """
+# A lab's addresses are 10.BLOCK.NET.HOST. NET is a NIC's index and HOST a node's number, except for these.
 _GATEWAY_NETS = 128
 _MANAGEMENT_NET = 255
 _HOST_NUMBER = 254
@@ -159,6 +161,7 @@ class LabTopology:
             replace(port, bridge=f"br-{port.name}", gateway=str(self._ipv4(_GATEWAY_NETS + index, number).ip))
             for index, port in enumerate(nics)
         )
+        # The nodes are spread evenly over the leaves, in order.
         leaf = f"leaf{1 + (number - 1) * self.leaves // self.nodes}"
         return LabNode(name, self.namespace_of(name), management, tuple(cabled), leaf)
 

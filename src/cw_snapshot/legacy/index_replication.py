@@ -53,57 +53,66 @@ class IndexReplication:
         sizes = {layout.pack_name(pack.digest): pack.size for pack in packs}
         sizes |= {layout.manifest_name(tree.digest): tree.size for tree in pending.nodes}
         sizes |= self._put_indexes(packs)
-        held: dict[str, dict[str, int]] = {node: {} for node in self.nodes}
+
+        objects_by_node: dict[str, dict[str, int]] = {node: {} for node in self.nodes}
         from_store: dict[str, dict[str, int]] = defaultdict(dict)
         for name, size in sizes.items():
             first, second = choose_replica_nodes(
                 self.nodes, inventory.having.get((name, size), ()), needs.get(name, {})
             )
-            held[first][name] = held[second][name] = size
+            objects_by_node[first][name] = size
+            objects_by_node[second][name] = size
             if (name, size) not in inventory.having:
                 from_store[first][name] = size
-        for node, objects in held.items():
-            needed = sum(objects.values())
-            if needed > inventory.limits[node]:
-                return f"the cache of {node} is too small for its share of {needed >> 20} MiB (`cache_size`)"
+        for node, objects in objects_by_node.items():
+            needed_bytes = sum(objects.values())
+            if needed_bytes > inventory.limits[node]:
+                needed_mib = needed_bytes >> 20
+                return f"the cache of {node} is too small for its share of {needed_mib} MiB (`cache_size`)"
+
+        # An object that no cache has is fetched from the store once, by its first node. The second node then
+        # copies it from there.
         self.entry.fill({node: inventory.locations(objects) for node, objects in from_store.items()})
-        inventory.having |= {one: [node] for node, objects in from_store.items() for one in objects.items()}
-        self.entry.fill({node: inventory.locations(objects) for node, objects in held.items()})
-        self.entry.pin(dict.fromkeys(held, replace(pin, objects=sizes)), pending, held)
+        for node, objects in from_store.items():
+            for name, size in objects.items():
+                inventory.having[name, size] = [node]
+        self.entry.fill({node: inventory.locations(objects) for node, objects in objects_by_node.items()})
+        self.entry.pin(dict.fromkeys(objects_by_node, replace(pin, objects=sizes)), pending, objects_by_node)
         return ""
 
-    def _needs(self, pending: Commit, known: ChunkIndex) -> tuple[list[IndexedPack], _Needs]:
+    def _needs(self, pending: Commit, store_index: ChunkIndex) -> tuple[list[IndexedPack], _Needs]:
         """Return the packs that hold the snapshot's chunks, and which nodes need them."""
-        where = replace(self.inventory.locations(dict(sorted(self.inventory.having))), whole=True)
+        locations = replace(self.inventory.locations(dict(sorted(self.inventory.having))), whole=True)
         needs: _Needs = defaultdict(Counter)
-        with closing(NearestFirstBackend(self.entry.store, where)) as backend:
+        with closing(NearestFirstBackend(self.entry.store, locations)) as backend:
             cached = Repository(backend, self.repository.config)
-            new = [pack for digest in pending.indexes for pack in cached.read_index(digest)]
-            indexes = (ChunkIndex(new), known)
+            new_packs = [pack for digest in pending.indexes for pack in cached.read_index(digest)]
+            indexes = (ChunkIndex(new_packs), store_index)
             for tree in pending.nodes:
                 chunks = load_manifest(cached, tree.ref).chunks
                 for index in indexes:
-                    rows = index.find(chunks)
-                    used = np.unique(index.locations(rows[rows >= 0]).pack, return_counts=True)
-                    for pack, count in zip(*used, strict=True):
+                    rows = index.find(chunks)  # negative for a chunk that this index lacks
+                    packs, counts = np.unique(index.locations(rows[rows >= 0]).pack, return_counts=True)
+                    for pack, count in zip(packs, counts, strict=True):
                         needs[layout.pack_name(index.packs[pack])][tree.node] += int(count)
                     chunks = chunks[rows < 0]
                 if len(chunks):
                     raise InternalError(
                         what=f"{len(chunks)} chunks of {tree.node} are missing from the index"
                     )
-        old = [row for row, digest in enumerate(known.packs) if layout.pack_name(digest) in needs]
-        return [*new, *known.indexed_packs(old)], needs
+        old_rows = [row for row, digest in enumerate(store_index.packs) if layout.pack_name(digest) in needs]
+        return [*new_packs, *store_index.indexed_packs(old_rows)], needs
 
     def _put_indexes(self, packs: Sequence[IndexedPack]) -> dict[str, int]:
         """Write an index of which pack holds each of the snapshot's chunks into the caches; the store never
         gets it. Return the size of each index object, by name.
         """
         sizes = {}
-        for turn, at in enumerate(range(0, len(packs), _PACKS_PER_INDEX)):
-            data = encode_index(packs[at : at + _PACKS_PER_INDEX], self.repository.cipher)
-            name = layout.index_name(layout.content_digest(data))
+        for turn, start in enumerate(range(0, len(packs), _PACKS_PER_INDEX)):
+            index_bytes = encode_index(packs[start : start + _PACKS_PER_INDEX], self.repository.cipher)
+            name = layout.index_name(layout.content_digest(index_bytes))
             node = self.nodes[turn % len(self.nodes)]
-            self.entry.put(node, name, data)
-            sizes[name], self.inventory.having[name, len(data)] = len(data), [node]
+            self.entry.put(node, name, index_bytes)
+            sizes[name] = len(index_bytes)
+            self.inventory.having[name, len(index_bytes)] = [node]
         return sizes

@@ -85,6 +85,7 @@ class _PortablePickler(pickles.ReleasedPickler):
                 state["local"] = SimpleNamespace(
                     findings=local.findings, to_json=partial(deepcopy, local.to_json())
                 )
+            # `(None, state)` is pickle's form for the state of a class with slots.
             return object.__new__, (type(obj),), (None, state)
         return super().reducer_override(obj)
 
@@ -97,7 +98,8 @@ class _PortableUnpickler(pickles.ReleasedUnpickler):
             return super().find_class(module, name)
         except (ImportError, AttributeError):
             if name in _MOVED:
-                return super().find_class(f"cw_snapshot.{_MOVED[name][0]}", _MOVED[name][1])
+                released_module, released_class = _MOVED[name]
+                return super().find_class(f"cw_snapshot.{released_module}", released_class)
             if not name.endswith("Error"):
                 raise
         # Old releases made an error's code from its class name.
@@ -114,9 +116,12 @@ def _as_relayed(error: CwError) -> Any:
 
 def _fill_defaults(value: Any) -> None:
     """Give a dataclass, and those in it, the fields that the sender's release did not have."""
-    for item in value if isinstance(value, list) else ():
-        _fill_defaults(item)
-    for field in fields(value) if is_dataclass(value) else ():
+    if isinstance(value, list):
+        for member in value:
+            _fill_defaults(member)
+    if not is_dataclass(value):
+        return
+    for field in fields(value):
         if not hasattr(value, field.name):
             default = field.default if field.default_factory is MISSING else field.default_factory()
             object.__setattr__(value, field.name, default)

@@ -84,6 +84,10 @@ class CommandContext:
             require_root(_NAME_A_REPOSITORY if _needs_only_repository() else "")
 
     def store(self) -> JobRecords:
+        """Return the job records, limited to the caller's own if the agent runs this command for a user.
+
+        This needs root. It also creates the state directory, and starts logging there.
+        """
         from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
         from cw_snapshot.coordinator.records.jobs.user_view import UserJobRecords
 
@@ -96,6 +100,7 @@ class CommandContext:
         return JobRecords.of(self.settings)
 
     def repository(self) -> Repository:
+        """Open the repository, and prompt for its passphrase if one is needed and there is a terminal."""
         from cw_snapshot.cli.base.passphrases import ask_passphrase, can_ask
         from cw_snapshot.coordinator.config.open_repository import open_repository
         from cw_snapshot.coordinator.records import audit
@@ -201,6 +206,7 @@ class CliCommand(click.Command):
         """Return the spelling and help of each visible option, under the headings that the help shows."""
         sections: dict[str, list[tuple[str, str]]] = {}
         options = [option for option in self.get_params(ctx) if isinstance(option, click.Option)]
+        # False sorts first: the command's own options, then --json, --help and the settings.
         options.sort(
             key=lambda option: (
                 isinstance(option, SettingOption),
@@ -242,15 +248,16 @@ class CliCommand(click.Command):
         try:
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
-            word = next((w for w in typed_words if w.startswith(error.option_name)), "").partition("=")[0]
+            matching_words = (word for word in typed_words if word.startswith(error.option_name))
+            word = next(matching_words, "").partition("=")[0]
             if error.option_name.startswith("--") or len(word) <= len(error.option_name):
                 raise
-            # `-job-id` was read as `-j`.
+            # click reads `-job-id` as `-j`. Name the whole word, so that it can suggest `--job-id`.
             option_names = [name for option in self.params for name in option.opts]
             raise click.NoSuchOption(word, possibilities=option_names, ctx=error.ctx) from error
 
     def invoke(self, ctx: click.Context) -> Any:
-        if not gc.isenabled():  # by cli/entry.py
+        if not gc.isenabled():  # cli/entry.py turned it off for the imports
             gc.freeze()
             gc.enable()
         # Interrupts that cli/entry.py deferred arrive here as KeyboardInterrupt.
@@ -359,6 +366,7 @@ def settings_options(*names: str) -> Decorator:
         ),
     }
 
+    # Any repository may be encrypted, so the options for its key always come with --repo.
     if "repository" in names:
         after = names.index("repository") + 1
         names = (*names[:after], "passphrase_file", "key_file", *names[after:])
@@ -371,14 +379,19 @@ def settings_options(*names: str) -> Decorator:
             output = click.get_current_context().find_object(CommandOutput)
             if output is not None:
                 output.as_json = as_json
-                if os.geteuid() != 0 and (status := _ask_agent(output, overrides, config)) is not None:
-                    return status
+                if os.geteuid() != 0:
+                    status = _ask_agent(output, overrides, config)
+                    if status is not None:
+                        return status
+
             own_settings = _own_settings(overrides, config)
             if own_settings:
                 _set_up_logging(own_settings, to_files=False)
                 return function(CommandContext(own_settings, as_json, config, own_repository=True), **values)
+
             context = CommandContext(_callers_settings(overrides, config), as_json, config)
-            # Another user could still make a state directory that is missing now.
+            # Log to the state directory only if it exists before it is checked. If it is missing now, another
+            # user could still create it.
             has_state = os.geteuid() == 0 and os.path.isdir(context.settings.state_dir)  # noqa: PTH112 - never raises
             if os.geteuid() == 0:
                 secure_state_dir(context.settings.state_dir)
@@ -399,7 +412,10 @@ def settings_options(*names: str) -> Decorator:
 
 
 def _set_up_logging(settings: Settings, *, to_files: bool) -> None:
-    """:param to_files: the state directory exists, and is known to be root's alone."""
+    """Set up logging under the name of the running command.
+
+    :param to_files: log to the state directory too. It must exist, and be known to be root's alone.
+    """
     click_context = click.get_current_context(silent=True)
     if click_context is not None:  # otherwise this process is no command, and its logging is its own affair
         program = click_context.find_root().invoked_subcommand or "command"
@@ -407,6 +423,7 @@ def _set_up_logging(settings: Settings, *, to_files: bool) -> None:
 
 
 def _needs_only_repository() -> bool:
+    """Return whether the running command is one that a user may run on a repository of their own."""
     from cw_snapshot.cli.base.user_rules import ON_OWN_REPOSITORY
 
     click_context = click.get_current_context(silent=True)
@@ -439,15 +456,17 @@ def _ask_agent(output: CommandOutput, overrides: Mapping[str, Any], config: Path
     """
     from cw_snapshot.cli.base import user_client, user_rules
 
-    # The variable alone does not tell: sites set it for everybody, to the agent's repository.
+    # That the variable is set proves nothing: sites set it for everybody, to the agent's repository.
     has_own_repository = (
         overrides.get("repository") or config or _is_own_folder(os.getenv("CW_SNAPSHOT_REPOSITORY", ""))
     )
     if has_own_repository and _needs_only_repository():
         return None
     words = arguments()
-    path = user_client.find_socket() if words and words[0] in user_rules.ALLOWED else None
-    return user_client.ask(path, words, output) if path else None
+    if not words or words[0] not in user_rules.ALLOWED:
+        return None
+    socket_path = user_client.find_socket()
+    return user_client.ask(socket_path, words, output) if socket_path else None
 
 
 def report_error(error: CwError, *, as_json: bool) -> int:

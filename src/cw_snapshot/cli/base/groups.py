@@ -105,7 +105,7 @@ class LazyGroup(CommandGroup):
         if args[0] not in self.summaries() and not args[0].startswith("-"):
             from difflib import get_close_matches
 
-            matches = get_close_matches(args[0], [*self.summaries(), *self._suggestions], 1, 0.7)
+            matches = get_close_matches(args[0], [*self.summaries(), *self._suggestions], n=1, cutoff=0.7)
             if matches:
                 suggestion = self._suggestions.get(matches[0], matches[0])
                 ctx.fail(f"No such command {args[0]!r}. Did you mean {suggestion!r}?")

@@ -25,7 +25,9 @@ class NodeNames(click.ParamType[list[str]]):
         except ValueError as error:
             self.fail(f"{value!r} is not a list of nodes: {error}", param, ctx)
         # An empty name is most likely a shell variable that is not set.
-        if value != [] and "[" not in text and not all(part.strip() for part in text.split(",")):
+        has_ranges = "[" in text
+        has_empty_name = value != [] and not all(part.strip() for part in text.split(","))
+        if has_empty_name and not has_ranges:
             self.fail(f"{value!r} has an empty name; write A,B", param, ctx)
         duplicates = [name for name, count in Counter(names).items() if count > 1]
         if duplicates:
@@ -34,5 +36,8 @@ class NodeNames(click.ParamType[list[str]]):
 
 
 def all_nodes(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
-    """Return each node that the uses of a repeatable option name, once. This is the option's callback."""
-    return tuple(dict.fromkeys(name for value in values for name in NodeNames().convert(value, param, ctx)))
+    """Merge the node lists of a repeated option, and drop duplicates. This is the option's callback."""
+    names: list[str] = []
+    for node_list in values:
+        names += NodeNames().convert(node_list, param, ctx)
+    return tuple(dict.fromkeys(names))

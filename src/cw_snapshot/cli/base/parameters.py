@@ -22,7 +22,11 @@ class RenamedOption(click.Option):
 
     def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
         record = super().get_help_record(ctx)
-        return record and (record[0].replace(f", {self.opts[1]}", ""), record[1])
+        if record is None:
+            return None
+        spellings, help_text = record
+        former_spelling = self.opts[1]
+        return spellings.replace(f", {former_spelling}", ""), help_text
 
 
 class UsuallyRequired(click.Argument):

@@ -66,6 +66,7 @@ def named_hosts(
     addresses = dict.fromkeys(more, "")
     if slurm or partition:
         addresses |= slurm_hosts(partition)
+    # A node that is named without an address keeps the one from Slurm.
     addresses |= {name: address or addresses.get(name, "") for name, address in parse_hosts(hosts).items()}
     for name in parse_hosts([exclude or ""]):
         if addresses.pop(name, None) is None:
@@ -88,16 +89,16 @@ def for_each(folder: Path, kind: str, hosts: Collection[str] | None, line: str) 
 
 
 def copy_command(folder: Path, kind: str, hosts: Collection[str] | None = None, *, new: bool = False) -> str:
-    """Return a shell command that copies hosts' files to them. Only `new` nodes get agent.env, to which
-    somebody may have added since.
+    """Return a shell command that copies each host's files to that host.
+
+    Only `new` nodes get agent.env. On the other nodes, somebody may have edited that file.
     """
     source = quote(str(folder / kind)) + "/{}/"
     if kind == "etcd":
         options = f"-rco --chown=etcd --rsync-path='mkdir -p {ETC} && rsync'"
         return for_each(folder, kind, hosts, f"rsync {options} {source} {{}}:{ETC}/etcd/")
-    return for_each(
-        folder, kind, hosts, f"rsync -rc {'' if new else '--exclude agent.env '}{source} {{}}:{ETC}/"
-    )
+    exclude = "" if new else "--exclude agent.env "
+    return for_each(folder, kind, hosts, f"rsync -rc {exclude}{source} {{}}:{ETC}/")
 
 
 def report(

@@ -111,7 +111,10 @@ def _same_step_labels(
     same_step: bool,
     budget: int,
 ) -> dict[str, str]:
-    """Add the labels of --same-step and --mirror, as the options or else a policy ask for them."""
+    """Add the labels of --same-step and --mirror, if the options or a policy ask for them.
+
+    :param budget: the memory that --mirror allows; 0 without that option.
+    """
     if node_count < 2:
         if budget or same_step:
             problem = (
@@ -124,7 +127,8 @@ def _same_step_labels(
         all_labels = slurm_allocation.with_allocation_labels(labels, os.environ)
         policy = same_step_policy(context.settings, job, all_labels)
         budget = mirror_policy(context.settings, job, all_labels) if policy else 0
-        if budget or (policy and not same_step):
+        policy_adds_same_step = policy and not same_step
+        if budget or policy_adds_same_step:
             option = "--mirror" if budget else "--same-step"
             note(f"note: policy {policy} turns on {option}, if the job starts from the beginning")
             same_step = True
@@ -161,8 +165,10 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
         folder = Path()
         ordinary_caller = caller_context.current
         if ordinary_caller:
+            # The agent runs this command for a user. The job runs as that user, in their current folder.
             user = str(caller_context.ordinary_uid())
             folder = Path(f"/proc/self/fd/{ordinary_caller.folder}").readlink()
+
         job = check_name("job id", job_id)
         job_labels = parse_labels(labels)
         job_labels = with_between_steps(job_labels, on=between_steps, gpu=gpu)
@@ -199,7 +205,9 @@ def _slurm_findings(context: CommandContext, nodes: list[str] | None) -> list[Fi
     slurm_job = slurm_allocation.with_allocation_labels({}, caller_environment()).get(
         slurm_allocation.JOB_LABEL
     )
-    if not (nodes and slurm_job and context.settings.ask_slurm):
+    if not nodes or not slurm_job:
+        return []
+    if not context.settings.ask_slurm:
         return []
     from cw_snapshot.coordinator.schedulers import slurm_start_check
 
@@ -218,10 +226,12 @@ def _parse_lease(text: str, *, on_nodes: bool) -> timedelta:
 def _gpu_note(job: str, *, on_nodes: bool, keep: bool = False) -> str:
     if on_nodes:
         preload = "each node preloads libcwnccl.so if it can"
-    elif why := why_no_preload():
-        preload = f"no library is preloaded, so a job with NCCL can't be taken: {why}"
     else:
-        preload = "libcwnccl.so is preloaded"
+        obstacle = why_no_preload()
+        if obstacle:
+            preload = f"no library is preloaded, so a job with NCCL can't be taken: {obstacle}"
+        else:
+            preload = "libcwnccl.so is preloaded"
     assignments = map("=".join, for_snapshots(job, 0, caller_environment(), keep=keep).items())
     return " ".join(["set for snapshots of the job's GPUs:", *assignments, f"({preload})"])
 
@@ -251,10 +261,13 @@ def print_start_notes(request: StartRequest, *, on_nodes: bool) -> None:
         )
     if request.gpu:
         note(_gpu_note(request.job, on_nodes=on_nodes, keep=wants_keeping(request.labels)))
-    lost = f"{request.stdin.file}, which the nodes may not have" if request.stdin.file else ""
-    lost = request.stdin.lost or (lost if on_nodes else "")
-    if lost:
+
+    lost_input = request.stdin.lost
+    reads_file_on_nodes = on_nodes and request.stdin.file
+    if reads_file_on_nodes and not lost_input:
+        lost_input = f"{request.stdin.file}, which the nodes may not have"
+    if lost_input:
         note(
-            f"warning: job {request.job} does not get the input of this command ({lost}); its stdin is "
+            f"warning: job {request.job} does not get the input of this command ({lost_input}); its stdin is "
             "empty. On one node, you can pass a file with `< FILE`"
         )

@@ -23,7 +23,7 @@ def size_text(count: float) -> str:
 
 def printable(text: str) -> str:
     """Return the text without control characters, so that a job's name can't control the terminal."""
-    return "".join(c if c.isprintable() else " " if c == "\t" else "?" for c in text)
+    return "".join(char if char.isprintable() else "?" for char in text.replace("\t", " "))
 
 
 def truncate(text: str, longest: int) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from itertools import pairwise
 from mmap import PAGESIZE
 from typing import TYPE_CHECKING, Any
 
@@ -31,11 +30,12 @@ def seconds_text(seconds: float) -> str:
     return f"{seconds * 1e3:.0f} ms" if seconds < 1 else f"{seconds:.1f} s"
 
 
-def _fine(seconds: float) -> str:
+def _precise_seconds_text(seconds: float) -> str:
     return f"{seconds * 1e3:.1f} ms" if seconds < 0.01 else seconds_text(seconds)
 
 
 def _part_texts(facts: TreeSize, parts: PauseParts) -> Iterator[tuple[float, str]]:
+    """Yield each part of a predicted pause: its seconds, and what they are spent on."""
     yield parts.base, "of any pause"
     yield parts.processes, f"{facts.processes} processes"
     yield parts.threads, f"{facts.threads} threads"
@@ -63,78 +63,84 @@ def _part_texts(facts: TreeSize, parts: PauseParts) -> Iterator[tuple[float, str
     yield parts.reserved, f"a scan of each page of {size_text(facts.reserved_bytes)} (kernel before 6.7)"
 
 
-def plan_lines(p: Prediction) -> Iterator[str]:
+def plan_lines(prediction: Prediction) -> Iterator[str]:
     """Yield the lines of `take --plan`: the predicted pause and its steps, the extra memory that the take
     needs, the bytes to read and store, and the time until the snapshot is durable.
     """
-    facts = p.facts
-    speed = f"{p.pace.factor:.2f} times as long as our reference machine"
-    page = f"{p.pace.page_seconds * 1e9:.0f} ns a page"
-    source = "measured" if p.pace.measured else "assumed"
-    yield f"pause         about {seconds_text(p.pause_seconds)}"
+    facts = prediction.facts
+    speed = f"{prediction.pace.factor:.2f} times as long as our reference machine"
+    page = f"{prediction.pace.page_seconds * 1e9:.0f} ns a page"
+    source = "measured" if prediction.pace.measured else "assumed"
+    yield f"pause         about {seconds_text(prediction.pause_seconds)}"
     yield f"              this machine takes {speed}, and {page} ({source})"
     yield f"              the job keeps the CPUs {facts.busy:.0%} busy"
-    for seconds, text in _part_texts(facts, p.parts):
+    for seconds, text in _part_texts(facts, prediction.parts):
         if seconds >= _LEAST_SHOWN:
-            yield f"  {_fine(seconds):>10}  {text}"
-    if p.rates.pause_factor != 1:
+            yield f"  {_precise_seconds_text(seconds):>10}  {text}"
+    if prediction.rates.pause_factor != 1:
         yield (
-            f"              {p.rates.pause_factor:.2f} times the estimate, to match this job's earlier pauses"
+            f"              {prediction.rates.pause_factor:.2f} times the estimate, "
+            "to match this job's earlier pauses"
         )
     yield (
-        f"memory        at most {size_text(p.extra_memory_bytes)} extra if the job rewrites all its "
-        f"memory, and {size_text(p.copied_bytes)} of copies, until the snapshot is stored"
+        f"memory        at most {size_text(prediction.extra_memory_bytes)} extra if the job rewrites all its "
+        f"memory, and {size_text(prediction.copied_bytes)} of copies, until the snapshot is stored"
     )
-    expected = "" if p.stored_bytes is None else f", about {size_text(p.stored_bytes)}"
+    expected = "" if prediction.stored_bytes is None else f", about {size_text(prediction.stored_bytes)}"
     yield (
-        f"bytes         {size_text(p.read_bytes)} to read and hash, at most {size_text(p.stored_most_bytes)} "
+        f"bytes         {size_text(prediction.read_bytes)} to read and hash, "
+        f"at most {size_text(prediction.stored_most_bytes)} "
         f"to store{expected}"
     )
-    rate = size_text(round(p.rates.bytes_per_second))
-    yield f"durable       after about {p.durable_seconds:.1f} s, at {rate}/s ({p.rates.source})"
+    rate = size_text(round(prediction.rates.bytes_per_second))
+    yield (
+        f"durable       after about {prediction.durable_seconds:.1f} s, "
+        f"at {rate}/s ({prediction.rates.source})"
+    )
 
 
-def collapse_lines(c: CollapseReport, *, planned: bool) -> Iterator[str]:
-    done = c.collapse.to_json()
-    pause = f"{seconds_text(c.pause_before)} -> {seconds_text(c.pause_after)}"
+def collapse_lines(report: CollapseReport, *, planned: bool) -> Iterator[str]:
+    collapse = report.collapse.to_json()
+    pause = f"{seconds_text(report.pause_before)} -> {seconds_text(report.pause_after)}"
     if planned:
         yield (
-            f"collapse      of {size_text(done['candidate_bytes'])}: pause {pause} as predicted, for at most "
-            f"{size_text(done['growth_bytes'])} more memory and about {done['seconds']:.1f} s of one core"
+            f"collapse      of {size_text(collapse['candidate_bytes'])}: pause {pause} as predicted, "
+            f"for at most {size_text(collapse['growth_bytes'])} more memory "
+            f"and about {collapse['seconds']:.1f} s of one core"
         )
         return
     yield (
-        f"{size_text(done['collapsed_bytes'])} of {size_text(done['candidate_bytes'])} made huge pages in "
-        f"{done['seconds']:.1f} s; predicted pause {pause}"
+        f"{size_text(collapse['collapsed_bytes'])} of {size_text(collapse['candidate_bytes'])} "
+        f"made huge pages in {collapse['seconds']:.1f} s; predicted pause {pause}"
     )
-    failed = ", ".join(f"{count} {name}" for name, count in sorted(done["failed"].items()))
+    failed = ", ".join(f"{count} {name}" for name, count in sorted(collapse["failed"].items()))
     if failed:
         yield f"huge pages that the kernel refused: {failed}"
-    if done["stopped"]:
-        yield f"the collapse ended early: {done['stopped']}"
+    if collapse["stopped"]:
+        yield f"the collapse ended early: {collapse['stopped']}"
 
 
 def compared_lines(compared: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
     """Yield a line for each figure of a take, with its actual and its predicted value. Accepts records of any
     version.
     """
-    texts = {
+    formats = {
         "pause_seconds": ("pause", seconds_text),
         "durable_seconds": ("durable after", seconds_text),
         "read_bytes": ("read", size_text),
         "stored_bytes": ("stored", size_text),
         "extra_memory_bytes": ("extra memory", size_text),
     }
-    for name, (title, text) in texts.items():
-        pair = compared.get(name, {})
-        if pair.get("actual") is None:
+    for name, (title, to_text) in formats.items():
+        figure = compared.get(name, {})
+        if figure.get("actual") is None:
             continue
-        values = []
-        if pair.get("predicted") is not None:
-            values.append(f"predicted {text(pair['predicted'])}")
-        if pair.get("at_most") is not None:
-            values.append(f"at most {text(pair['at_most'])}")
-        yield f"{title:<14}{text(pair['actual']):<12}{', '.join(values)}"
+        predictions = []
+        if figure.get("predicted") is not None:
+            predictions.append(f"predicted {to_text(figure['predicted'])}")
+        if figure.get("at_most") is not None:
+            predictions.append(f"at most {to_text(figure['at_most'])}")
+        yield f"{title:<14}{to_text(figure['actual']):<12}{', '.join(predictions)}"
 
 
 def print_plan(plan: TakePlan) -> None:
@@ -145,11 +151,11 @@ def print_plan(plan: TakePlan) -> None:
 
 
 def print_tree_plan(report: TreeTakeReport) -> None:
-    p = report.predicted
-    assert p is not None
-    processes = count_text(p.facts.processes, "process", "processes")
-    click.echo(f"job           {report.job}: {processes}, {count_text(p.facts.threads, 'thread')}")
-    for line in plan_lines(p):
+    prediction = report.predicted
+    assert prediction is not None
+    processes = count_text(prediction.facts.processes, "process", "processes")
+    click.echo(f"job           {report.job}: {processes}, {count_text(prediction.facts.threads, 'thread')}")
+    for line in plan_lines(prediction):
         click.echo(line)
     if report.collapsing:
         for line in collapse_lines(report.collapsing, planned=True):
@@ -170,15 +176,17 @@ def _print_nodes_plan(plan: TakePlan) -> None:
     click.echo(f"job           {plan.job} on {nodes}")
     click.echo(f"pause         about {seconds_text(plan.pause_seconds)}, until the slowest node is done")
     click.echo(f"durable       after about {plan.durable_seconds:.1f} s")
-    predictions = {node: values["predicted"] for node, values in plan.nodes.items() if values["predicted"]}
+    predictions = {
+        node: node_plan["predicted"] for node, node_plan in plan.nodes.items() if node_plan["predicted"]
+    }
     rows = []
     shown, remarks = _notable_nodes(predictions)
     for node in shown:
-        p = predictions[node]
-        sizes = size_text(p["read_bytes"]), size_text(p["extra_memory_bytes"])
-        pause = seconds_text(p["pause_seconds"])
-        durable = f"{p['durable_seconds']:.1f} s"
-        rows.append([node, str(p["processes"]), str(p["threads"]), pause, *sizes, durable])
+        prediction = predictions[node]
+        sizes = size_text(prediction["read_bytes"]), size_text(prediction["extra_memory_bytes"])
+        pause = seconds_text(prediction["pause_seconds"])
+        durable = f"{prediction['durable_seconds']:.1f} s"
+        rows.append([node, str(prediction["processes"]), str(prediction["threads"]), pause, *sizes, durable])
     print_table(["NODE", "PROCESSES", "THREADS", "PAUSE", "TO READ", "EXTRA MEMORY", "DURABLE"], rows)
     findings = merge_lines(
         f"{_severity(finding):<13} {node}: {printable(str(finding))}"
@@ -194,21 +202,22 @@ def _notable_nodes(predictions: Mapping[str, Mapping[str, Any]]) -> tuple[list[s
     """
     if len(predictions) <= SPELLED_OUT:
         return list(predictions), []
+    # A node's deviation is its largest relative distance from the median, over these figures.
     deviation = dict.fromkeys(predictions, 0.0)
     for figure in ("processes", "pause_seconds", "read_bytes", "durable_seconds"):
         median = sorted(predicted[figure] for predicted in predictions.values())[len(predictions) // 2]
         for node, predicted in predictions.items():
             deviation[node] = max(deviation[node], abs(predicted[figure] - median) / (median or 1))
-    usual, *others = sorted(deviation, key=deviation.__getitem__)
+    typical_node, *others = sorted(deviation, key=deviation.__getitem__)
     differing = [node for node in reversed(others) if deviation[node] > _USUAL_DEVIATION]
     left_out = {
-        f"similar to {usual}": [node for node in others if deviation[node] <= _USUAL_DEVIATION],
+        f"similar to {typical_node}": [node for node in others if deviation[node] <= _USUAL_DEVIATION],
         "also different": differing[SPELLED_OUT:],
     }
     remarks = [
         f"{how}: {nodes_text(nodes)}; --json has each node" for how, nodes in left_out.items() if nodes
     ]
-    return [usual, *differing[:SPELLED_OUT]], remarks
+    return [typical_node, *differing[:SPELLED_OUT]], remarks
 
 
 def gpu_lines(times: Mapping[str, float], *, kept: bool) -> Iterator[str]:
@@ -218,7 +227,7 @@ def gpu_lines(times: Mapping[str, float], *, kept: bool) -> Iterator[str]:
     :param kept: whether NCCL's communicators were kept.
     """
     if "held" in times:
-        up = "to resume NCCL" if kept else "to bring NCCL up"
+        nccl_up = "to resume NCCL" if kept else "to bring NCCL up"
         parts = {
             "cut": "to reach a common NCCL call",
             "down": "to finish the GPUs' work" if kept else "to take NCCL down",
@@ -226,10 +235,16 @@ def gpu_lines(times: Mapping[str, float], *, kept: bool) -> Iterator[str]:
             "held": "to copy GPU memory to the host",
             "shadowed": "frozen",
             "released": "to copy GPU memory back",
-            "went": up if "released" in times else "to copy GPU memory back",
+            "went": nccl_up if "released" in times else "to copy GPU memory back",
         }
-        marks = [(0.0, ""), *((times[name], part) for name, part in parts.items() if name in times)]
-        yield ", ".join(f"{seconds_text(end - begin)} {part}" for (begin, _), (end, part) in pairwise(marks))
+        # `times` has the moment at which each step ended. A step begins where the one before it ends.
+        durations = []
+        begin = 0.0
+        for name, part in parts.items():
+            if name in times:
+                durations.append(f"{seconds_text(times[name] - begin)} {part}")
+                begin = times[name]
+        yield ", ".join(durations)
 
 
 def print_report(report: TakeReport) -> None:
@@ -252,7 +267,8 @@ def _print_cluster_report(report: TakeReport) -> None:
     slowest = max(report.node_times.values(), key=lambda times: times.get("went", 0.0))
     for line in gpu_lines(slowest, kept=report.communicators == "kept"):
         click.echo(f"  {line}")
-    seen, stored = (size_text(report.pages[key]) for key in ("seen_bytes", "stored_bytes"))
+    seen = size_text(report.pages["seen_bytes"])
+    stored = size_text(report.pages["stored_bytes"])
     click.echo(f"  {seen} seen, {stored} stored; durable after {seconds_text(report.durable_seconds)}")
 
 

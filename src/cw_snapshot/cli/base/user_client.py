@@ -1,6 +1,8 @@
 """Send an ordinary user's command to the agent, which runs it as root, and print the answer.
 
-Each packet on the socket is one byte for its type, followed by its data.
+Each packet on the socket is one byte for its type, followed by its data. The client sends its request as
+REQUEST packets and then GO, and later INTERRUPT if it gets a signal. The agent answers with the command's
+STDOUT and STDERR, its pickled RESULT, and last its exit STATUS.
 """
 
 from __future__ import annotations
@@ -80,18 +82,24 @@ def ask(path: Path, words: list[str], output: CommandOutput) -> int:
     elif input_of() != NO_INPUT:
         warn_once("the job does not get the input of this command; its stdin is empty")
     request = json.dumps(asdict(UserRequest(words, environment, output.wanted))).encode()
-    output.reports = words[0] in (*CHANGING, "wait") and {"--plan", "--dry-run"}.isdisjoint(words)
+    is_plan = "--plan" in words or "--dry-run" in words
+    output.reports = words[0] in (*CHANGING, "wait") and not is_plan
+
     # The agent reads the limits for a new job from this process.
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as agent, callers_limits():
         try:
-            name = os.open(path, os.O_PATH)
-            agent.connect(f"/proc/self/fd/{name}")
+            path_fd = os.open(path, os.O_PATH)  # the path may be too long for a socket's address
+            agent.connect(f"/proc/self/fd/{path_fd}")
         except OSError as error:
             raise NoAgentError(path=path, why=error.strerror) from error
-        uid = os.fstat(name).st_uid or credentials(agent)[1]
+
+        # The request has the user's environment, and the answer is unpickled. So both the socket's file and
+        # the process that listens must be root's.
+        uid = os.fstat(path_fd).st_uid or credentials(agent)[1]
         if uid:
             raise UntrustedPathError(path=path, why=f"the socket's listener has uid {uid}, and is not root")
-        with suppress(ConnectionError):  # it has refused us, and may have said why
+
+        with suppress(ConnectionError):  # the agent has refused us, and may have said why
             for offset in range(0, len(request), PACKET):
                 agent.send(REQUEST + request[offset : offset + PACKET])
             agent.send(GO)
@@ -105,7 +113,8 @@ def _pass_signals_on(agent: socket.socket) -> None:
             agent.send(INTERRUPT, socket.MSG_DONTWAIT)
 
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # nohup
+        is_under_nohup = number == signal.SIGHUP and signal.getsignal(number) is signal.SIG_IGN
+        if not is_under_nohup:
             signal.signal(number, interrupt)
 
 
@@ -127,9 +136,11 @@ def _print_answer(agent: socket.socket, output: CommandOutput) -> int:
         elif kind == RESULT:
             result_pickle += payload
         elif kind == STATUS:
-            if result_pickle and (output.wanted or output.as_json):
+            needs_result = output.wanted or output.as_json
+            if result_pickle and needs_result:
                 output.result = result_pickles.loads(bytes(result_pickle), int(payload))
-            if not output.wanted and isinstance(output.result, CwError):  # refused with its request unread
+            # An agent that refuses a request without reading it knows nothing of --json.
+            if not output.wanted and isinstance(output.result, CwError):
                 print_json_error(output.result)
             return int(payload)
         else:

@@ -23,7 +23,8 @@ WAITING = SlotLimit(
     256,
     "end one of your `wait`, `run --wait` or `logs -f` commands; the job keeps running.",
 )
-COMMANDS, ALL_COMMANDS = 16, 128
+COMMANDS = 16
+ALL_COMMANDS = 128
 """How many commands of one kind (`take`, `stop`, `status` or other) the agent runs at once: for one user, and
 for all users. Commands that only wait have a limit of their own.
 """
@@ -45,9 +46,12 @@ def kind_of(command: str, values: Mapping[str, Any]) -> str:
 
     :param values: its options, by the names of their parameters.
     """
-    if command == "wait" or values.get("wait_for_end") or values.get("following"):
+    has_waiting_option = values.get("wait_for_end") or values.get("following")
+    if command == "wait" or has_waiting_option:
         return "waiting"
-    return "status" if command == "ps" else command if command in _KINDS else "other"
+    if command == "ps":
+        return "status"
+    return command if command in _KINDS else "other"
 
 
 def refusal(error: CwError) -> list[bytes]:

@@ -63,8 +63,10 @@ class UserRequest:
         try:
             request = cls(**json.loads(data))
             texts = request.words + list(request.environment) + list(request.environment.values())
-            plain = b"\0" not in "".join(texts).encode(errors="surrogateescape")
-            if request.words and plain and not any("=" in name for name in request.environment):
+            # execve(2) can pass neither a NUL in any string, nor an `=` in a variable's name.
+            has_nul = b"\0" in "".join(texts).encode(errors="surrogateescape")
+            can_exec = not has_nul and not any("=" in name for name in request.environment)
+            if request.words and can_exec:
                 return request
         except (ValueError, TypeError, AttributeError, RecursionError):
             pass
@@ -82,14 +84,19 @@ def check(main: click.Group, words: Sequence[str], names: Sequence[str], *, node
     :raises CwError: it is not allowed.
     """
     name = words[0]
-    if name not in ALLOWED or not (command := main.get_command(click.Context(main), name)):
+    command = main.get_command(click.Context(main), name) if name in ALLOWED else None
+    if not command:
         raise OnlyForRootError(what=f"the command {name!r}")
+
     parser = command.make_parser(click.Context(command, **command.context_settings))
     try:
         values, _, used_options = parser.parse_args(list(words[1:]))
     except click.ClickException as error:
         raise UsageError(what=error.format_message()) from error
-    allowed = {"--json", *ALLOWED[name].split(), *(["--nodes"] if nodes and name == "restore" else [])}
+
+    allowed = {"--json", *ALLOWED[name].split()}
+    if nodes and name == "restore":
+        allowed.add("--nodes")
     for option in used_options:
         if isinstance(option, click.Option) and option.opts[0] not in allowed:
             raise OnlyForRootError(what=f"`{name} {option.opts[0]}`")
@@ -98,10 +105,14 @@ def check(main: click.Group, words: Sequence[str], names: Sequence[str], *, node
 
 
 def _check_values(values: Mapping[str, Any], prefixes: Sequence[str]) -> None:
+    """Refuse the values that only root may give to an option which users may use."""
     if values.get("files", "refuse") not in ("refuse", "rewind", "set-aside", "keep"):
         raise OnlyForRootError(what="`--files redirect`")
     if any(label.startswith("kubernetes.") for label in values.get("labels", ())):
         raise OnlyForRootError(what="the labels of pods")
+
+    # All users share one set of names. The prefix keeps a user from taking a name of somebody else's.
+    dotted_prefixes = tuple(f"{prefix}." for prefix in prefixes)
     for key, option in (("job_id", "--job-id"), ("name", "--name")):
-        if key in values and not values[key].startswith(tuple(f"{name}." for name in prefixes)):
+        if key in values and not values[key].startswith(dotted_prefixes):
             raise NameNotYoursError(prefix=f"{prefixes[0]}.", option=option, name=values[key])

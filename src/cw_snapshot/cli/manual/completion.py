@@ -39,13 +39,16 @@ class _PartialCommandLine:
     parameter name.
     """
     arguments: int = 0
+    """How many positional arguments have been typed."""
     awaits: click.Option | None = None
+    """The option whose value the next word is."""
     options_ended: bool = False
 
     def read(self, word: str) -> bool:
         """Parse the next word. Return False if it names a command that does not exist."""
         if self.awaits:
-            self.given[self.awaits.name or ""], self.awaits = word, None
+            self.given[self.awaits.name or ""] = word
+            self.awaits = None
         elif self.is_option(word):
             self.options_ended = word == "--"
             name, equals, value = word.partition("=")
@@ -85,9 +88,11 @@ def complete(root: click.Group, words: Sequence[str]) -> list[str]:
     """Return the lines that `__complete` prints. The last of `words` is the one under the cursor."""
     *earlier_words, partial = words or [""]
     line = _PartialCommandLine(click.Context(root, **root.context_settings))
-    prefix = ""
-    if not all(map(line.read, earlier_words)):
-        return ["words"]
+    for word in earlier_words:
+        if not line.read(word):
+            return ["words"]
+
+    prefix = ""  # the start of the word that every candidate repeats, such as `--nodes=n1,`
     if line.is_option(partial) and "=" in partial:
         option, _, partial = partial.partition("=")
         prefix = f"{option}="
@@ -103,11 +108,13 @@ def complete(root: click.Group, words: Sequence[str]) -> list[str]:
                 for completion in completions
             ),
         ]
+
     parameter = line.parameter()
     if parameter is None:
         return ["words"]
     if _takes_paths(parameter):
         return ["files"]
+    # In a list of nodes, only the last name is completed.
     if parameter.type.name == "A,B":
         others, comma, partial = partial.rpartition(",")
         prefix += others + comma

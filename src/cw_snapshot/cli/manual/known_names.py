@@ -82,18 +82,16 @@ def _jobs(state_dir: Path, kind: str, suffix: str) -> Iterator[str]:
 
 
 def _operations(settings: Settings) -> list[Path]:
-    return [folder for folder in operations_by_age(settings.state_dir) if not is_node_part(folder.name)][
-        -_NEWEST:
-    ]
+    folders = [folder for folder in operations_by_age(settings.state_dir) if not is_node_part(folder.name)]
+    return folders[-_NEWEST:]
 
 
 def _stored(settings: Settings) -> set[tuple[str, str]] | None:
     """Return the job and id of each snapshot in a directory repository, or None for other stores."""
     if not settings.repository or "://" in settings.repository:
         return None
-    commits = Path(settings.repository).glob(
-        "snapshots/*/[0-9]*"
-    )  # storage/backends/layout.py would import numpy
+    # This repeats a pattern of storage/backends/layout.py, because importing that would load numpy.
+    commits = Path(settings.repository).glob("snapshots/*/[0-9]*")
     return {(path.parent.name, path.name) for path in commits}
 
 
@@ -108,5 +106,9 @@ def _snapshots(settings: Settings) -> Iterator[str]:
             continue
         job = record["job"]
         snapshot = record["result"].get("snapshot", "")
-        if record.get("repository") == repository if stored is None else (job, snapshot) in stored:
+        if stored is None:  # the store is not asked, so the snapshot may have been deleted since
+            is_in_repository = record.get("repository") == repository
+        else:
+            is_in_repository = (job, snapshot) in stored
+        if is_in_repository:
             yield from (snapshot, f"latest:{job}", record.get("options", {}).get("name") or "")

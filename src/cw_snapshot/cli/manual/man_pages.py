@@ -48,8 +48,10 @@ def subcommands(ctx: click.Context) -> Iterator[tuple[click.Context, str]]:
 
 
 def _text(line: str) -> str:
+    """Convert a line to roff: `code` becomes bold, and characters outside ASCII become escapes."""
     line = re.sub(r"`([^`]*)`", r"\\fB\1\\fR", line.translate(_LITERAL))
     line = re.sub(r"[^\0-\x7f]", lambda match: rf"\[u{ord(match[0]):04X}]", line)
+    # roff would take a leading dot for a macro.
     return rf"\&{line}" if line.startswith(".") else line
 
 

@@ -23,8 +23,11 @@ _DAY = 86400
 
 def first_few(rows: Sequence[Html], count: int = _AT_ONCE) -> list[Html]:
     """Return the first rows, and the others folded."""
+    shown = list(rows[:count])
     rest = rows[count:]
-    return [*rows[:count], *([tag("details", tag("summary", f"{len(rest)} more"), *rest)] if rest else [])]
+    if rest:
+        shown.append(tag("details", tag("summary", f"{len(rest)} more"), *rest))
+    return shown
 
 
 def _listed(names: Sequence[str]) -> str:
@@ -43,18 +46,22 @@ def outages(overview: StatusOverview) -> Iterator[Html]:
 
 
 def _outage(outage: OutageReport, job: JobOverview, now: float) -> Html:
+    # `since` and `redo` are each a figure's value, and the remark below it.
     since = "unknown", "the job has no policy runner or lease that could tell"
     if outage.since is not None:
         since = span_text(now - outage.since), f"since {utc_text(outage.since)} UTC"
     redo = "unknown", "its snapshots could not be read"
     if job.newest:
         age = span_text(now - job.newest.at)
-        redo = f"up to {age}", f"its newest snapshot is {age} old"
-        redo = redo if outage.redo is None else (span_text(outage.redo), redo[1])
+        lost_work = f"up to {age}" if outage.redo is None else span_text(outage.redo)
+        redo = lost_work, f"its newest snapshot is {age} old"
     elif job.snapshots is not None:
         redo = "all", "the repository has no good snapshot"
     why = truncate(outage.why, LONGEST)
     waits = "The policy waits for" if outage.by_policy else "The job waits for"
+    details = ""
+    if why and outage.by_policy:
+        details = tag("details", tag("summary", "What the policy says"), tag("p", why))
     return tag(
         "div.outage.risk",
         tag("h2", tag("b", outage.job), f" is down: {outage.cause}"),
@@ -65,9 +72,7 @@ def _outage(outage: OutageReport, job: JobOverview, now: float) -> Html:
             figure("Work to redo", *redo),
         ),
         *_command(outage.condition, outage.command),
-        tag("details", tag("summary", "What the policy says"), tag("p", why))
-        if why and outage.by_policy
-        else "",
+        details,
     )
 
 
@@ -80,9 +85,11 @@ def _command(condition: str, command: str) -> Iterator[Html]:
 def cluster(overview: StatusOverview) -> Iterator[Html]:
     if not (overview.nodes or overview.store):
         return
-    troubled = sorted((n for n in overview.nodes if not n.answers or n.drained), key=lambda n: not n.is_gone)
-    store = overview.store
-    warnings = [*overview.warnings, *((*store.failures, *store.warnings) if store else ())]
+    troubled = [node for node in overview.nodes if not node.answers or node.drained]
+    troubled.sort(key=lambda node: not node.is_gone)  # nodes that are gone come first
+    warnings = list(overview.warnings)
+    if overview.store:
+        warnings += [*overview.store.failures, *overview.store.warnings]
     rows = [
         *(tag("p.watch", truncate(text, LONGEST)) for text in warnings),
         *first_few([_node(node) for node in troubled]),
@@ -161,27 +168,36 @@ def _store_figure(overview: StatusOverview) -> Html:
 
 
 def _node(node: NodeOverview) -> Html:
-    tone = ".risk" if node.is_gone else ".watch" if not node.answers or node.drained else ""
-    facts = [
-        f"drained: {truncate(node.drained, LONGEST)}" if node.drained else "",
-        f"job {_listed(node.jobs)}" if node.jobs else "free spare" if node.is_free_spare else "",
-        "witness" if node.witness else "",
-        "its jobs run on; start `cw-snapshot agent` there"
-        if node.condition is NodeCondition.NO_AGENT
-        else "",
-        "`cw-snapshot doctor` says why" if node.condition is NodeCondition.BAD_AGENT else "",
-    ]
-    more = "".join(f" · {fact}" for fact in facts if fact)
+    tone = ""
+    if node.is_gone:
+        tone = ".risk"
+    elif not node.answers or node.drained:
+        tone = ".watch"
+
+    facts = []
+    if node.drained:
+        facts.append(f"drained: {truncate(node.drained, LONGEST)}")
+    if node.jobs:
+        facts.append(f"job {_listed(node.jobs)}")
+    elif node.is_free_spare:
+        facts.append("free spare")
+    if node.witness:
+        facts.append("witness")
+    if node.condition is NodeCondition.NO_AGENT:
+        facts.append("its jobs run on; start `cw-snapshot agent` there")
+    elif node.condition is NodeCondition.BAD_AGENT:
+        facts.append("`cw-snapshot doctor` says why")
+    more = "".join(f" · {fact}" for fact in facts)
     return tag(f"p.node{tone}", tag("b", node.name), f" {node.condition.value}", tag("span.dim", more))
 
 
 def recoveries(overview: StatusOverview) -> Iterator[Html]:
-    recent = [
-        (op, risk.job.id)
-        for risk in overview.jobs
-        for op in risk.job.operations
-        if op.kind == "recover" and op.outcome == "ok" and overview.at - op.at < _DAY
-    ]
+    recent = []
+    for risk in overview.jobs:
+        for op in risk.job.operations:
+            has_recovered = op.kind == "recover" and op.outcome == "ok"
+            if has_recovered and overview.at - op.at < _DAY:
+                recent.append((op, risk.job.id))
     rows = [
         tag("p", tag("b", job), f" {op.text}", tag("span.dim", f" · {span_text(overview.at - op.at)} ago"))
         for op, job in sorted(recent, key=lambda pair: -pair[0].at)

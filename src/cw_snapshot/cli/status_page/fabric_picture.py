@@ -1,4 +1,7 @@
-"""The section of a page that shows what the fabric probes say: the verdict, and a picture of the links."""
+"""The section of a page that shows what the fabric probes say: the verdict, and a picture of the links.
+
+The picture is an SVG with a row for each tier of the network: NICs (tier 0) at the bottom, switches above.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +19,13 @@ from cw_snapshot.cli.status_page.markup import Html, tag
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.fabric.verdict import DrawnLink, NetworkVerdict
 
-_WIDTH, _TIER_DISTANCE, _BOX_HEIGHT, _LETTER_WIDTH, _GAP = 1100, 110, 24, 7.5, 8
-"""In the picture's units: its width, the distance of two tiers, the height of a name's box, the width of a
-letter, and the least space between two boxes.
-"""
+# These sizes are in the picture's own units.
+_WIDTH = 1100
+_TIER_DISTANCE = 110
+_BOX_HEIGHT = 24
+_LETTER_WIDTH = 7.5
+_GAP = 8
+"""The least space between two boxes."""
 _LONGEST_NAME = 28
 _STATES = {
     "clear": "seen",
@@ -36,7 +42,7 @@ _TONES = {
     "the network": ".safe",
     "the pods' network": ".safe",
 }
-"""By how a line of the verdict begins. Other lines say what was not seen, and come last."""
+"""The CSS class for a line of the verdict, by its first words. Other lines say what was not seen."""
 
 _Point = tuple[float, float]
 
@@ -47,18 +53,22 @@ def network_section(verdict: NetworkVerdict, dead_nodes: Collection[str] = ()) -
 
     :param dead_nodes: are drawn in red, also if no probe crosses their links any more.
     """
-    toned = [
-        (next((tone for start, tone in _TONES.items() if line.startswith(start)), ""), line)
-        for line in verdict_lines(verdict)
-    ]
-    toned.sort(key=lambda pair: (pair[0] != ".risk", not pair[0]))
-    rows = [tag(f"p{tone}", line) for tone, line in toned]
+    # Faults come first, and lines without a tone last.
+    lines = sorted(verdict_lines(verdict), key=lambda line: (_tone(line) != ".risk", not _tone(line)))
+    rows = [tag(f"p{_tone(line)}", line) for line in lines]
     picture = []
     if verdict.drawn:
         picture = [tag("div", _picture(verdict.drawn, dead_nodes), _legend(verdict, dead_nodes))]
     return tag(
         "section", tag("h2", "Network"), tag("div.card.lines", *first_few(rows), *picture), id="network"
     )
+
+
+def _tone(line: str) -> str:
+    for start, tone in _TONES.items():
+        if line.startswith(start):
+            return tone
+    return ""
 
 
 def _legend(verdict: NetworkVerdict, dead_nodes: Collection[str]) -> Html:
@@ -78,7 +88,8 @@ def _dead_ends(links: Sequence[DrawnLink], dead_nodes: Collection[str]) -> tuple
     """Return the dead nodes' NICs that have links in the picture, and the dead nodes that have none."""
     nics = {name for drawn in links for name, tier in _ends_and_tiers(drawn) if tier == 0}
     linked = sorted(nic for nic in nics if nic.partition(":")[0] in dead_nodes)
-    return linked, sorted(set(dead_nodes) - {nic.partition(":")[0] for nic in linked}, key=_by_number)
+    linked_nodes = {nic.partition(":")[0] for nic in linked}  # a NIC is called NODE:INTERFACE
+    return linked, sorted(set(dead_nodes) - linked_nodes, key=_by_number)
 
 
 def _picture(links: Sequence[DrawnLink], dead_nodes: Collection[str]) -> Html:
@@ -93,16 +104,18 @@ def _picture(links: Sequence[DrawnLink], dead_nodes: Collection[str]) -> Html:
         for number, row in enumerate(rows)
         for column, name in enumerate(row)
     }
+
     marked = [drawn for drawn in links if drawn.state in _MARKED]
-    marked.sort(key=lambda one: one.state != "faulty")
+    marked.sort(key=lambda drawn: drawn.state != "faulty")
     important = [*dict.fromkeys(name for drawn in marked for name in (drawn.link.source, drawn.link.target))]
-    lines = [
-        _line(state, *_ends(positions[one.link.source], positions[one.link.target]), f"{one.link}: {state}")
-        for state in _STATES
-        for one in links
-        if one.state == state
-    ]
+    lines = []
+    for state in _STATES:
+        for drawn in links:
+            if drawn.state == state:
+                start, end = _ends(positions[drawn.link.source], positions[drawn.link.target])
+                lines.append(_line(state, start, end, f"{drawn.link}: {state}"))
     names = [shape for row in rows for shape in _names(row, positions, [*dead, *important], dead)]
+
     facts = [*(f"{name}: no answer" for name in dead), *(f"{drawn.link}: {drawn.state}" for drawn in marked)]
     label = "; ".join(["The links of the network", *facts])
     box = f"0 0 {_WIDTH} {2 * _BOX_HEIGHT + _TIER_DISTANCE * (len(rows) - 1)}"
@@ -117,11 +130,14 @@ def _rows(links: Sequence[DrawnLink]) -> list[list[str]]:
     """Return the names in each tier, the highest first. Each NIC stands below its leaf."""
     tiers = dict[str, int]()
     leaf = dict[str, str]()
-    for one in links:
-        ends = one.link.source, one.link.target
-        tiers |= _ends_and_tiers(one)
-        if 0 in one.tiers:
-            leaf[ends[one.tiers.index(0)]] = ends[1 - one.tiers.index(0)]
+    for drawn in links:
+        tiers |= _ends_and_tiers(drawn)
+        source_tier, target_tier = drawn.tiers
+        if source_tier == 0:
+            leaf[drawn.link.source] = drawn.link.target
+        elif target_tier == 0:
+            leaf[drawn.link.target] = drawn.link.source
+
     rows = defaultdict(list)
     for name in sorted(tiers, key=lambda name: (_by_number(leaf.get(name, "")), _by_number(name))):
         rows[tiers[name]].append(name)
@@ -135,17 +151,20 @@ def _by_number(name: str) -> str:
 
 def _ends(source: _Point, target: _Point) -> tuple[_Point, _Point]:
     """Return where a link leaves one box and enters the other. The two directions run side by side."""
-    down = (target[1] > source[1]) - (target[1] < source[1])
-    if not down:
-        lift = math.copysign(_BOX_HEIGHT / 2 + 4, target[0] - source[0])
-        return (source[0], source[1] + lift), (target[0], target[1] + lift)
-    side = 4 * down
-    edge = _BOX_HEIGHT / 2 * down
-    return (source[0] + side, source[1] + edge), (target[0] + side, target[1] - edge)
+    x1, y1 = source
+    x2, y2 = target
+    if y1 == y2:  # within a tier, one direction runs above the boxes and the other below
+        lift = math.copysign(_BOX_HEIGHT / 2 + 4, x2 - x1)
+        return (x1, y1 + lift), (x2, y2 + lift)
+    direction = 1 if y2 > y1 else -1
+    side = 4 * direction
+    edge = _BOX_HEIGHT / 2 * direction
+    return (x1 + side, y1 + edge), (x2 + side, y2 - edge)
 
 
 def _line(state: str, source: _Point, target: _Point, title: str = "") -> Html:
-    (x1, y1), (x2, y2) = source, target
+    x1, y1 = source
+    x2, y2 = target
     shapes = [tag("path", d=f"M{x1:.0f} {y1:.0f}L{x2:.0f} {y2:.0f}")]
     if state in _MARKED:
         angle = math.degrees(math.atan2(y2 - y1, x2 - x1))
@@ -164,7 +183,8 @@ def _names(
     occupied = list[tuple[float, float]]()
     boxes = []
     for name in dict.fromkeys([*(name for name in important if name in row), *row]):
-        (x, y), text = positions[name], truncate(name, _LONGEST_NAME)
+        x, y = positions[name]
+        text = truncate(name, _LONGEST_NAME)
         width = len(text) * _LETTER_WIDTH + 12
         left = min(max(x - width / 2, 1), _WIDTH - width - 1)
         crowded = width + _GAP > _WIDTH / len(row) and name not in important
@@ -176,6 +196,11 @@ def _names(
             "rect", x=round(left), y=y - _BOX_HEIGHT / 2, width=round(width), height=_BOX_HEIGHT, rx=5
         )
         words = tag("text", text, x=round(left + width / 2), y=y + 4)
-        selector = "g.dead" if name in dead else "g.end" if name in important else "g"
+        if name in dead:
+            selector = "g.dead"
+        elif name in important:
+            selector = "g.end"
+        else:
+            selector = "g"
         boxes.append(tag(selector, tag("title", name), frame, words))
     yield from boxes

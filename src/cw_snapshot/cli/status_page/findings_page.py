@@ -48,8 +48,8 @@ def render_findings(
         tag("p.dim", subject),
     )
     sections = [
-        tag("section", tag("h2", titles[part]), tag("div.card.lines", *_rows(own)), id=part)
-        for part, own in sorted(parts.items(), key=lambda item: -_worst(item[1]))
+        tag("section", tag("h2", titles[part]), tag("div.card.lines", *_rows(parts[part])), id=part)
+        for part in sorted(parts, key=lambda part: -_worst(parts[part]))
     ]
     title = f"{verdict_text(findings)} · cw-snapshot {command}"
     return document(title, header, tag("main", picture, *sections))
@@ -60,14 +60,13 @@ def _worst(findings: Sequence[Finding]) -> Severity:
 
 
 def _rows(findings: Sequence[Finding]) -> list[Html]:
-    return [
-        tag(
-            "div",
-            tag(
-                f"p.{_TONES[one.severity]}", tag("b", _MARKS[one.severity]), " ", truncate(one.what, LONGEST)
-            ),
-            tag("small", truncate(one.evidence, LONGEST)) if one.evidence else "",
-            tag("small", f"Fix: {one.fix}") if one.fix and one.severity else "",
-        )
-        for one in sorted(findings, key=lambda one: -one.severity)
-    ]
+    rows = []
+    for finding in sorted(findings, key=lambda finding: -finding.severity):
+        mark = tag("b", _MARKS[finding.severity])
+        lines = [tag(f"p.{_TONES[finding.severity]}", mark, " ", truncate(finding.what, LONGEST))]
+        if finding.evidence:
+            lines.append(tag("small", truncate(finding.evidence, LONGEST)))
+        if finding.fix and finding.severity != Severity.OK:
+            lines.append(tag("small", f"Fix: {finding.fix}"))
+        rows.append(tag("div", *lines))
+    return rows

@@ -25,15 +25,19 @@ def headline_of(overview: StatusOverview) -> tuple[RiskLevel, str]:
         return RiskLevel.RISK, f"{count_text(len(down), 'job')} {'is' if len(down) == 1 else 'are'} down"
     if overview.store and not overview.store.usable:
         return RiskLevel.RISK, "The cluster store is unreachable"
+    if RiskLevel.RISK in levels:  # a job at risk is more urgent than the warnings below
+        return _of_jobs(levels, overview.fleet)
+
     silent = sum(not node.answers for node in overview.nodes)
-    if silent and RiskLevel.RISK not in levels:
+    if silent:
         return RiskLevel.WATCH, f"{count_text(silent, 'node')} {'does' if silent == 1 else 'do'} not answer"
-    if overview.network and (faults := overview.network.faults) and RiskLevel.RISK not in levels:
+    if overview.network and overview.network.faults:
+        faults = overview.network.faults
         links = {fault.link for fault in faults}
         if len(links) > 1:
             return RiskLevel.WATCH, f"{len(links)} links are faulty"
         return RiskLevel.WATCH, f"The link {truncate(str(faults[0].link), _LONGEST_LINK_NAME)} is faulty"
-    if overview.unread and RiskLevel.RISK not in levels:
+    if overview.unread:
         return RiskLevel.WATCH, "Some facts could not be read"
     return _of_jobs(levels, overview.fleet)
 

@@ -35,9 +35,9 @@ def tag(selector: str, *children: str, **attributes: object) -> Html:
         f' {key.replace("_", "-")}="{_text(str(value))}"' for key, value in attributes.items()
     )
     inner = "".join(child if isinstance(child, Html) else _text(child) for child in children)
-    return Html(
-        f"<{name}{attribute_text}>" + ("" if name in ("meta", "link", "input") else f"{inner}</{name}>")
-    )
+    if name in ("meta", "link", "input"):  # void elements, which have no end tag
+        return Html(f"<{name}{attribute_text}>")
+    return Html(f"<{name}{attribute_text}>{inner}</{name}>")
 
 
 def _hash(source: str) -> str:

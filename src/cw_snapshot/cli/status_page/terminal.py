@@ -23,8 +23,9 @@ _NAMED_JOBS = 5
 
 def to_json(overview: StatusOverview) -> dict[str, Any]:
     """Return the document `cluster-status`."""
+    _, headline = headline_of(overview)
     return {
-        "headline": headline_of(overview)[1],
+        "headline": headline,
         "at": overview.at,
         "runner": overview.runner,
         "nodes": [node.to_json() | {"drained": node.drained or None} for node in overview.nodes],
@@ -49,11 +50,12 @@ def to_json(overview: StatusOverview) -> dict[str, Any]:
 
 def print_overview(overview: StatusOverview) -> None:
     """Print the verdict first, then the outages, the nodes, the jobs, and what could not be read."""
-    click.echo(f"{headline_of(overview)[1]}  ({utc_text(overview.at)} UTC)")
+    _, headline = headline_of(overview)
+    click.echo(f"{headline}  ({utc_text(overview.at)} UTC)")
     for outage in overview.outages:
         _print_lines(["", *_outage_lines(outage, overview.at)])
     if overview.fleet:
-        _print_lines(list(_fleet_lines(overview.fleet, headline_of(overview)[1])))
+        _print_lines(list(_fleet_lines(overview.fleet, headline)))
     if overview.nodes:
         click.echo()
         print_table(("NODES", "STATE", "USE"), _node_rows(overview.nodes))
@@ -88,8 +90,9 @@ def _warnings(overview: StatusOverview) -> list[str]:
     warnings = list(overview.warnings)
     store = overview.store
     if store:
-        away = [] if store.usable else [f"the cluster store can't be used: {store.summary}"]
-        warnings += [*away, *store.failures, *store.warnings]
+        if not store.usable:
+            warnings.append(f"the cluster store can't be used: {store.summary}")
+        warnings += [*store.failures, *store.warnings]
     for risk in overview.jobs:
         warnings += [f"job {risk.job.id}: {obstacle}" for obstacle in risk.job.obstacles]
     if overview.prune_failure:

@@ -14,12 +14,15 @@ LONGEST = 1500
 
 
 def span_text(seconds: float) -> str:
-    whole = max(0, int(seconds))
-    for size, unit, part, small in ((86400, "d", 3600, "h"), (3600, "h", 60, "min")):
-        if whole >= size:
-            rest = whole % size // part
-            return f"{whole // size} {unit}" + (f" {rest} {small}" if rest else "")
-    return f"{whole // 60} min" if whole >= 60 else f"{whole} s"
+    """Format a duration roughly, such as "2 d 3 h", "5 min" or "40 s"."""
+    minutes, whole_seconds = divmod(max(0, int(seconds)), 60)
+    hours, minutes = divmod(minutes, 60)
+    days, hours = divmod(hours, 24)
+    if days:
+        return f"{days} d {hours} h" if hours else f"{days} d"
+    if hours:
+        return f"{hours} h {minutes} min" if minutes else f"{hours} h"
+    return f"{minutes} min" if minutes else f"{whole_seconds} s"
 
 
 def utc_text(at: float) -> str:
