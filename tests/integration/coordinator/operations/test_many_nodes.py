@@ -34,7 +34,7 @@ def assert_equal_for_each_node(small: StepCost, large: StepCost) -> None:
             assert many[name] - count < 32 * more_nodes, (small.step, name)
         elif name == "bytes question":
             # A communicator's root also sends its id. Most of 16 nodes have many roots, and few of 128.
-            assert many[name] <= count
+            assert many[name] <= 1.03 * count  # ranks have more digits
             assert least_of(large, name) == pytest.approx(least_of(small, name), rel=0.03), small.step
         elif name == "bytes command rebuild":
             # In a larger job, a node has fewer of its connections with the one that moves.

@@ -13,6 +13,7 @@ import pytest
 
 from cw_snapshot.coordinator.cluster import jobs
 from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.calls import rounds
 from cw_snapshot.coordinator.cluster.jobs import ClusterJobRunsError, refuse_if_running
 from cw_snapshot.coordinator.cluster.leases import LeaseStatus
 from cw_snapshot.coordinator.cluster.loss.silence import SilentNodes
@@ -89,9 +90,9 @@ def test_a_stopped_agent(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> None
 
         # It answers, but too late for the first question.
         short.undo()
-        probe = jobs.probe
+        probe = rounds.probe
         short.setattr(jobs, "OPTIONAL_NODE_TIMEOUT", timedelta(seconds=0.2))
-        short.setattr(jobs, "probe", lambda at: os.kill(agent.pid, signal.SIGCONT) or probe(at))
+        short.setattr(rounds, "probe", lambda at: os.kill(agent.pid, signal.SIGCONT) or probe(at))
         with pytest.raises(ClusterJobRunsError):
             refuse_if_running("job", [], cluster)
 
