@@ -36,12 +36,13 @@ class RankComparison:
 
     def report(self, hook: RankHook) -> None:
         """Write the checksums. Call it at the end of a step."""
-        kept = [
-            (f"a kept tensor of shape {list(one.shape)}", marks.checksum(one)) for one in hook.kept.lasting()
+        kept_checksums = [
+            (f"a kept tensor of shape {list(tensor.shape)}", marks.checksum(tensor))
+            for tensor in hook.kept.lasting()
         ]
-        found = {"step": hook.log.step, "state": hook.state.checksums(), "kept": sorted(set(kept))}
+        report = {"step": hook.log.step, "state": hook.state.checksums(), "kept": sorted(set(kept_checksums))}
         with self._file:
-            self._file.write(json.dumps(found).encode() + b"\n")
+            self._file.write(json.dumps(report).encode() + b"\n")
 
     @staticmethod
     def stand_still() -> None:

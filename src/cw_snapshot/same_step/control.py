@@ -49,11 +49,11 @@ def _start() -> None:
         control = RankControl(None, fault)
     os.register_at_fork(after_in_child=listener.close)
     threading.Thread(target=control.serve, args=[listener], name="cw-same-step", daemon=True).start()
-    report = sys.excepthook
+    previous_excepthook = sys.excepthook
 
     def before_exit(kind: Any, error: BaseException, trace: Any) -> None:
         await_if_peer_lost(error)
-        report(kind, error, trace)
+        previous_excepthook(kind, error, trace)
         if control.hook and control.phase in ("skipping", "proving") and not is_lost_peer(error):
             control.hook.log.refuse(f"the script has raised {error!r}")
 
@@ -76,23 +76,28 @@ class RankControl:
 
     def serve(self, listener: socket.socket) -> None:
         while True:
-            link, _ = listener.accept()
-            with suppress(OSError), link:
-                _, uid, _ = _UCRED.unpack(link.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))
+            connection, _ = listener.accept()
+            with suppress(OSError), connection:
+                _, uid, _ = _UCRED.unpack(
+                    connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size)
+                )
                 if uid in (0, os.geteuid()):  # anybody can connect, and a plan brings pickles
-                    link.sendall(json.dumps(self._answer(link)).encode() + b"\n")
+                    connection.sendall(json.dumps(self._answer(connection)).encode() + b"\n")
 
-    def _answer(self, link: socket.socket) -> Any:
-        line, descriptors, _, _ = socket.recv_fds(link, 1 << 16, _MOST_FILES, socket.MSG_CMSG_CLOEXEC)
-        with ExitStack() as opened:
-            files = [opened.enter_context(os.fdopen(one, _mode(one))) for one in descriptors]
-            while not line.endswith(b"\n") and (more := link.recv(1 << 16)):
+    def _answer(self, connection: socket.socket) -> Any:
+        line, descriptors, _, _ = socket.recv_fds(connection, 1 << 16, _MOST_FILES, socket.MSG_CMSG_CLOEXEC)
+        with ExitStack() as open_files:
+            files = [
+                open_files.enter_context(os.fdopen(descriptor, _mode(descriptor)))
+                for descriptor in descriptors
+            ]
+            while not line.endswith(b"\n") and (more := connection.recv(1 << 16)):
                 line += more
             try:
                 request = json.loads(line)
                 answer = getattr(self, "on_" + request.pop("do"))(files, **request)
                 if request.get("number"):  # a replay closes its files itself
-                    opened.pop_all()
+                    open_files.pop_all()
             except Exception as error:
                 return {"error": str(error) or repr(error)}
         return answer
@@ -141,9 +146,12 @@ class RankControl:
     def on_fingerprints(self, _files: list[IO[bytes]], step: int, whole: bool) -> dict[str, Any]:
         """Give a digest of a step's fingerprints, and with `whole` each one with its tensor's name."""
         assert self.hook and self.hook.gate
-        prints = list(self.hook.gate.own.records[step].fingerprints)
-        digest = hashlib.blake2b(repr(prints).encode(), digest_size=16).hexdigest()
-        return {"group": digest, **({"prints": prints, "names": self.hook.state.names()} if whole else {})}
+        fingerprints = list(self.hook.gate.own.records[step].fingerprints)
+        digest = hashlib.blake2b(repr(fingerprints).encode(), digest_size=16).hexdigest()
+        return {
+            "group": digest,
+            **({"prints": fingerprints, "names": self.hook.state.names()} if whole else {}),
+        }
 
     def on_compare(
         self, files: list[IO[bytes]], number: int, hold: bool, at_version: bool = False

@@ -43,7 +43,7 @@ class RegionPatches(Protocol):
 
     def region(self, kind: str) -> AbstractContextManager[None]: ...
 
-    def as_region(self, kind: str, plain: Callable[..., Any]) -> Any: ...
+    def as_region(self, kind: str, original: Callable[..., Any]) -> Any: ...
 
 
 class DeepSpeedPatches:
@@ -59,44 +59,44 @@ class DeepSpeedPatches:
         if self._is_installed or "deepspeed.runtime.engine" not in sys.modules:
             return
         self._is_installed = True
-        engine = sys.modules["deepspeed.runtime.engine"].DeepSpeedEngine
+        engine_class = sys.modules["deepspeed.runtime.engine"].DeepSpeedEngine
         # A pipeline, or a script that calls the model itself, is seen nowhere else.
-        name = "_take_model_step" if hasattr(engine, "_take_model_step") else "step"
-        setattr(engine, name, self._as_checked(getattr(engine, name)))
+        name = "_take_model_step" if hasattr(engine_class, "_take_model_step") else "step"
+        setattr(engine_class, name, self._as_checked(getattr(engine_class, name)))
         if deepspeed_version() != DEEPSPEED_VERSION:
             return
-        optimizer = sys.modules["deepspeed.runtime.zero.stage_1_and_2"].DeepSpeedZeroOptimizer
-        fragment = sys.modules["deepspeed.utils.tensor_fragment"].tensor_fragment
-        engine.backward = self._as_backward(engine.backward)
-        optimizer.step = self._as_step(optimizer.step)
-        fragment.get_lp_grad_fragment = self._as_gradient_reader(fragment.get_lp_grad_fragment)
-        engine.cw_adapted = True
+        optimizer_class = sys.modules["deepspeed.runtime.zero.stage_1_and_2"].DeepSpeedZeroOptimizer
+        fragment_class = sys.modules["deepspeed.utils.tensor_fragment"].tensor_fragment
+        engine_class.backward = self._as_backward(engine_class.backward)
+        optimizer_class.step = self._as_step(optimizer_class.step)
+        fragment_class.get_lp_grad_fragment = self._as_gradient_reader(fragment_class.get_lp_grad_fragment)
+        engine_class.cw_adapted = True
 
     @property
-    def _follows(self) -> bool:
+    def _is_following(self) -> bool:
         return self._patches.in_glue and not self._hook.ban and torch.distributed.get_world_size() > 1
 
-    def _as_checked(self, plain: Callable[..., Any]) -> Any:
-        @functools.wraps(plain)
+    def _as_checked(self, original: Callable[..., Any]) -> Any:
+        @functools.wraps(original)
         def patched(engine: Any, *args: Any, **kwargs: Any) -> Any:
-            if self._follows:
+            if self._is_following:
                 with self._hook.log.guard:
                     why = why_engine_unsupported(engine, mirrored=bool(self._hook.mirror))
                     if why:
                         self._hook.log.forbid(why, at_line=False)
-            return plain(engine, *args, **kwargs)
+            return original(engine, *args, **kwargs)
 
         return patched
 
-    def _as_backward(self, plain: Callable[..., Any]) -> Any:
-        region = self._patches.as_region("backward", plain)
+    def _as_backward(self, original: Callable[..., Any]) -> Any:
+        region = self._patches.as_region("backward", original)
 
-        @functools.wraps(plain)
+        @functools.wraps(original)
         def patched(engine: Any, *args: Any, **kwargs: Any) -> Any:
-            if self._follows:  # the script may have called the model without the engine
+            if self._is_following:  # the script may have called the model without the engine
                 self._hook.meet(engine)
             result = region(engine, *args, **kwargs)
-            if self._follows:
+            if self._is_following:
                 with self._hook.log.guard:
                     for gradient in marks.tensors_in(getattr(engine.optimizer, "averaged_gradients", ())):
                         marks.mark(gradient, marks.TAINTED, "gradient")
@@ -104,87 +104,95 @@ class DeepSpeedPatches:
 
         return patched
 
-    def _as_gradient_reader(self, plain: Callable[..., Any]) -> Any:
-        @functools.wraps(plain)
+    def _as_gradient_reader(self, original: Callable[..., Any]) -> Any:
+        @functools.wraps(original)
         def patched(*args: Any, **kwargs: Any) -> Any:
-            if self._follows:  # a skipped backward pass leaves nothing there, not even hollow tensors
+            if self._is_following:  # a skipped backward pass leaves nothing there, not even hollow tensors
                 self._hook.log.cannot_skip("the script reads a gradient from DeepSpeed's partitions")
-            return plain(*args, **kwargs)
+            return original(*args, **kwargs)
 
         return patched
 
-    def _as_step(self, plain: Callable[..., Any]) -> Any:
-        @functools.wraps(plain)
-        def patched(zero: Any, *args: Any, **kwargs: Any) -> None:
-            update = functools.partial(plain, zero, *args, **kwargs)
-            if self._follows:
-                self._step(zero, update)
+    def _as_step(self, original: Callable[..., Any]) -> Any:
+        @functools.wraps(original)
+        def patched(zero_optimizer: Any, *args: Any, **kwargs: Any) -> None:
+            update = functools.partial(original, zero_optimizer, *args, **kwargs)
+            if self._is_following:
+                self._step(zero_optimizer, update)
             else:
                 update()
 
         return patched
 
-    def _step(self, zero: Any, update: Callable[[], Any]) -> None:
+    def _step(self, zero_optimizer: Any, update: Callable[[], Any]) -> None:
         hook = self._hook
         log = hook.log
 
         def update_and_report() -> list[dict[str, Any]]:
             update()
-            return list(map(_scalars, _journaled(zero)))
+            return list(map(_scalars, _journaled(zero_optimizer)))
 
-        hook.meet_optimizer(zero.optimizer)
+        hook.meet_optimizer(zero_optimizer.optimizer)
         with self._patches.region(STEP):
             with hook.update:  # a rescue that has found the weights usable keeps this lock
                 log.unusable = "DeepSpeed updates the weights together with the other ranks"
             hook.state.await_copy()
             if self._patches.journals:
                 scalars = hook.regions.run(SHARDED_UPDATE, update_and_report, ())
-                for owner, values in zip(_journaled(zero), scalars) if log.skipping else ():
+                for owner, values in zip(_journaled(zero_optimizer), scalars) if log.skipping else ():
                     vars(owner).update(values)
             else:
                 update()
             if not log.skipping and log.step >= UNWATCHED_STEPS - 1:
                 with log.guard:
-                    self._check_other_state(zero)
-            with hook.stepping(zero.optimizer, lambda: None):
+                    self._check_other_state(zero_optimizer)
+            with hook.stepping(zero_optimizer.optimizer, lambda: None):
                 pass
 
-    def _check_other_state(self, zero: Any) -> None:
+    def _check_other_state(self, zero_optimizer: Any) -> None:
         """Ban the job unless the optimizer's containers and parts end each step as they ended the others.
 
         A replay leaves them as they are. Options of DeepSpeed that have never run here may count in them.
         """
-        now = {}
-        for owner in _journaled(zero):
+        current_state = {}
+        for owner in _journaled(zero_optimizer):
             for name in vars(owner).keys() - {*_scalars(owner), *_JOURNALED_PARTS, _CLOCKS}:
-                leaves = _plain_leaves(vars(owner)[name], {id(zero)}, _MOST_DEPTH)
-                now[f"{type(owner).__name__}.{name}"] = list(leaves)
-        before = self._other_state.setdefault(id(zero), now)
-        if now != before:
-            name = min(one for one in {*now, *before} if now.get(one) != before.get(one))
+                leaves = _plain_leaves(vars(owner)[name], {id(zero_optimizer)}, _MOST_DEPTH)
+                current_state[f"{type(owner).__name__}.{name}"] = list(leaves)
+        first_state = self._other_state.setdefault(id(zero_optimizer), current_state)
+        if current_state != first_state:
+            name = min(
+                key
+                for key in {*current_state, *first_state}
+                if current_state.get(key) != first_state.get(key)
+            )
             self._hook.log.forbid(f"{name} changes from step to step, and is not mirrored", at_line=False)
 
 
-def _journaled(zero: Any) -> list[Any]:
+def _journaled(zero_optimizer: Any) -> list[Any]:
     """Return the objects whose scalars a replay sets after each update."""
-    return [zero, *(getattr(zero, name) for name in _JOURNALED_PARTS)]
+    return [zero_optimizer, *(getattr(zero_optimizer, name) for name in _JOURNALED_PARTS)]
 
 
 def _scalars(owner: Any) -> dict[str, Any]:
-    return {name: one for name, one in vars(owner).items() if type(one) in SCALARS or name == _NORM}
+    return {
+        name: attribute
+        for name, attribute in vars(owner).items()
+        if type(attribute) in SCALARS or name == _NORM
+    }
 
 
-def _plain_leaves(value: Any, seen: set[int], depth: int) -> Iterator[str]:
+def _plain_leaves(value: Any, visited_ids: set[int], depth: int) -> Iterator[str]:
     """Yield the scalars in containers and in DeepSpeed's own objects, and the class of anything else."""
     if type(value) in SCALARS:
         yield repr(value)
         return
     yield type(value).__name__
-    if not depth or id(value) in seen or isinstance(value, (torch.nn.Module, torch.optim.Optimizer)):
+    if not depth or id(value) in visited_ids or isinstance(value, (torch.nn.Module, torch.optim.Optimizer)):
         return
-    seen.add(id(value))
+    visited_ids.add(id(value))
     if type(value).__module__.startswith("deepspeed.") and not isinstance(value, (dict, list)):
         value = getattr(value, "__dict__", ())
     if isinstance(value, (dict, list, tuple, set)):
         for item in value.values() if isinstance(value, dict) else value:
-            yield from _plain_leaves(item, seen, depth - 1)
+            yield from _plain_leaves(item, visited_ids, depth - 1)

@@ -33,14 +33,16 @@ _DEEPSPEED_OPTIONS = {
 """The engine's methods that tell of options with state which a replay would lack."""
 
 
-def _classes(value: Any) -> dict[str, type]:
-    return {kind.__name__: kind for kind in type(value).__mro__}
+def _classes(instance: Any) -> dict[str, type]:
+    return {base.__name__: base for base in type(instance).__mro__}
 
 
 def why_unsupported(state: TrainingState, *, mirrored: bool) -> str:
     """Return why no death of this job could be survived, or ""."""
     world = torch.distributed.get_world_size()
-    if not mirrored and any("ZeroRedundancyOptimizer" in _classes(one) for one in state.optimizers):
+    if not mirrored and any(
+        "ZeroRedundancyOptimizer" in _classes(optimizer) for optimizer in state.optimizers
+    ):
         return f"ZeroRedundancyOptimizer shards the optimizer's state over all ranks, {_NO_REPLICA}"
     for module in state.modules:
         if "FullyShardedDataParallel" in _classes(module):
@@ -80,15 +82,17 @@ def why_engine_unsupported(engine: Any, *, mirrored: bool) -> str:
             f"DeepSpeed {deepspeed_version()} may keep state where the hook can't rescue it; "
             f"install deepspeed=={DEEPSPEED_VERSION}, whose ZeRO stages 1 and 2 work with `--mirror`"
         )
-    kind = type(engine)
-    optimizer = type(engine.optimizer).__name__
+    engine_class = type(engine)
+    optimizer_name = type(engine.optimizer).__name__
     causes = [
-        name for asks, name in _DEEPSPEED_OPTIONS.items() if hasattr(kind, asks) and getattr(engine, asks)()
+        option
+        for method, option in _DEEPSPEED_OPTIONS.items()
+        if hasattr(engine_class, method) and getattr(engine, method)()
     ]
-    if kind.__name__ != "DeepSpeedEngine" or not hasattr(kind, "cw_adapted"):
-        causes.append(kind.__name__)
-    if optimizer != "DeepSpeedZeroOptimizer":
-        causes.append(optimizer if engine.zero_optimization() else "ZeRO stage 0")
+    if engine_class.__name__ != "DeepSpeedEngine" or not hasattr(engine_class, "cw_adapted"):
+        causes.append(engine_class.__name__)
+    if optimizer_name != "DeepSpeedZeroOptimizer":
+        causes.append(optimizer_name if engine.zero_optimization() else "ZeRO stage 0")
     if causes:
         return (
             f"DeepSpeed with {causes[0]} keeps state where the hook can't rescue it; "
@@ -129,13 +133,13 @@ def adapt(module: Any, repeated: Callable[[Any, str, Any, Any], AbstractContextM
     base: Any = _classes(module).get("LightningModule")
     if base is None or hasattr(base.log, "cw_adapted"):
         return
-    plain = base.log
+    original = base.log
 
-    @functools.wraps(plain)
+    @functools.wraps(original)
     def log(self: Any, *args: Any, **kwargs: Any) -> Any:
         copies = tree_map_only(torch.Tensor, lambda one: one.detach().clone(), (args, kwargs))
         with repeated(self, "log", *copies):
-            return plain(self, *args, **kwargs)
+            return original(self, *args, **kwargs)
 
     vars(log)["cw_adapted"] = True
     base.log = log

@@ -60,9 +60,12 @@ class _OperatorCall:
 
     def written(self) -> list[Any]:
         args = self.args
-        places = _traits(self.operator)[2]
+        written_arguments = _traits(self.operator)[2]
         return marks.tensors_in(
-            [args[at] if at < len(args) else self.keywords.get(name) for at, name in places]
+            [
+                args[position] if position < len(args) else self.keywords.get(name)
+                for position, name in written_arguments
+            ]
         )
 
 
@@ -75,14 +78,17 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         super().__init__()
         self._log = log
         self._state = state
-        self._late = late
+        self._late_reads = late
         self._kept = kept
         self.collectives = collectives.SkippedCollectives(log)
         self.exported = ExportedValues(log, late)
         self.files = SavedFiles(log, late)
 
     def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if any(hasattr(kind, "to_local") or hasattr(kind, "trigger_wait") for kind in types):
+        if any(
+            hasattr(tensor_class, "to_local") or hasattr(tensor_class, "trigger_wait")
+            for tensor_class in types
+        ):
             return NotImplemented  # a DTensor, or a collective's result, comes back as plain tensors
         call = _OperatorCall(operator, args, kwargs or {})
         if self._log.ban:
@@ -116,23 +122,23 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         self._state.note_leaves(inputs)
         name, kind, _ = _traits(operator)
         # What has the shape of a weight is mostly on its way into that weight, and stays followed.
-        if _reads_only_shape(name) and not _of_weights(inputs[:1]):
+        if _reads_only_shape(name) and not _derives_from_weights(inputs[:1]):
             inputs = inputs[1:]
         all_send = kind == "collective" and self.collectives.count(operator, call.args, call.keywords)
-        worst = max(map(marks.level_of, inputs), default=marks.CLEAN)
-        if worst == marks.CLEAN:
+        highest_level = max(map(marks.level_of, inputs), default=marks.CLEAN)
+        if highest_level == marks.CLEAN:
             return call()
         if self.files.saver and kind in ("", "view") and not _writes_tainted(kind, call):
             self.files.note_read(inputs)
             return call()
         if kind == "view":
-            return self._viewed(name, call, inputs, worst)
+            return self._follow_view(name, call, inputs, highest_level)
         written = call.written()
-        if any(hasattr(marks.storage_of(one), "cw_lent") for one in written):
+        if any(hasattr(marks.storage_of(tensor), "cw_lent") for tensor in written):
             log.cannot_skip(f"{name} writes a tensor that shares its memory with a NumPy array")
         changes_state = bool(kind) and "state" in map(marks.role_of, written)
         if kind == "opaque" or changes_state or self.files.saver or not all(map(marks.is_plain, inputs)):
-            self.note_read(worst, name)
+            self.note_read(highest_level, name)
             if "state" in map(marks.role_of, written):
                 log.unusable = log.stop
             result = call()
@@ -140,80 +146,86 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
                 results.taint(tensor, log.step)
             return result
         if kind:
-            return self._of_kind(kind, all_send, call, inputs, written)
-        return self._computed(name, call, inputs, written)
+            return self._follow_random_or_collective(kind, all_send, call, inputs, written)
+        return self._follow_pure(name, call, inputs, written)
 
-    def _viewed(self, name: str, call: _OperatorCall, inputs: list[Any], level: int) -> Any:
+    def _follow_view(self, name: str, call: _OperatorCall, inputs: list[Any], level: int) -> Any:
         """Follow an operator that mostly returns a view. Where it has copied, the copy is tainted too."""
         view = call()
-        for copy in (one for one in marks.tensors_in(view) if marks.level_of(one) == marks.CLEAN):
-            self._late.note(inputs, name)
+        for copy in (tensor for tensor in marks.tensors_in(view) if marks.level_of(tensor) == marks.CLEAN):
+            self._late_reads.note(inputs, name)
             results.taint(copy, self._log.step)
-            marks.storage_of(copy).cw_of_weights = _of_weights(inputs)
+            marks.storage_of(copy).cw_of_weights = _derives_from_weights(inputs)
             marks.mark(copy, marks.HOLLOW if self._log.skipping else level)
         return view
 
-    def _computed(self, name: str, call: _OperatorCall, inputs: list[Any], written: list[Any]) -> Any:
+    def _follow_pure(self, name: str, call: _OperatorCall, inputs: list[Any], written: list[Any]) -> Any:
         """Follow an operator whose results depend on its inputs alone."""
-        state = [one for one in written if self._is_state(one, inputs, name)]
-        if not state:
+        state_tensors = [tensor for tensor in written if self._is_state(tensor, inputs, name)]
+        if not state_tensors:
             return self._journaled(name, call, inputs, written)
         self._state.await_copy()
-        devices.wait_for_streams(state)
+        devices.wait_for_streams(state_tensors)
         with self._state.lock:
-            keys = [id(marks.storage_of(one)) for one in state]
-            self._state.note_writes(state)
-            if self._state.ahead.keys().isdisjoint(keys):
+            storage_ids = [id(marks.storage_of(tensor)) for tensor in state_tensors]
+            self._state.note_writes(state_tensors)
+            if self._state.ahead.keys().isdisjoint(storage_ids):
                 result = self._journaled(name, call, inputs, written)
-                self._state.written = devices.mark_streams(state)
+                self._state.written = devices.mark_streams(state_tensors)
                 return result
             return self._leave_out(name, call, written, bool(call.operator._schema.returns))
 
-    def _of_kind(
+    def _follow_random_or_collective(
         self, kind: str, all_send: bool, call: _OperatorCall, inputs: list[Any], written: list[Any]
     ) -> Any:
         """Follow a random operator or a collective. Their results are not the same on all replicas."""
         log = self._log
         name = _traits(call.operator)[0]
-        if any(is_running_value(one, log.step) for one in written):
+        if any(is_running_value(tensor, log.step) for tensor in written):
             log.cannot_skip(f"{name} keeps a large running value of gradients or activations")
         if kind == "random":
-            result = self._drawn(name, call, inputs, written)
+            result = self._follow_random(name, call, inputs, written)
         elif all_send:
-            result = self._exchanged(name, call, inputs, written)
+            result = self._follow_collective(name, call, inputs, written)
         else:
-            self.exported.supply([one for one in inputs if marks.level_of(one)], name)
+            self.exported.supply([tensor for tensor in inputs if marks.level_of(tensor)], name)
             result = call()
         for tensor in marks.tensors_in([result, written]):
             marks.storage_of(tensor).cw_of_weights = False
         return result
 
-    def _drawn(self, name: str, call: _OperatorCall, inputs: list[Any], written: list[Any]) -> Any:
+    def _follow_random(self, name: str, call: _OperatorCall, inputs: list[Any], written: list[Any]) -> Any:
         """Journal a random operator, and the generators as it leaves them."""
         log = self._log
-        before = results.random_states()
-        own = [one for one in (*call.args, *call.keywords.values()) if isinstance(one, torch.Generator)]
-        hollow = marks.HOLLOW in map(marks.level_of, inputs)
+        states_before = results.random_states()
+        generators = [
+            argument
+            for argument in (*call.args, *call.keywords.values())
+            if isinstance(argument, torch.Generator)
+        ]
+        has_hollow_input = marks.HOLLOW in map(marks.level_of, inputs)
         result = self._journaled(name, call, inputs, written)
         key = name, "generators"
         note = log.expect(key, name)
-        if note is not None and (log.skipping or hollow):
+        if note is not None and (log.skipping or has_hollow_input):
             results.set_random_states(note[0])
-            for generator, state in zip(own, note[1]):
+            for generator, state in zip(generators, note[1]):
                 generator.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
         else:
             note = (
-                results.changed_random_states(before),
-                [bytes(marks.bytes_of(one.get_state())) for one in own],
+                results.changed_random_states(states_before),
+                [bytes(marks.bytes_of(generator.get_state())) for generator in generators],
             )
         log.notes.append((key, note))
         return result
 
-    def _exchanged(self, name: str, call: _OperatorCall, inputs: list[Any], written: list[Any]) -> Any:
+    def _follow_collective(
+        self, name: str, call: _OperatorCall, inputs: list[Any], written: list[Any]
+    ) -> Any:
         """Journal a collective that all ranks skip. It may still be running, so no value is read."""
         log = self._log
         returns_work = call.operator.namespace == "c10d"
-        self._late.note(inputs, name, written)
+        self._late_reads.note(inputs, name, written)
         note = log.expect(name, name)
         self.collectives.note_skippable(call.operator, call.args, call.keywords)
         if log.skipping:
@@ -256,25 +268,28 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         storage = marks.storage_of(tensor)
         role = marks.role_of(tensor)
         if is_running_value(tensor, log.step):
-            if not _only_weights(inputs):
+            if not _is_same_on_replicas(inputs):
                 log.cannot_skip(f"{name} keeps a large running value of gradients or activations")
                 return False
             log.cannot_skip(f"{name} begins a moving average of the weights")
             self._state.add_average(storage)
         elif role != "state":
             return False
-        elif not _only_weights(inputs):  # so a donor's write may differ from this rank's
+        elif not _is_same_on_replicas(inputs):  # so a donor's write may differ from this rank's
             log.cannot_skip(f"{name} changes the weights outside the optimizer's step")
             log.unusable = log.stop
         return True
 
-    def _write_only(self, others: list[int], name: str, call: Any, written: list[Any]) -> None:
-        """Make a call for those of its tensors alone that are at the positions `others`."""
+    def _write_only(self, other_positions: list[int], name: str, call: Any, written: list[Any]) -> None:
+        """Make a call for those of its tensors alone that are at the positions `other_positions`."""
         log = self._log
         # One call for all averages: the small ones are not rescued, so it must still write those.
         if "_foreach_" not in name or len(call.args[0]) != len(written):
             log.refuse(f"{name} writes both rescued tensors and other tensors in one call")
-        args = [[one[at] for at in others] if isinstance(one, list) else one for one in call.args]
+        args = [
+            [argument[index] for index in other_positions] if isinstance(argument, list) else argument
+            for argument in call.args
+        ]
         if marks.HOLLOW in map(marks.level_of, marks.tensors_in(args)):
             log.refuse(f"{name} reads a tensor that was not computed, because its step was skipped")
         call.operator(*args, **call.keywords)
@@ -284,38 +299,46 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         log = self._log
         state = self._state
         log.expect(name, name)
-        keys = {id(marks.storage_of(one)): one for one in written if marks.role_of(one) == "state"}
-        if (len(written) > 1 and returns) or any(state.writes[key] > state.ahead.get(key, 0) for key in keys):
+        state_by_storage = {
+            id(marks.storage_of(tensor)): tensor for tensor in written if marks.role_of(tensor) == "state"
+        }
+        if (len(written) > 1 and returns) or any(
+            state.writes[key] > state.ahead.get(key, 0) for key in state_by_storage
+        ):
             log.refuse(f"{name} writes tensors that were rescued at different points of the step")
-        others = [at for at, one in enumerate(written) if marks.role_of(one) != "state"]
-        if others:
-            self._write_only(others, name, call, written)
+        other_positions = [index for index, tensor in enumerate(written) if marks.role_of(tensor) != "state"]
+        if other_positions:
+            self._write_only(other_positions, name, call, written)
         result = written[0] if returns else None
-        ahead = [one for key, one in keys.items() if state.writes[key] < state.ahead[key]]
+        still_ahead = [
+            tensor for key, tensor in state_by_storage.items() if state.writes[key] < state.ahead[key]
+        ]
         log.notes.append((name, self._describe(result, written)))
-        for key in keys:
+        for key in state_by_storage:
             if state.writes[key] == state.ahead[key]:
                 del state.ahead[key]
-        for tensor in ahead:
+        for tensor in still_ahead:
             marks.mark(tensor, marks.HOLLOW)
         return result
 
     def _journaled(self, name: str, call: Any, inputs: list[Any], written: list[Any]) -> Any:
         log = self._log
-        clears = "zero_." in name and all(one.nbytes == marks.storage_of(one).nbytes() for one in written)
+        clears = "zero_." in name and all(
+            tensor.nbytes == marks.storage_of(tensor).nbytes() for tensor in written
+        )
         if not clears:
-            self._late.note(inputs, name, written)
+            self._late_reads.note(inputs, name, written)
         note = log.expect(name, name)
-        of_weights = _of_weights(inputs)
-        hollow = not clears and marks.HOLLOW in map(marks.level_of, inputs)
-        if note is not None and (log.skipping or hollow):
+        of_weights = _derives_from_weights(inputs)
+        has_hollow_input = not clears and marks.HOLLOW in map(marks.level_of, inputs)
+        if note is not None and (log.skipping or has_hollow_input):
             if not log.skipping and "state" in map(marks.role_of, written):
                 log.refuse(f"{name} reads a tensor that was not computed, because its step was skipped")
             log.notes.append((name, note))
             with log.guard:
                 result = _rebuild(note, written, log.step, len(log.notes) - 1)
-        elif hollow:
-            result = self._without_values(name, call, written, of_weights)
+        elif has_hollow_input:
+            result = self._run_on_hollow(name, call, written, of_weights)
         else:
             result = call()
             with log.guard:
@@ -330,35 +353,38 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
                 storage.cw_cleared = log.step
         return result
 
-    def _without_values(self, name: str, call: Any, written: list[Any], of_weights: bool) -> Any:
+    def _run_on_hollow(self, name: str, call: Any, written: list[Any], of_weights: bool) -> Any:
         """Run an operator on the way to a write that will be left out. Its results are hollow."""
         log = self._log
         is_random = _traits(call.operator)[1] == "random"
         if is_random or not (of_weights and self._state.ahead) or any(map(marks.role_of, written)):
             log.refuse(f"{name} reads a tensor that was not computed, because its step was skipped")
-        made = marks.tensors_in([result := call(), written])
-        if not made:
+        outputs = marks.tensors_in([result := call(), written])
+        if not outputs:
             log.refuse(f"{name} reads a tensor that was not computed, because its step was skipped")
-        for tensor in made:
+        for tensor in outputs:
             marks.mark(tensor, marks.TAINTED)
         log.notes.append((name, self._describe(result, written)))
-        for tensor in made:
+        for tensor in outputs:
             marks.mark(tensor, marks.HOLLOW)
         return result
 
     def _describe(self, result: Any, written: list[Any]) -> Any:
-        leaves, form = ([result], None) if torch.is_tensor(result) else tree_flatten(result)
-        made = list({id(one): one for one in (*written, *marks.tensors_in(leaves))}.values())
-        if not all(map(marks.is_plain, made)):
+        leaves, tree_spec = ([result], None) if torch.is_tensor(result) else tree_flatten(result)
+        outputs = list({id(tensor): tensor for tensor in (*written, *marks.tensors_in(leaves))}.values())
+        if not all(map(marks.is_plain, outputs)):
             self._log.cannot_skip("a sparse or quantized tensor is made of weights, gradients or activations")
-            for tensor in made:
+            for tensor in outputs:
                 marks.mark(tensor, marks.TAINTED)
             return [], None
-        places = {id(one): at for at, one in enumerate(made)}
-        slots = [_Slot(places[id(one)]) if torch.is_tensor(one) else one for one in leaves]
+        positions = {id(tensor): index for index, tensor in enumerate(outputs)}
+        slots = [_Slot(positions[id(leaf)]) if torch.is_tensor(leaf) else leaf for leaf in leaves]
         log = self._log
-        entries = [results.describe(one, log.step, (len(log.notes), at)) for at, one in enumerate(made)]
-        return entries, slots[0] if form is None else tree_unflatten(slots, form)
+        entries = [
+            results.describe(tensor, log.step, (len(log.notes), index))
+            for index, tensor in enumerate(outputs)
+        ]
+        return entries, slots[0] if tree_spec is None else tree_unflatten(slots, tree_spec)
 
 
 @functools.cache
@@ -367,7 +393,11 @@ def _traits(operator: Any) -> tuple[str, str, list[tuple[int, str]]]:
     if not isinstance(operator, torch._ops.OpOverload):
         return str(operator), "opaque", []
     arguments = enumerate(operator._schema.arguments)
-    writes = [(at, one.name) for at, one in arguments if one.alias_info and one.alias_info.is_write]
+    writes = [
+        (index, argument.name)
+        for index, argument in arguments
+        if argument.alias_info and argument.alias_info.is_write
+    ]
     if operator.is_view or torch.Tag.inplace_view in operator.tags or "record_stream" in str(operator):
         return str(operator), "view", writes
     if operator.namespace == "c10d":  # their schemas don't say that they write their first argument
@@ -375,8 +405,8 @@ def _traits(operator: Any) -> tuple[str, str, list[tuple[int, str]]]:
     if collectives.is_collective(operator):
         return str(operator), "collective", writes
     if "c10d" in operator.namespace:
-        waits = operator._schema.name.endswith(("::wait_tensor", "::_wrap_tensor_autograd"))
-        return str(operator), "view" if waits else "opaque", writes
+        is_wait = operator._schema.name.endswith(("::wait_tensor", "::_wrap_tensor_autograd"))
+        return str(operator), "view" if is_wait else "opaque", writes
     return str(operator), "random" if torch.Tag.nondeterministic_seeded in operator.tags else "", writes
 
 
@@ -396,19 +426,20 @@ def _reads_only_shape(name: str) -> bool:
     return bool(_OF_SHAPE.match(name))
 
 
-def _of_weights(tensors: list[Any]) -> bool:
+def _derives_from_weights(tensors: list[Any]) -> bool:
     """Tell whether all tainted ones come from the weights, and not from gradients or activations."""
     return all(
-        marks.role_of(one) in ("state", "buffer") or getattr(marks.storage_of(one), "cw_of_weights", False)
-        for one in tensors
-        if marks.level_of(one)
+        marks.role_of(tensor) in ("state", "buffer")
+        or getattr(marks.storage_of(tensor), "cw_of_weights", False)
+        for tensor in tensors
+        if marks.level_of(tensor)
     )
 
 
-def _only_weights(tensors: list[Any]) -> bool:
+def _is_same_on_replicas(tensors: list[Any]) -> bool:
     """Tell whether a write of these is the same on all replicas. A large clean one may be the rank's own."""
-    return _of_weights(tensors) and all(
-        marks.level_of(one) or one.numel() <= results.SMALL for one in tensors
+    return _derives_from_weights(tensors) and all(
+        marks.level_of(tensor) or tensor.numel() <= results.SMALL for tensor in tensors
     )
 
 
@@ -419,17 +450,21 @@ class _Slot:
         self.position = position
 
 
-def _rebuild(note: Any, written: list[Any], step: int, number: int) -> Any:
-    """:param number: the note's position in its step."""
+def _rebuild(note: Any, written: list[Any], step: int, note_index: int) -> Any:
+    """:param note_index: the note's position in its step."""
     entries = note[0]
-    (slots, form) = tree_flatten(note[1])
-    made = list({id(one): one for one in written}.values())
-    for at, (tensor, entry) in enumerate(zip(made, entries)):
+    (slots, tree_spec) = tree_flatten(note[1])
+    outputs = list({id(tensor): tensor for tensor in written}.values())
+    for index, (tensor, entry) in enumerate(zip(outputs, entries)):
         if entry.data is not None:
             marks.overwrite(tensor, entry.data)
         else:
             vars(marks.storage_of(marks.mark(tensor, marks.HOLLOW))).setdefault("cw_step", step)
-            results.note_place(tensor, step, (number, at))
-    new = range(len(made), len(entries))
-    made += [results.rebuild(entries[at], step, (number, at), with_graph=False) for at in new]
-    return tree_unflatten([made[one.position] if isinstance(one, _Slot) else one for one in slots], form)
+            results.note_place(tensor, step, (note_index, index))
+    new_indexes = range(len(outputs), len(entries))
+    outputs += [
+        results.rebuild(entries[index], step, (note_index, index), with_graph=False) for index in new_indexes
+    ]
+    return tree_unflatten(
+        [outputs[slot.position] if isinstance(slot, _Slot) else slot for slot in slots], tree_spec
+    )

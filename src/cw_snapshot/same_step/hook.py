@@ -88,9 +88,9 @@ class RankHook:
         """Finishes the step, while the rank is at the gate."""
         self.compiled: dict[Any, Any] = {}
         """The compiled functions that the glue has called. The models that they call are not seen."""
-        self._found: Found = {}
+        self._last_search: Found = {}
         self._next_search = UNWATCHED_STEPS - 1
-        self._late: Counter[str] = Counter()
+        self._late_counts: Counter[str] = Counter()
         self.step_hooks = StepHooks(self.log)
         self.schedules = PipelineSchedules()
         self._writes_between_updates = False
@@ -127,10 +127,10 @@ class RankHook:
                 frameworks.adapt(module, self.regions.repeated)
             if self.gate:
                 state.taint()
-            known = self.regions.watch.found
-            if known:
-                found = find_state([(type(model).__name__, model)], state.positions, known)
-                self.regions.watch = StateWatch(state.modules, {**known, **found})
+            watched_objects = self.regions.watch.found
+            if watched_objects:
+                new_objects = find_state([(type(model).__name__, model)], state.positions, watched_objects)
+                self.regions.watch = StateWatch(state.modules, {**watched_objects, **new_objects})
 
     def meet_optimizer(self, optimizer: Any) -> None:
         if self.ban or optimizer in self.state.optimizers:
@@ -138,10 +138,10 @@ class RankHook:
         self.state.optimizers.append(optimizer)
         self._count_late("optimizers")
 
-    def _count_late(self, what: str) -> None:
-        self._late[what] += self.log.step > UNWATCHED_STEPS
-        if self._late[what] > _MOST_LATE:
-            self.log.forbid(f"the script makes new {what} again and again")
+    def _count_late(self, category: str) -> None:
+        self._late_counts[category] += self.log.step > UNWATCHED_STEPS
+        if self._late_counts[category] > _MOST_LATE:
+            self.log.forbid(f"the script makes new {category} again and again")
 
     def check_length(self) -> None:
         if len(self.log.notes) > _MOST_NOTES:
@@ -152,7 +152,7 @@ class RankHook:
         """Pass the gate, and end the step. The body changes the weights as `update` does, unless skipping."""
         log = self.log
         state = self.state
-        voted = 0
+        agreed_number = 0
         record = self._record(optimizer)
         if not log.ban:
             with log.guard:
@@ -166,13 +166,13 @@ class RankHook:
 
         if not log.skipping:
             self.pending_update = finish
-            voted = self._pass_gate(record, optimizer)
-        held = None
+            agreed_number = self._pass_gate(record, optimizer)
+        holding_comparison = None
         with self.update:
             self.pending_update = None
             stop = ""
             if log.skipping or log.ban:
-                self._found = {}
+                self._last_search = {}
                 yield
             else:
                 with self._watched(optimizer):
@@ -185,10 +185,10 @@ class RankHook:
                 self._make_version(record.token)
             if self.replay and log.ban and not log.first_run:
                 self.replay.give_up(self)
-            elif self.replay and (voted or log.skipping):
+            elif self.replay and (agreed_number or log.skipping):
                 self.replay.advance(self)
-            elif self.comparison and voted:
-                held = self.comparison
+            elif self.comparison and agreed_number:
+                holding_comparison = self.comparison
                 self.report_comparison()
             log.next_step()
             self.kept.step = log.step
@@ -197,8 +197,8 @@ class RankHook:
                 self._note_counters()
         if log.ban and not self._is_off:
             self._turn_off()
-        if held:
-            held.stand_still()
+        if holding_comparison:
+            holding_comparison.stand_still()
 
     def _make_version(self, token: int) -> None:
         if self.mirror and self.gate and not (self.log.skipping or self.log.ban):
@@ -213,8 +213,8 @@ class RankHook:
             state.counters = log.expect(_COUNTERS, STEP)
             assign_counters(state.optimizers, state.counters)
         if state.counters:
-            first = log.expect(_COUNTERS, STEP)
-            if first and repr(first) != repr(state.counters):
+            first_run_counters = log.expect(_COUNTERS, STEP)
+            if first_run_counters and repr(first_run_counters) != repr(state.counters):
                 log.refuse(f"{_COUNTERS} have other values than in the first run")
             log.notes.append((_COUNTERS, state.counters))
 
@@ -228,7 +228,7 @@ class RankHook:
     def _pass_gate(self, record: StepRecord, optimizer: Any) -> int:
         """Return the number of the plan or the comparison that all ranks have, or 0."""
         log = self.log
-        voted = 0
+        agreed_number = 0
         with log.guard:
             self.gate = gate = self.gate or StepGate()
             if log.ban:
@@ -249,10 +249,10 @@ class RankHook:
             ):
                 request = None
             self.state.await_copy()
-            voted = gate.pass_through(log.step, record, request.number if request else 0, position)
+            agreed_number = gate.pass_through(log.step, record, request.number if request else 0, position)
             if gate.off and not log.ban:
                 log.forbid(gate.off, at_line=False)
-        return voted
+        return agreed_number
 
     def _may_be_target(self, record: StepRecord, optimizer: int) -> bool:
         """Return whether a replay could go on from the state after this step, so that a version is of use."""
@@ -268,10 +268,12 @@ class RankHook:
         if changed_schedule:
             log.cannot_skip(changed_schedule)
         stops = [(log.step, log.stop)] if log.stop else []
-        steps = (one.cw_step for one in list(results.large_results) if not hasattr(one, "cw_role"))
-        kept = max((step for step in steps if step < log.step - 1), default=0)
-        if kept:
-            stops.append((kept, "the script keeps a large result of that step"))
+        result_steps = (
+            storage.cw_step for storage in list(results.large_results) if not hasattr(storage, "cw_role")
+        )
+        kept_result_step = max((step for step in result_steps if step < log.step - 1), default=0)
+        if kept_result_step:
+            stops.append((kept_result_step, "the script keeps a large result of that step"))
         # A stop, so that a replay computes this step and makes the same choice.
         if self.late.turns_to_whole_results(any(step >= log.step - 2 for step, _ in stops)):
             stops.insert(0, (log.step, "the hook starts to record large results in full at this step"))
@@ -288,7 +290,9 @@ class RankHook:
                 if log.skipping:
                     return StepRecord([], [], b"", [])
                 if log.first_run:
-                    gradients = [one.grad for group in optimizer.param_groups for one in group["params"]]
+                    gradients = [
+                        parameter.grad for group in optimizer.param_groups for parameter in group["params"]
+                    ]
                     self.regions.require_computed(STEP, marks.tensors_in(gradients))
                 if state.replaced():
                     log.cannot_skip("the script replaces the `.data` of a parameter")
@@ -297,15 +301,17 @@ class RankHook:
                 stops = self._stops()
                 # In the first step only the optimizer knows the parameters.
                 devices.wait_for_streams(state.parameters or optimizer.param_groups[0]["params"])
-                if self.kept.search_due or (log.step >= self._next_search and not self._found):
+                if self.kept.search_due or (log.step >= self._next_search and not self._last_search):
                     self.kept.search(state.own_tensors(), self.schedules.scratch_tensors())
                 unexplained = self.kept.unexplained()
                 if unexplained and not log.stop:
                     stops.insert(0, (log.step, unexplained))
                 spread = self.gate is not None and not self.gate.has_older_hooks
-                prints = state.fingerprints(log.step, of_all=log.step <= UNWATCHED_STEPS, spread=spread)
+                fingerprints = state.fingerprints(log.step, of_all=log.step <= UNWATCHED_STEPS, spread=spread)
                 notes = pickle.dumps(log.notes) + log.determinism.nonce
-                return StepRecord(stops, prints, notes, state.buffer_values(), self.late.values_for_record())
+                return StepRecord(
+                    stops, fingerprints, notes, state.buffer_values(), self.late.values_for_record()
+                )
         return StepRecord([(log.step, log.ban)], [], b"", [])
 
     @contextmanager
@@ -315,9 +321,9 @@ class RankHook:
         with log.guard:
             users_code = not frameworks.is_plain_optimizer(optimizer)
             before = self.regions.watch.read(users_code=users_code)
-            generators = results.random_states() if users_code else None
+            random_states = results.random_states() if users_code else None
             log.stop = ""
-            buffers = self.state.buffer_versions() if users_code else None
+            buffer_versions = self.state.buffer_versions() if users_code else None
             if users_code:
                 self.kept.begin_region(optimizer=True)
         try:
@@ -331,13 +337,15 @@ class RankHook:
             with log.guard:
                 with self.state.groups_before.restored():
                     assigned = self.regions.changes_since(STEP, before)
-                if buffers and buffers != self.state.buffer_versions():  # the record has the earlier values
+                if (
+                    buffer_versions and buffer_versions != self.state.buffer_versions()
+                ):  # the record has the earlier values
                     log.cannot_skip(f"{STEP} changes a model's buffers")
                 if log.stop and self.step_hooks.move_post_hooks(optimizer):
                     log.stop = ""
-                for at, name in assigned:
-                    log.forbid(f"{STEP} changes {type(self.state.modules[at]).__name__}.{name}")
-                if generators and results.changed_random_states(generators):
+                for position, name in assigned:
+                    log.forbid(f"{STEP} changes {type(self.state.modules[position]).__name__}.{name}")
+                if random_states and results.changed_random_states(random_states):
                     log.forbid("the optimizer draws random numbers")
                 if log.stop:
                     log.forbid(log.stop, at_line=False)
@@ -352,21 +360,21 @@ class RankHook:
         log.ban = log.ban or self.kept.ban()
         if log.step < self._next_search:
             return stop
-        roots = [(type(one).__name__, one) for one in (*state.modules, *state.optimizers)]
-        roots += [("a compiled function", one) for one in self.compiled.values()]
-        rescued = {id(one.state): ("", None) for one in state.optimizers}
-        earlier = self._found
-        self._found = find_state(roots + users_globals(), state.positions, rescued)
-        if earlier:
+        roots = [(type(root).__name__, root) for root in (*state.modules, *state.optimizers)]
+        roots += [("a compiled function", function) for function in self.compiled.values()]
+        rescued = {id(optimizer.state): ("", None) for optimizer in state.optimizers}
+        previous_search = self._last_search
+        self._last_search = find_state(roots + users_globals(), state.positions, rescued)
+        if previous_search:
             # Only what two searches in a row find is held: the rest would keep activations alive.
-            lasting = {key: one for key, one in self._found.items() if key in earlier}
+            lasting = {key: entry for key, entry in self._last_search.items() if key in previous_search}
             for _, one in lasting.values() if self.compiled else ():
                 if isinstance(one, torch.nn.Module) and id(one) not in state.positions:
                     stop = f"a new {type(one).__name__} is found"
                     state.add_model(one)
                     state.taint()
             self.regions.watch = StateWatch(state.modules, {**lasting, **rescued})
-            self._found = {}
+            self._last_search = {}
             self._next_search = log.step + _SEARCH_EVERY - 1
         return stop if log.step > UNWATCHED_STEPS else ""
 
@@ -382,5 +390,5 @@ class RankHook:
         self.kept.let_go()
         self.state.let_go()
         self.regions.watch = StateWatch()
-        self._found = {}
+        self._last_search = {}
         self.compiled = {}

@@ -41,7 +41,7 @@ class StepRecord(NamedTuple):
 
     @property
     def size(self) -> int:
-        values = (*self.buffers, *(data for _, data in self.large_results.values()))
+        values = (*self.buffers, *(contents for _, contents in self.large_results.values()))
         return len(self.notes) + sum(map(len, values)) + 8 * len(self.fingerprints)
 
 
@@ -57,14 +57,18 @@ class StepJournal:
         self.bytes = 0
         self.versions: deque[int] = deque(maxlen=_VERSIONS)
         """The newest steps after which the mirror has made a version."""
-        self._whole: set[int] = set()
+        self._whole_steps: set[int] = set()
         """The steps whose records have all that a plan's target needs."""
 
     def add(self, step: int, record: StepRecord) -> None:
         self.records[step] = record
         self.bytes += record.size
-        self._whole = self._whole | {step}  # a new set, since a rescue reads it from another thread
-        self._shorten({one for one in self._whole if one < step - _REPORTED_STEPS}.difference(self.versions))
+        self._whole_steps = self._whole_steps | {
+            step
+        }  # a new set, since a rescue reads it from another thread
+        self._shorten(
+            {one for one in self._whole_steps if one < step - _REPORTED_STEPS}.difference(self.versions)
+        )
         self.stops.extend(stop for stop in sorted(record.stops) if not self.stops or stop > self.stops[-1])
         while len(self.records) > _REPORTED_STEPS:
             oldest = next(iter(self.records))
@@ -74,11 +78,11 @@ class StepJournal:
 
     def _shorten(self, steps: set[int]) -> None:
         """Drop the buffers and large results of these steps. They can be most of a record."""
-        self._whole = self._whole - steps
+        self._whole_steps = self._whole_steps - steps
         for step in filter(self.records.__contains__, steps):
-            old = self.records[step]
-            self.records[step] = old._replace(buffers=[], large_results={})
-            self.bytes -= old.size - self.records[step].size
+            full_record = self.records[step]
+            self.records[step] = full_record._replace(buffers=[], large_results={})
+            self.bytes -= full_record.size - self.records[step].size
 
     @property
     def first_step(self) -> int:
@@ -87,7 +91,7 @@ class StepJournal:
     def summary(self) -> JournalSummary:
         records = sorted(self.records.copy().items())
         stops = [*self.stops, *((step - 1, "the journal begins after that step") for step, _ in records[:1])]
-        prints = [(step, list(record.fingerprints)) for step, record in records[-_REPORTED_STEPS:]]
-        whole = self._whole
-        tokens = [(step, record.token) for step, record in records if record.token and step in whole]
-        return {"rank": self.rank, "stops": stops, "fingerprints": prints, "tokens": tokens}
+        fingerprints = [(step, list(record.fingerprints)) for step, record in records[-_REPORTED_STEPS:]]
+        whole_steps = self._whole_steps
+        tokens = [(step, record.token) for step, record in records if record.token and step in whole_steps]
+        return {"rank": self.rank, "stops": stops, "fingerprints": fingerprints, "tokens": tokens}

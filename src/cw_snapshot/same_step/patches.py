@@ -50,15 +50,15 @@ class _Patches:
 
     def _set_mode(self, *, active: bool) -> None:
         """Put our dispatch mode beneath the script's own, or take it from there."""
-        others = []
-        for at in reversed(range(torch._C._len_torch_dispatch_stack())):
-            mode = torch._C._get_dispatch_stack_at(at)
+        script_modes = []
+        for index in reversed(range(torch._C._len_torch_dispatch_stack())):
+            mode = torch._C._get_dispatch_stack_at(index)
             if not hasattr(mode, "_mode_key"):  # torch's own, for tracing, are always beneath
                 torch._C._pop_torch_dispatch_stack(None)
-                others += [mode] * (mode is not self.hook.glue)
+                script_modes += [mode] * (mode is not self.hook.glue)
         if active:
             torch._C._push_on_torch_dispatch_stack(self.hook.glue)
-        for mode in reversed(others):
+        for mode in reversed(script_modes):
             torch._C._push_on_torch_dispatch_stack(mode)
 
     @contextmanager
@@ -83,14 +83,14 @@ class _Patches:
         self.forked = True
         self.journals = False
 
-    def _wraps(self, plain: Callable[..., Any]) -> Callable[[Any], Any]:
+    def _wraps(self, original: Callable[..., Any]) -> Callable[[Any], Any]:
         def wrap(patched: Any) -> Any:
             self._wrappers.add(patched.__code__)
-            return functools.wraps(plain)(patched)
+            return functools.wraps(original)(patched)
 
         return wrap
 
-    def _run(self, kind: str, plain: Callable[..., Any], args: Any, kwargs: Any, models: list[Any]) -> Any:
+    def _run(self, kind: str, original: Callable[..., Any], args: Any, kwargs: Any, models: list[Any]) -> Any:
         hook = self.hook
         with self.region(kind):
             if self.journals or _is_distributed():  # other processes' models would be kept alive for nothing
@@ -100,52 +100,54 @@ class _Patches:
                     self._deepspeed.install()
             hook.check_length()
             if hook.ban or not self.journals:
-                return plain(*args, **kwargs)
-            return hook.regions.run(kind, functools.partial(plain, *args, **kwargs), (args, kwargs))
+                return original(*args, **kwargs)
+            return hook.regions.run(kind, functools.partial(original, *args, **kwargs), (args, kwargs))
 
-    def as_region(self, kind: str, plain: Callable[..., Any]) -> Any:
-        @self._wraps(plain)
+    def as_region(self, kind: str, original: Callable[..., Any]) -> Any:
+        @self._wraps(original)
         def patched(*args: Any, **kwargs: Any) -> Any:
             if _is_traced() or not self.in_glue or self.hook.ban:
-                return plain(*args, **kwargs)
+                return original(*args, **kwargs)
             models = []
             if kind == COMPILED:
-                inner = vars(plain)["_torchdynamo_orig_callable"]
-                self.hook.compiled[getattr(inner, "__code__", type(inner))] = inner
-                models = [one for one in flatten((args, kwargs), []) if isinstance(one, torch.nn.Module)]
-            return self._run(kind, plain, args, kwargs, models)
+                uncompiled = vars(original)["_torchdynamo_orig_callable"]
+                self.hook.compiled[getattr(uncompiled, "__code__", type(uncompiled))] = uncompiled
+                models = [leaf for leaf in flatten((args, kwargs), []) if isinstance(leaf, torch.nn.Module)]
+            return self._run(kind, original, args, kwargs, models)
 
         return patched
 
-    def as_call(self, plain: Callable[..., Any]) -> Any:
-        @self._wraps(plain)
+    def as_call(self, original: Callable[..., Any]) -> Any:
+        @self._wraps(original)
         def patched(*args: Any, **kwargs: Any) -> Any:
             if _is_traced() or self.running or not self.in_glue or self.hook.ban:
-                return plain(*args, **kwargs)
+                return original(*args, **kwargs)
             model = args[0]
             if id(model) in self.hook.state.positions or next(model.parameters(), None) is not None:
-                return self._run(FORWARD, plain, args, kwargs, [model])
+                return self._run(FORWARD, original, args, kwargs, [model])
             if "_orig_mod" in model._modules:  # under a dispatch mode it would not be compiled
-                return self._run(FORWARD, plain, args, kwargs, [model])
-            if any(is_running_value(one, self.hook.log.step) for one in model._buffers.values()):
+                return self._run(FORWARD, original, args, kwargs, [model])
+            if any(is_running_value(buffer, self.hook.log.step) for buffer in model._buffers.values()):
                 # A loss with a memory of activations. As a model, it has its buffers in the journal.
-                return self._run(FORWARD, plain, args, kwargs, [model])
-            return plain(*args, **kwargs)
+                return self._run(FORWARD, original, args, kwargs, [model])
+            return original(*args, **kwargs)
 
         return patched
 
-    def as_compile(self, plain: Callable[..., Any]) -> Any:
-        @functools.wraps(plain)
+    def as_compile(self, original: Callable[..., Any]) -> Any:
+        @functools.wraps(original)
         def patched(*args: Any, **kwargs: Any) -> Any:
             if _is_traced():
-                return plain(*args, **kwargs)
+                return original(*args, **kwargs)
             self._hide_from_dynamo()
-            compiled = plain(*args, **kwargs)
-            given = args[0] if args else kwargs.get("model")
-            is_new_function = isinstance(compiled, types.FunctionType) and compiled is not given
+            compiled = original(*args, **kwargs)
+            uncompiled = args[0] if args else kwargs.get("model")
+            is_new_function = isinstance(compiled, types.FunctionType) and compiled is not uncompiled
             if isinstance(compiled, types.FunctionType) and hasattr(compiled, "_torchdynamo_orig_callable"):
                 return self.as_region(COMPILED, compiled)
-            if is_new_function and given is not None:  # as glue, under our mode, it would not be compiled
+            if (
+                is_new_function and uncompiled is not None
+            ):  # as glue, under our mode, it would not be compiled
                 self.hook.log.forbid("a function from `torch.compile` lacks `_torchdynamo_orig_callable`")
             return compiled
 
@@ -168,22 +170,22 @@ class _Patches:
         if getattr(call, "__code__", None) in self._wrappers:  # with `fullgraph`, that limit is an error
             torch.nn.Module.__call__ = call.__wrapped__
 
-    def as_step(self, plain: Callable[..., Any]) -> Any:
-        @self._wraps(plain)
+    def as_step(self, original: Callable[..., Any]) -> Any:
+        @self._wraps(original)
         def patched(optimizer: Any, *args: Any, **kwargs: Any) -> Any:
             if _is_traced():
                 self.hook.log.ban = f"{STEP} is compiled"
-                return plain(optimizer, *args, **kwargs)
+                return original(optimizer, *args, **kwargs)
             if self.in_glue and not self.hook.ban and _is_distributed():
-                step = functools.partial(self._step, plain, optimizer)
+                step = functools.partial(self._step, original, optimizer)
                 return self.hook.step_hooks.run(step, optimizer, args, kwargs)
-            return self._step(plain, optimizer, args, kwargs)
+            return self._step(original, optimizer, args, kwargs)
 
         return patched
 
-    def _step(self, plain: Callable[..., Any], optimizer: Any, args: Any, kwargs: Any) -> Any:
+    def _step(self, original: Callable[..., Any], optimizer: Any, args: Any, kwargs: Any) -> Any:
         hook = self.hook
-        call = functools.partial(plain, optimizer, *args, **kwargs)
+        call = functools.partial(original, optimizer, *args, **kwargs)
         if self.forked or not _is_distributed():
             return call()
         hook.meet_optimizer(optimizer)  # an inner one too
@@ -197,96 +199,102 @@ class _Patches:
             prepare_step(optimizer, hook.log)
         closure = kwargs.get("closure", args[0] if args else None)
         if callable(closure) and not hook.ban:
-            others = {name: one for name, one in kwargs.items() if name != "closure"}
-            rest = args if "closure" in kwargs else args[1:]
-            return self._step_with(closure, optimizer, lambda one: plain(optimizer, one, *rest, **others))
+            other_kwargs = {name: argument for name, argument in kwargs.items() if name != "closure"}
+            other_args = args if "closure" in kwargs else args[1:]
+            return self._step_with_closure(
+                closure, optimizer, lambda one: original(optimizer, one, *other_args, **other_kwargs)
+            )
         with self.region(STEP), hook.stepping(optimizer, call):
             return None if hook.log.skipping else call()
 
-    def _step_with(self, closure: Callable[[], Any], optimizer: Any, step: Callable[[Any], Any]) -> Any:
+    def _step_with_closure(
+        self, closure: Callable[[], Any], optimizer: Any, step: Callable[[Any], Any]
+    ) -> Any:
         """Run a closure, with its forward and backward passes, as glue. The gate follows when it returns."""
         hook = self.hook
-        passed = False
+        has_passed_gate = False
         with ExitStack() as rest_of_step:
 
-            def then_gate() -> Any:
-                nonlocal passed
-                if passed:
+            def closure_then_gate() -> Any:
+                nonlocal has_passed_gate
+                if has_passed_gate:
                     hook.log.forbid(f"{type(optimizer).__name__} calls its closure more than once")
                     return closure()
                 loss = closure()
                 if not self.in_glue:
                     return loss
-                passed = True
+                has_passed_gate = True
                 rest_of_step.enter_context(self.region(STEP))
                 rest_of_step.enter_context(hook.stepping(optimizer, lambda: step(lambda: loss)))
                 return loss
 
             with torch.set_grad_enabled(hook.log.skipping or torch.is_grad_enabled()):
-                result = then_gate() if hook.log.skipping else step(then_gate)
-            if not passed:
+                result = closure_then_gate() if hook.log.skipping else step(closure_then_gate)
+            if not has_passed_gate:
                 hook.log.forbid(f"{type(optimizer).__name__} does not call its closure")
                 rest_of_step.enter_context(self.region(STEP))
                 rest_of_step.enter_context(hook.stepping(optimizer, lambda: None))
             return result
 
     def as_reader(self, name: str) -> Any:
-        plain = getattr(torch.Tensor, name)
+        original = getattr(torch.Tensor, name)
 
-        @self._wraps(plain)
+        @self._wraps(original)
         def patched(tensor: Any, *args: Any, **kwargs: Any) -> Any:
             if not _is_traced() and self.journals:
                 # A GPU's backward pass runs in threads of its own, which belong to the region.
-                other = threading.get_ident() != self.thread and torch._C._current_graph_task_id() < 0
-                if other or (self.in_glue and name == "retain_grad"):
+                in_other_thread = (
+                    threading.get_ident() != self.thread and torch._C._current_graph_task_id() < 0
+                )
+                if in_other_thread or (self.in_glue and name == "retain_grad"):
                     level = marks.TAINTED if name == "retain_grad" else marks.level_of(tensor)
                     self.hook.glue.note_read(level, f"Tensor.{name}")
                 elif self.in_glue and marks.level_of(tensor) and not compares_addresses(sys._getframe(1)):
                     return self.hook.glue.read(
-                        tensor, name, functools.partial(plain, tensor, *args, **kwargs)
+                        tensor, name, functools.partial(original, tensor, *args, **kwargs)
                     )
-            return plain(tensor, *args, **kwargs)
+            return original(tensor, *args, **kwargs)
 
         return patched
 
-    def as_save(self, saver: str, plain: Callable[..., Any], *names: str) -> Any:
+    def as_save(self, saver: str, original: Callable[..., Any], *names: str) -> Any:
         """:param names: of the first two parameters, which are the value and the file."""
         files = self.hook.glue.files
 
-        @self._wraps(plain)
+        @self._wraps(original)
         def patched(*args: Any, **kwargs: Any) -> Any:
             if not _is_traced() and self.journals and self.in_glue and not (self.hook.ban or files.saver):
                 value, path = map({**dict(zip(names, args)), **kwargs}.get, names)
                 if isinstance(path, (str, os.PathLike)):
-                    return files.save(saver, value, path, functools.partial(plain, *args, **kwargs))
-            return plain(*args, **kwargs)
+                    return files.save(saver, value, path, functools.partial(original, *args, **kwargs))
+            return original(*args, **kwargs)
 
         return patched
 
-    def as_generate(self, plain: Callable[..., Any]) -> Any:
+    def as_generate(self, original: Callable[..., Any]) -> Any:
         """One region in place of one for each token. Callbacks must not be skipped, so they prevent that."""
 
-        @self._wraps(plain)
+        @self._wraps(original)
         def patched(*args: Any, **kwargs: Any) -> Any:
             if _is_traced() or not self.in_glue or self.hook.ban or has_callbacks(args[1:], kwargs):
-                return plain(*args, **kwargs)
-            return self._run(FORWARD, plain, args, kwargs, [args[0]])
+                return original(*args, **kwargs)
+            return self._run(FORWARD, original, args, kwargs, [args[0]])
 
         return patched
 
-    def as_schedule(self, plain: Callable[..., Any]) -> Any:
+    def as_schedule(self, original: Callable[..., Any]) -> Any:
         """One region for all microbatches, whose activations and gradients go from rank to rank."""
 
-        @self._wraps(plain)
+        @self._wraps(original)
         def patched(schedule: Any, *args: Any, **kwargs: Any) -> Any:
             if _is_traced() or not self.in_glue or self.hook.ban:
-                return plain(schedule, *args, **kwargs)
+                return original(schedule, *args, **kwargs)
             with self.region(PIPELINE):
-                return self._run_schedule(plain, schedule, args, kwargs)
+                return self._run_schedule(original, schedule, args, kwargs)
 
         return patched
 
-    def _run_schedule(self, plain: Callable[..., Any], schedule: Any, args: Any, kwargs: Any) -> Any:
+    def _run_schedule(self, original: Callable[..., Any], schedule: Any, args: Any, kwargs: Any) -> Any:
         hook = self.hook
         with hook.log.guard:
             for model in pipelines.models_of(schedule):
@@ -295,13 +303,13 @@ class _Patches:
             callbacks = pipelines.callbacks_of(schedule)
         hook.check_length()
         if hook.ban or not self.journals:
-            return plain(schedule, *args, **kwargs)
+            return original(schedule, *args, **kwargs)
         # The last stage fills the script's list. A region must not change its inputs, so it returns a list.
         losses = kwargs.pop("losses") if isinstance(kwargs.get("losses"), list) else None
 
         def call() -> Any:
-            filled: dict[str, Any] = {} if losses is None else {"losses": []}
-            return plain(schedule, *args, **kwargs, **filled), filled.get("losses")
+            losses_keyword: dict[str, Any] = {} if losses is None else {"losses": []}
+            return original(schedule, *args, **kwargs, **losses_keyword), losses_keyword.get("losses")
 
         outputs, new_losses = hook.regions.run(PIPELINE, call, (args, kwargs, trains), callbacks)
         if losses is not None and new_losses:
@@ -310,63 +318,63 @@ class _Patches:
             pipelines.mark_outputs(schedule, hook.log.step, skipped=hook.log.skipping)
         return outputs
 
-    def as_data(self, plain: Any) -> property:
+    def as_data(self, original: Any) -> property:
         """`Tensor.data` gives an alias whose writes leave the tensor's version as it is."""
         kept = self.hook.kept
         guard = self.hook.log.guard
 
         def get(tensor: Any) -> Any:
-            alias = plain.__get__(tensor)
+            alias = original.__get__(tensor)
             if not _is_traced() and self.running and self.journals:
                 with guard:
                     kept.note_alias(tensor, alias)
             return alias
 
-        def assign(tensor: Any, value: Any) -> None:
+        def assign(tensor: Any, new_data: Any) -> None:
             if not _is_traced() and self.journals:
                 with guard:
                     kept.note_new_data(tensor)
                 if self.in_glue and marks.role_of(tensor) == "state":
                     with self.hook.update:  # a rescue would otherwise save the other values
-                        plain.__set__(tensor, value)
+                        original.__set__(tensor, new_data)
                     return
-            plain.__set__(tensor, value)
+            original.__set__(tensor, new_data)
 
         self._wrappers.update((get.__code__, assign.__code__))
-        return property(get, assign, doc=plain.__doc__)
+        return property(get, assign, doc=original.__doc__)
 
-    def as_capture(self, plain: Callable[..., Any]) -> Any:
+    def as_capture(self, original: Callable[..., Any]) -> Any:
         """A graph's launches pass no operator that we see, and our copies would invalidate its capture."""
 
-        @self._wraps(plain)
+        @self._wraps(original)
         def patched(*args: Any, **kwargs: Any) -> Any:
             if self.in_glue:  # a region, such as a compiled model, is skipped as a whole
                 with self.region("a capture"), self.hook.log.guard:
                     self.hook.log.forbid("the script captures a CUDA graph")
                     self.hook.state.await_copy()
                     self.hook.state.copied = []  # a captured step must not wait for them again
-            return plain(*args, **kwargs)
+            return original(*args, **kwargs)
 
         return patched
 
-    def as_swap(self, plain: Callable[..., Any]) -> Any:
-        @functools.wraps(plain)
-        def patched(*tensors: Any, **named: Any) -> Any:
-            self.hook.kept.forget((*tensors, *named.values()))
-            return plain(*tensors, **named)
+    def as_swap(self, original: Callable[..., Any]) -> Any:
+        @functools.wraps(original)
+        def patched(*tensors: Any, **keyword_tensors: Any) -> Any:
+            self.hook.kept.forget((*tensors, *keyword_tensors.values()))
+            return original(*tensors, **keyword_tensors)
 
         return patched
 
-    def as_wait(self, plain: Callable[..., Any]) -> Any:
+    def as_wait(self, original: Callable[..., Any]) -> Any:
         """A script may catch the error of a collective between regions, and exit."""
 
         def patched(*args: Any, **kwargs: Any) -> Any:
             if not (self.journals and self.in_glue):
-                return plain(*args, **kwargs)
+                return original(*args, **kwargs)
             try:
                 # gloo copies some results here. A replay that skips the collective has no such operator.
                 with torch._C._DisableTorchDispatch():
-                    return plain(*args, **kwargs)
+                    return original(*args, **kwargs)
             except RuntimeError as error:
                 await_if_peer_lost(error)
                 raise

@@ -128,12 +128,12 @@ def _plan_with_versions(journals: Sequence[JournalSummary], versions: set[Versio
             f"the state of rank {tokens.index({})} has no replica, and no living node has a version of it "
             "from the mirror"
         )
-    common = set(tokens[0]).intersection(*tokens)
-    if not common:
+    common_steps = set(tokens[0]).intersection(*tokens)
+    if not common_steps:
         raise RollbackNeededError("the mirror has no step of which all ranks' versions have survived")
-    target = max(common)
+    target = max(common_steps)
     # Also the stops after the target count: such a stop may be the discovery of earlier, unseen changes.
-    start, why = _start([(step, why) for one in journals for step, why in one["stops"]], target)
+    start, why = _start([(step, why) for journal in journals for step, why in journal["stops"]], target)
     return ReplayPlan(
         start=start,
         why_start=why,
@@ -142,7 +142,7 @@ def _plan_with_versions(journals: Sequence[JournalSummary], versions: set[Versio
         donors=[],
         sources={},
         mirrored=True,
-        tokens=[found[target] for found in tokens],
+        tokens=[rank_tokens[target] for rank_tokens in tokens],
     )
 
 
@@ -150,16 +150,18 @@ def _plan_with_donors(
     survivors: Mapping[int, RescueReport], journals: Mapping[int, JournalSummary], world: int
 ) -> ReplayPlan:
     target = max(report["step"] for report in survivors.values())
-    stops = [(step, why) for one in journals.values() for step, why in one["stops"] if step <= target]
+    stops = [(step, why) for journal in journals.values() for step, why in journal["stops"] if step <= target]
     start, why = _start(stops, target)
     for report in survivors.values():
         if report["step"] == target and report.get("no_target"):
             raise RollbackNeededError(f"no replay can go on from step {target}: {report['no_target']}")
     # If one survivor has passed the gate, all records are mirrored, and those still at it may pass too.
-    newest = [rank for rank, one in sorted(survivors.items()) if one["step"] + one["at_gate"] >= target]
-    donors = [rank for rank in newest if not survivors[rank]["unusable"]]
+    ranks_at_target = [
+        rank for rank, report in sorted(survivors.items()) if report["step"] + report["at_gate"] >= target
+    ]
+    donors = [rank for rank in ranks_at_target if not survivors[rank]["unusable"]]
     if not donors:
-        raise RollbackNeededError(f"rank {newest[0]}: {survivors[newest[0]]['unusable']}")
+        raise RollbackNeededError(f"rank {ranks_at_target[0]}: {survivors[ranks_at_target[0]]['unusable']}")
     by_prints: dict[tuple[int, ...], int] = {}
     groups = [by_prints.setdefault(_fingerprints(journals[rank], target), rank) for rank in range(world)]
     sources = _sources({group: prints for prints, group in by_prints.items()}, {groups[d] for d in donors})
@@ -169,22 +171,28 @@ def _plan_with_donors(
 
 
 def _fingerprints(journal: JournalSummary, step: int) -> tuple[int, ...]:
-    found = dict(journal["fingerprints"]).get(step)
-    if found is None:
+    fingerprints = dict(journal["fingerprints"]).get(step)
+    if fingerprints is None:
         raise RollbackNeededError(f"the journal of rank {journal['rank']} lacks step {step}")
-    return tuple(found)
+    return tuple(fingerprints)
 
 
 def _sources(prints: Mapping[int, tuple[int, ...]], with_donor: set[int]) -> dict[str, list[int]]:
-    supply = {
+    suppliers = {
         entry: group for group in sorted(with_donor, reverse=True) for entry in enumerate(prints[group])
     }
     sources = {}
     for group in sorted(prints.keys() - with_donor):
-        lacking = [at for at, value in enumerate(prints[group]) if (at, value) not in supply]
-        if lacking:
-            raise RollbackNeededError(f"no survivor has a replica of parameter {lacking[0]} of rank {group}")
-        sources[str(group)] = [supply[entry] for entry in enumerate(prints[group])]
+        unsupplied = [
+            position
+            for position, fingerprint in enumerate(prints[group])
+            if (position, fingerprint) not in suppliers
+        ]
+        if unsupplied:
+            raise RollbackNeededError(
+                f"no survivor has a replica of parameter {unsupplied[0]} of rank {group}"
+            )
+        sources[str(group)] = [suppliers[entry] for entry in enumerate(prints[group])]
     return sources
 
 
@@ -221,10 +229,10 @@ def neighbours_of_all(nodes: Sequence[Hashable]) -> list[tuple[int, int]]:
     first = {node: at for at, node in reversed(list(enumerate(nodes)))}
     order = sorted(range(world), key=lambda rank: first[nodes[rank]])
     distance = max(Counter(nodes).values()) % world or 1
-    found = {
+    neighbours = {
         rank: (order[(place + distance) % world], order[place - distance]) for place, rank in enumerate(order)
     }
-    return [found[rank] for rank in range(world)]
+    return [neighbours[rank] for rank in range(world)]
 
 
 class LiveRank(NamedTuple):
@@ -240,8 +248,8 @@ class LiveRank(NamedTuple):
 
 def unmirrored_rank(ranks: Sequence[LiveRank]) -> LiveRank | None:
     """Return a rank whose journal would die with its node."""
-    holders = {one.mirrors: one.node for one in ranks}
-    return next((one for one in ranks if holders.get(one.rank, one.node) == one.node), None)
+    holders = {rank.mirrors: rank.node for rank in ranks}
+    return next((rank for rank in ranks if holders.get(rank.rank, rank.node) == rank.node), None)
 
 
 def all_groups_span_nodes(ranks: Sequence[LiveRank]) -> bool:
@@ -270,6 +278,6 @@ def tensor_without_replica(
 
 def _nodes_of_groups(ranks: Sequence[LiveRank]) -> dict[str, set[str]]:
     nodes: dict[str, set[str]] = {}
-    for one in ranks:
-        nodes.setdefault(one.group, set()).add(one.node)
+    for rank in ranks:
+        nodes.setdefault(rank.group, set()).add(rank.node)
     return nodes

@@ -26,7 +26,7 @@ class ReadsAfterStep:
 
     def __init__(self, log: StepLog) -> None:
         self._log = log
-        self._last = 0
+        self._last_read_step = 0
         self._stops_in_a_row = 0
         self.whole_bytes = 0
         """Up to this size, a region's results are journaled whole in every step, and so stay clean."""
@@ -45,11 +45,11 @@ class ReadsAfterStep:
                 and all(one is not storage for one in running)
             ):
                 why = f"{reader} reads a large result or a gradient after the optimizer's step"
-                if not self._last or self._last == log.step - 1:
+                if not self._last_read_step or self._last_read_step == log.step - 1:
                     log.cannot_skip(why)
-                elif self._last != log.step:
+                elif self._last_read_step != log.step:
                     self.doubt = f"now and then {why}, and a death in such a step is a rollback"
-                self._last = log.step
+                self._last_read_step = log.step
                 return
 
     def turns_to_whole_results(self, has_new_stop: bool) -> bool:
@@ -58,7 +58,7 @@ class ReadsAfterStep:
         If the script also hands its results to NumPy or keeps them, only whole ones let it skip steps. Those
         fill the journal sooner.
         """
-        self._stops_in_a_row = self._stops_in_a_row + 1 if has_new_stop and self._last else 0
+        self._stops_in_a_row = self._stops_in_a_row + 1 if has_new_stop and self._last_read_step else 0
         if self.whole_bytes or self._stops_in_a_row < _STOPS_IN_A_ROW:
             return False
         self.whole_bytes = _WHOLE_BYTES
@@ -67,11 +67,11 @@ class ReadsAfterStep:
     def values_for_record(self) -> dict[Any, tuple[Any, bytes]]:
         """Return the form and the bytes of the step's large results that the script still has."""
         values: dict[Any, tuple[Any, bytes]] = {}
-        room = MOST_BYTES if self._last else 0
-        living = results.living_results(self._log.step) if room else []
+        bytes_left = MOST_BYTES if self._last_read_step else 0
+        living = results.living_results(self._log.step) if bytes_left else []
         for storage, views in sorted(living, key=lambda found: found[0].nbytes()):
-            room -= sum(view.nbytes for view in views.values())
-            if room < 0:
+            bytes_left -= sum(view.nbytes for view in views.values())
+            if bytes_left < 0:
                 break
             storage.cw_recorded = True
             values.update((key, (_form(view), bytes(marks.bytes_of(view)))) for key, view in views.items())

@@ -48,7 +48,7 @@ class RegionRunner:
     def __init__(self, log: StepLog, state: TrainingState, late: ReadsAfterStep, kept: KeptTensors) -> None:
         self._log = log
         self._state = state
-        self._late = late
+        self._late_reads = late
         self._kept = kept
         self._kinds_of_calls: set[tuple[Any, ...]] = set()
         self._meshes: list[Any] = []
@@ -62,16 +62,18 @@ class RegionRunner:
         self._running: tuple[Any, WatchReading] | None = None
         self._unchecked_weights: list[int] | None = None
         """The weights' versions before a region, until its writes are checked."""
-        self._lines: dict[str, str] = {}
+        self._changing_lines: dict[str, str] = {}
         """The line that makes each change, by the stop's reason; "" if it was not found."""
-        self._sought: dict[str, tuple[str, Any]] = {}
+        self._to_trace: dict[str, tuple[str, Any]] = {}
         """The reason, and what has changed, by the kind of the region that is traced when it next runs."""
 
     def notes_so_far(self) -> list[Any]:
         """Return the notes of the step under way, for a rescue. A running region gets a census."""
         running = self._running
         notes = list(self._log.notes)
-        arrived = next((at for at, note in enumerate(notes) if not devices.has_arrived(note)), None)
+        arrived = next(
+            (position for position, note in enumerate(notes) if not devices.has_arrived(note)), None
+        )
         if arrived is not None or running is None or not devices.has_arrived(running[0]):
             return notes[:arrived]
         try:
@@ -105,25 +107,25 @@ class RegionRunner:
         path = self.watch.changed_since(before)
         if path:
             self._stop_for_change(kind, path, path)
-        for (at, name), value in self.watch.assigned_since(before).items():
-            module = self._state.modules[at]
+        for (position, name), value in self.watch.assigned_since(before).items():
+            module = self._state.modules[position]
             if type(value) in SCALARS or value is ABSENT or self._can_journal(value):
-                assigned[at, name] = value
+                assigned[position, name] = value
             elif not isinstance(module, _DDP):  # it lists its buffers anew
-                self._stop_for_change(kind, f"{type(module).__name__}.{name}", (at, name))
+                self._stop_for_change(kind, f"{type(module).__name__}.{name}", (position, name))
         if change:  # last, since the watch knows a better name
             self._log.cannot_skip(f"{kind} {change.what}")
         return assigned
 
-    def _stop_for_change(self, kind: str, name: str, what: Any) -> None:
+    def _stop_for_change(self, kind: str, name: str, changed_object: Any) -> None:
         why = f"{kind} changes {name}"
-        if self.may_trace and why not in self._lines and len(self._lines) < _MOST_TRACES:
-            self._sought.setdefault(kind, (why, what))
-        self._log.cannot_skip(why, self._lines.get(why, ""))
+        if self.may_trace and why not in self._changing_lines and len(self._changing_lines) < _MOST_TRACES:
+            self._to_trace.setdefault(kind, (why, changed_object))
+        self._log.cannot_skip(why, self._changing_lines.get(why, ""))
 
-    def _traced(self, call: Callable[[], Any], why: str, search: ChangingLineTracer) -> Any:
-        result = search.run(call)
-        self._lines[why] = search.line
+    def _traced(self, call: Callable[[], Any], why: str, tracer: ChangingLineTracer) -> Any:
+        result = tracer.run(call)
+        self._changing_lines[why] = tracer.line
         return result
 
     def _can_journal(self, value: Any) -> bool:
@@ -153,24 +155,24 @@ class RegionRunner:
         """:param callbacks: as for `StateWatch.read`."""
         log = self._log
         state = self._state
-        stale = StaleGradients(())
+        stale_gradients = StaleGradients(())
         with log.guard:
             leaves = flatten(arguments, [])
-            inputs = [one for one in leaves if isinstance(one, torch.Tensor)]
-            key = kind, [self._compared(kind, one) for one in leaves]
-            self._late.note(inputs, kind)
+            inputs = [leaf for leaf in leaves if isinstance(leaf, torch.Tensor)]
+            key = kind, [self._comparable_input(kind, leaf) for leaf in leaves]
+            self._late_reads.note(inputs, kind)
             state.note_leaves(inputs)
             state.note_region()
             note = self._first_note(key, kind)
             if log.skipping:
                 log.notes.append((key, note))
                 return self._skip(*note)
-            stale = self._before_real_call(kind, inputs)
+            stale_gradients = self._before_real_call(kind, inputs)
             users_code = kind != CLIPPING
             versions = _versions(inputs)
             generators = results.random_states() if users_code else None
             before = self.watch.read(users_code=users_code, callbacks=callbacks)
-            call = self._traced_if_sought(kind, call, before)
+            call = self._with_tracer_if_due(kind, call, before)
             self.repeated_calls = []
             self._running = (key, before)
             self._note_kind_of_call(kind)
@@ -183,22 +185,22 @@ class RegionRunner:
             with log.guard:
                 self._kept.end_region()
                 self._check_weights(kind)
-            if stale.tensors:  # their NaN may be the cause
-                self.require_computed(kind, stale.tensors)
+            if stale_gradients.tensors:  # their NaN may be the cause
+                self.require_computed(kind, stale_gradients.tensors)
             log.cannot_skip(f"{kind} raises {type(error).__name__}")
             raise
         self._running = None
         if not log.ban:
             with log.guard:
                 assigned = self.changes_since(kind, before)
-                after = flatten(arguments, [])
-                if versions != _versions(inputs) or not _same_leaves(leaves, after):
+                leaves_after = flatten(arguments, [])
+                if versions != _versions(inputs) or not _same_leaves(leaves, leaves_after):
                     log.cannot_skip(f"{kind} changes its input")
                 self._check_weights(kind)
                 produced = self._describe(kind, (result, assigned, self.repeated_calls), generators)
                 if kind == CLIPPING:
-                    self.require_computed(kind, stale.written())
-                stale.keep_hollow(accumulated=kind in _WITH_BACKWARD)
+                    self.require_computed(kind, stale_gradients.written())
+                stale_gradients.keep_hollow(accumulated=kind in _WITH_BACKWARD)
                 if note:
                     log.require_same(kind, note[1:], produced[1:])
                 log.notes.append((key, produced))
@@ -214,20 +216,20 @@ class RegionRunner:
             self._log.refuse(why)
         return None
 
-    def _traced_if_sought(
+    def _with_tracer_if_due(
         self, kind: str, call: Callable[[], Any], before: WatchReading
     ) -> Callable[[], Any]:
-        if kind not in self._sought or not self.may_trace:
+        if kind not in self._to_trace or not self.may_trace:
             return call
-        why, what = self._sought.pop(kind)
-        search = ChangingLineTracer(self.watch.test_for(before, what))
-        return functools.partial(self._traced, call, why, search)
+        why, changed_object = self._to_trace.pop(kind)
+        tracer = ChangingLineTracer(self.watch.test_for(before, changed_object))
+        return functools.partial(self._traced, call, why, tracer)
 
     def _note_kind_of_call(self, kind: str) -> None:
         """A first evaluation is where a library makes the tensors that it then keeps."""
-        call = kind, torch.is_grad_enabled(), torch.is_inference_mode_enabled()
-        if call not in self._kinds_of_calls:
-            self._kinds_of_calls.add(call)
+        call_kind = kind, torch.is_grad_enabled(), torch.is_inference_mode_enabled()
+        if call_kind not in self._kinds_of_calls:
+            self._kinds_of_calls.add(call_kind)
             self._kept.search_due |= self._log.step > UNWATCHED_STEPS
 
     def _before_real_call(self, kind: str, inputs: list[Any]) -> StaleGradients:
@@ -246,7 +248,7 @@ class RegionRunner:
             self._state.order.note_backward(inputs)
         return StaleGradients(self._state.parameters if is_proof and kind != FORWARD else ())
 
-    def _compared(self, kind: str, leaf: Any) -> Any:
+    def _comparable_input(self, kind: str, leaf: Any) -> Any:
         if not isinstance(leaf, torch.Tensor):
             return plain_value(leaf)
         if not marks.is_plain(marks.local(leaf)):
@@ -270,42 +272,45 @@ class RegionRunner:
         if len(self._meshes) > known_meshes:
             log.cannot_skip(f"{kind} returns the first DTensor of a device mesh")
         if kind in (*_WITH_BACKWARD, COMPILED):
-            for at, parameter in enumerate(self._state.parameters):
+            for position, parameter in enumerate(self._state.parameters):
                 gradient = parameter.grad
                 if gradient is not None:
-                    gradients.append((at, _own_layout(gradient, parameter)))
+                    gradients.append((position, _own_layout(gradient, parameter)))
                     storage = marks.storage_of(gradient)
                     storage.cw_level = marks.TAINTED
                     storage.cw_role = "gradient"
                     storage.cw_step = log.step
-        whole = sum(one.nbytes for one in pickler.made) <= self._late.whole_bytes
+        whole = sum(one.nbytes for one in pickler.made) <= self._late_reads.whole_bytes
         entries = [
-            results.describe(one, log.step, (len(log.notes), at), whole=whole)
-            for at, one in enumerate(pickler.made)
+            results.describe(one, log.step, (len(log.notes), position), whole=whole)
+            for position, one in enumerate(pickler.made)
         ]
         self._kept.add(pickler.made, is_result=True)
-        advanced = results.changed_random_states(generators) if generators else {}
-        return pickled.getvalue(), entries, advanced, gradients
+        advanced_generators = results.changed_random_states(generators) if generators else {}
+        return pickled.getvalue(), entries, advanced_generators, gradients
 
     def _skip(self, pickled: bytes, entries: list[Any], generators: Any, gradients: list[Any]) -> Any:
         state = self._state
         step = self._log.step
-        note = len(self._log.notes) - 1
-        made = [results.rebuild(entry, step, (note, at), with_graph=True) for at, entry in enumerate(entries)]
-        self._kept.add(made, is_result=True)
-        result, assigned, calls = ResultUnpickler(pickled, state, self._meshes, made).load()
-        for (at, name), value in assigned.items():
-            vars(state.modules[at])[name] = value
+        note_index = len(self._log.notes) - 1
+        tensors = [
+            results.rebuild(entry, step, (note_index, position), with_graph=True)
+            for position, entry in enumerate(entries)
+        ]
+        self._kept.add(tensors, is_result=True)
+        result, assigned, calls = ResultUnpickler(pickled, state, self._meshes, tensors).load()
+        for (position, name), value in assigned.items():
+            vars(state.modules[position])[name] = value
             if value is ABSENT:
-                del vars(state.modules[at])[name]
+                del vars(state.modules[position])[name]
         for module, name, args, kwargs in calls:
             getattr(module, name)(*args, **kwargs)
         results.set_random_states(generators)
-        for at, layout in gradients:
-            if (at, layout) not in self.hollow_gradients:
-                self.hollow_gradients[at, layout] = _hollow_gradient(state.parameters[at], layout)
-            state.parameters[at].grad = self.hollow_gradients[at, layout]
-            marks.storage_of(state.parameters[at].grad).cw_step = step
+        for position, layout in gradients:
+            if (position, layout) not in self.hollow_gradients:
+                self.hollow_gradients[position, layout] = _hollow_gradient(state.parameters[position], layout)
+            state.parameters[position].grad = self.hollow_gradients[position, layout]
+            marks.storage_of(state.parameters[position].grad).cw_step = step
         return result
 
 
@@ -326,12 +331,14 @@ def _hollow_gradient(parameter: Any, layout: Any) -> Any:
         return marks.make_hollow(torch.empty_like(parameter), "gradient")
     placements, local_shape = layout
     part = marks.make_hollow(marks.local(parameter).new_empty(local_shape), "gradient")
-    whole = {"shape": parameter.shape, "stride": parameter.stride()}
-    return type(parameter).from_local(part, parameter.device_mesh, placements, run_check=False, **whole)
+    global_layout = {"shape": parameter.shape, "stride": parameter.stride()}
+    return type(parameter).from_local(
+        part, parameter.device_mesh, placements, run_check=False, **global_layout
+    )
 
 
 def _versions(tensors: list[Any]) -> list[int]:
-    return [one._version for one in tensors if not one.is_inference()]
+    return [tensor._version for tensor in tensors if not tensor.is_inference()]
 
 
 def _same_leaves(before: list[Any], after: list[Any]) -> bool:

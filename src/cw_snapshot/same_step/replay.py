@@ -82,7 +82,7 @@ class RankReplay:
         if self._files_are_there is None:
             try:
                 self._files_are_there = hook.glue.files.check_for(self._first_run(), self._target)
-            except Exception:  # `_skip` refuses a damaged journal
+            except Exception:  # `_begin_skipping` refuses a damaged journal
                 return True
         return self._files_are_there(step) and not self._must_repeat_a_step(hook)
 
@@ -98,8 +98,8 @@ class RankReplay:
         if determinism.has_repeated(self._records.get(step)):
             return False
         # The only step that could be skipped is computed only if the proof has something to compare.
-        proof = self._records.get(self._target + 1)
-        return step + 1 < self._target or bool(proof and pickle.loads(proof.notes))  # noqa: S301
+        proof_record = self._records.get(self._target + 1)
+        return step + 1 < self._target or bool(proof_record and pickle.loads(proof_record.notes))  # noqa: S301
 
     def advance(self, hook: RankHook) -> None:
         """Go on at the end of a step. Outside of skipped steps, all ranks must have this plan."""
@@ -111,7 +111,7 @@ class RankReplay:
             is_due = log.step >= self._target + _PROOF_STEPS
             if is_due and hook.state.order.all_stepped_after(self._target):
                 gc.collect()
-                if any(one.cw_level == marks.HOLLOW for one in marks.hollow_storages):
+                if any(storage.cw_level == marks.HOLLOW for storage in marks.hollow_storages):
                     log.refuse(
                         "the script keeps a tensor that was not computed, because its step was skipped"
                     )
@@ -119,7 +119,7 @@ class RankReplay:
         elif log.step >= self._target:
             self._end(hook, "computed")
         elif log.step >= self._start:
-            self._skip(hook)
+            self._begin_skipping(hook)
 
     def end_if_late(self, hook: RankHook) -> None:
         """End a replay whose target the rank has passed by computing. The caller holds `hook.update`."""
@@ -130,7 +130,7 @@ class RankReplay:
         """End a replay that has not begun, because the hook is off. The rank computes its steps."""
         self._end(hook, "computed")
 
-    def _skip(self, hook: RankHook) -> None:
+    def _begin_skipping(self, hook: RankHook) -> None:
         log = hook.log
         log.on_refusal = lambda why: self.enter("refused", why)
         try:
@@ -190,8 +190,10 @@ class RankReplay:
         of. Any other file must have checksums.
         """
         assert hook.gate is not None
-        wanted = VersionStamp(hook.gate.own.rank, self._target, hook.log.first_run[self._target].token)
-        return all(read_stamp(file.fileno()) == wanted for file in self._tensors.values())
+        expected_stamp = VersionStamp(
+            hook.gate.own.rank, self._target, hook.log.first_run[self._target].token
+        )
+        return all(read_stamp(file.fileno()) == expected_stamp for file in self._tensors.values())
 
     def _end(self, hook: RankHook, phase: str) -> None:
         for file in (self._journal, *self._tensors.values()):

@@ -36,7 +36,7 @@ class RankRescue:
         self.stopped = False
         self._unexplained = ""
         """What has happened to a kept tensor in some step that no gate has noticed."""
-        self._finished = 0
+        self._steps_finished = 0
         """1 if we have finished the step that the rank was in."""
 
     def write_journals(self, own: IO[bytes], mirrored: IO[bytes]) -> RescueReport:
@@ -48,22 +48,22 @@ class RankRescue:
         if hook.mirror:
             hook.mirror.stop()
         if hook.replay and hook.replay.phase != "waiting":  # it may hold the lock while it waits for a peer
-            distrust = "the rank's last replay is not proven yet"
-            unusable = distrust
+            why_distrusted = "the rank's last replay is not proven yet"
+            unusable = why_distrusted
         else:
             seconds = _MIRRORED_UPDATE_SECONDS if hook.mirror else _UPDATE_SECONDS
             self.stopped = self.stopped or hook.update.acquire(timeout=seconds)
-            distrust = hook.ban
+            why_distrusted = hook.ban
             unusable = hook.ban or log.unusable if self.stopped else "the rank hangs in the optimizer's step"
         unusable = unusable or self._why_spoiled()
-        if not (distrust if hook.mirror else unusable) and not self._unexplained:
+        if not (why_distrusted if hook.mirror else unusable) and not self._unexplained:
             with devices.own_streams(hook.state.parameters, hook.state.written):
                 self._unexplained = hook.kept.unexplained_for_rescue()
         # Before the journals: the main thread may still add a step's record, and then reach the gate.
         at_gate = hook.pending_update is not None
         report = RescueReport(
             world=gate.world,
-            step=log.step - 1 + self._finished,
+            step=log.step - 1 + self._steps_finished,
             at_gate=at_gate,
             unusable=unusable,
             no_target=hook.state.why_no_target,
@@ -72,8 +72,8 @@ class RankRescue:
         )
         if self._unexplained:  # another donor would not help: this rank's own replay would lack that write
             report["own"]["stops"] += [(report["step"] + ahead, self._unexplained) for ahead in (0, 1)]
-        if distrust and hook.mirror:  # its versions are no better than its living state
-            report["own"]["stops"].append((report["step"] + 1, distrust))
+        if why_distrusted and hook.mirror:  # its versions are no better than its living state
+            report["own"]["stops"].append((report["step"] + 1, why_distrusted))
         interrupted = StepRecord([], [], pickle.dumps(hook.regions.notes_so_far()), [])
         _write_journal({log.step: interrupted, **gate.own.records}, own)
         _write_journal(gate.mirrored.records.copy(), mirrored)
@@ -89,8 +89,8 @@ class RankRescue:
             update = hook.pending_update
             hook.pending_update = None
             update()
-            self._finished = 1
-        if not self.stopped or hook.log.step - 1 + self._finished != step or hook.log.unusable:
+            self._steps_finished = 1
+        if not self.stopped or hook.log.step - 1 + self._steps_finished != step or hook.log.unusable:
             raise ValueError(hook.log.unusable or f"the rank does not have the state after step {step}")
         size = hook.state.tensor_bytes()
         try:
@@ -119,19 +119,19 @@ class RankRescue:
 
 
 def _write_journal(records: dict[int, StepRecord], file: IO[bytes]) -> None:
-    data = pickle.dumps(records)
-    file.write(data)
-    file.write(_CHECKSUM.pack(_CHECKSUM_MAGIC, zlib.crc32(data)))
+    pickled = pickle.dumps(records)
+    file.write(pickled)
+    file.write(_CHECKSUM.pack(_CHECKSUM_MAGIC, zlib.crc32(pickled)))
 
 
 def read_journal(file: IO[bytes]) -> dict[int, StepRecord]:
     """Return the records in a file of `write_journals`. A damaged one may raise almost anything."""
     file.seek(0)
-    data = memoryview(file.read())
-    magic, checksum = _CHECKSUM.unpack(data[-_CHECKSUM.size :])
-    if magic == _CHECKSUM_MAGIC and checksum != zlib.crc32(data[: -_CHECKSUM.size]):
+    contents = memoryview(file.read())
+    magic, checksum = _CHECKSUM.unpack(contents[-_CHECKSUM.size :])
+    if magic == _CHECKSUM_MAGIC and checksum != zlib.crc32(contents[: -_CHECKSUM.size]):
         raise ValueError("its checksum is wrong")
-    return dict(pickle.loads(data))  # noqa: S301 - written by a rank of this job
+    return dict(pickle.loads(contents))  # noqa: S301 - written by a rank of this job
 
 
 def read_offsets(file: IO[bytes]) -> list[int]:

@@ -53,10 +53,10 @@ class StepHooks:
         if not moved:
             return step(args, kwargs)
         with _hidden(optimizer, moved):
-            result = step(args, kwargs)
+            loss = step(args, kwargs)
         for hook in getattr(optimizer, _POST).values() if _POST in moved else ():
             hook(optimizer, (optimizer, *args), kwargs)
-        return result
+        return loss
 
     def _moves_pre_hooks(self, optimizer: Any) -> bool:
         with self._log.guard:
@@ -67,13 +67,15 @@ class StepHooks:
 
     def _run_pre_hooks(self, optimizer: Any, args: Any, kwargs: Any) -> tuple[Any, Any]:
         """Return the step's arguments, which a hook may replace."""
-        unusable = self._log.unusable
+        unusable_before = self._log.unusable
         args = (optimizer, *args)
         for hook in getattr(optimizer, _PRE).values():
-            replaced = hook(optimizer, args, kwargs)
-            if replaced is not None:
-                args, kwargs = replaced
-        if self._log.unusable != unusable:  # they write gradients into the weights, as only the step may
+            new_arguments = hook(optimizer, args, kwargs)
+            if new_arguments is not None:
+                args, kwargs = new_arguments
+        if (
+            self._log.unusable != unusable_before
+        ):  # they write gradients into the weights, as only the step may
             self._pre_in_step.add(id(optimizer))
         return args[1:], kwargs
 

@@ -22,8 +22,8 @@ _waiting = False
 
 def seconds() -> int:
     """Return how long the job's environment lets a rank wait for a recovery."""
-    chosen = os.environ.get(WAIT_VARIABLE, "")
-    return int(chosen) if chosen.isdecimal() else 0
+    setting = os.environ.get(WAIT_VARIABLE, "")
+    return int(setting) if setting.isdecimal() else 0
 
 
 def is_waiting() -> bool:
@@ -59,16 +59,16 @@ def say(text: str) -> None:
 
 
 def is_lost_peer(error: BaseException) -> bool:
-    return bool(_about_lost_peer(error))
+    return bool(_lost_peer_message(error))
 
 
-def _about_lost_peer(error: BaseException) -> str:
+def _lost_peer_message(error: BaseException) -> str:
     """Return the message that says so, or "". A pipeline's stage wraps the errors of its passes."""
-    messages = (str(link) for link in (error, error.__cause__) if isinstance(link, RuntimeError))
+    messages = (str(cause) for cause in (error, error.__cause__) if isinstance(cause, RuntimeError))
     return next(filter(_LOST_PEER.search, messages), "")
 
 
 def await_if_peer_lost(error: BaseException) -> None:
     """Wait for a recovery if `error` says that another rank is gone. The caller then raises it as it is."""
     if is_lost_peer(error):
-        await_recovery(f"another rank is gone ({_about_lost_peer(error).splitlines()[0][:200]})")
+        await_recovery(f"another rank is gone ({_lost_peer_message(error).splitlines()[0][:200]})")

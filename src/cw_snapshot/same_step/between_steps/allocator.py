@@ -22,7 +22,7 @@ def trim(torch: Any) -> tuple[int, int, int]:
     cuda = torch.cuda
     # Only GPUs with memory are touched: a call on any other would create a context there.
     devices = [device for device in range(cuda.device_count()) if cuda.memory_reserved(device)]
-    before = sum(map(cuda.memory_reserved, devices))
+    reserved_before = sum(map(cuda.memory_reserved, devices))
     for device in devices:
         cuda.synchronize(device)
     cuda.empty_cache()
@@ -31,7 +31,7 @@ def trim(torch: Any) -> tuple[int, int, int]:
             with cuda.device(device):
                 _zero(cuda, device, requests)
         cuda.empty_cache()  # a request that the allocator rounds up may have made a new segment
-    return before, sum(map(cuda.memory_reserved, devices)), sum(map(cuda.memory_allocated, devices))
+    return reserved_before, sum(map(cuda.memory_reserved, devices)), sum(map(cuda.memory_allocated, devices))
 
 
 def free_blocks(segments: list[dict[str, Any]]) -> dict[int, list[tuple[int, int]]]:
@@ -45,30 +45,30 @@ def free_blocks(segments: list[dict[str, Any]]) -> dict[int, list[tuple[int, int
             continue
         for size in (block["size"] for block in segment["blocks"] if block["state"] == "inactive"):
             if segment["segment_type"] == "small":
-                sizes = [min(_LARGEST_SMALL, size - done) for done in range(0, size, _LARGEST_SMALL)]
+                sizes = [min(_LARGEST_SMALL, size - offset) for offset in range(0, size, _LARGEST_SMALL)]
             else:
                 sizes = [size] if size > _LARGEST_SMALL else []  # the other pool would serve it
-            requests[segment["device"]] += [(one, segment["stream"]) for one in sizes]
-    return {device: sorted(own, reverse=True) for device, own in requests.items()}
+            requests[segment["device"]] += [(request_size, segment["stream"]) for request_size in sizes]
+    return {device: sorted(device_requests, reverse=True) for device, device_requests in requests.items()}
 
 
 def _zero(cuda: Any, device: int, requests: list[tuple[int, int]]) -> None:
     """Allocate each block before writing to it: another thread of the job may have got it since the list was
     made. The driver writes the zeros, because the job's dispatch modes and profilers would see an operator.
     """
-    fill = ctypes.CDLL("libcuda.so.1").cuMemsetD8Async
-    fill.argtypes = [ctypes.c_uint64, ctypes.c_ubyte, ctypes.c_size_t, ctypes.c_void_p]
-    owned = []
+    memset = ctypes.CDLL("libcuda.so.1").cuMemsetD8Async
+    memset.argtypes = [ctypes.c_uint64, ctypes.c_ubyte, ctypes.c_size_t, ctypes.c_void_p]
+    addresses = []
     try:
         for size, stream in requests:
-            owned.append(cuda.caching_allocator_alloc(size, device, stream))
+            addresses.append(cuda.caching_allocator_alloc(size, device, stream))
         cuda.synchronize(device)  # another thread may have queued work on a block's former contents
-        for address, (size, _) in zip(owned, requests):
+        for address, (size, _) in zip(addresses, requests):
             # On the default stream: the job may have destroyed the block's own.
-            result = fill(address, 0, size, None)
-            if result:
-                raise RuntimeError(f"cuMemsetD8Async returned {result}")
+            status = memset(address, 0, size, None)
+            if status:
+                raise RuntimeError(f"cuMemsetD8Async returned {status}")
         cuda.synchronize(device)
     finally:
-        for address in owned:
+        for address in addresses:
             cuda.caching_allocator_delete(address)

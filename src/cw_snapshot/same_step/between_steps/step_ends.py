@@ -23,16 +23,16 @@ class OptimizerTurns:
 
     def __init__(self) -> None:
         self._turn: deque[int] = deque(maxlen=_MOST_OPTIMIZERS)
-        self._last = 0
+        self._last_of_turn = 0
 
     def ends_step(self, optimizer: int) -> bool:
         """:param optimizer: the id of the optimizer that has just stepped."""
         if optimizer in self._turn:
-            self._last = self._turn[-1]
+            self._last_of_turn = self._turn[-1]
             self._turn.clear()
         self._turn.append(optimizer)
-        self._last = self._last or optimizer
-        return optimizer == self._last
+        self._last_of_turn = self._last_of_turn or optimizer
+        return optimizer == self._last_of_turn
 
 
 class _StepEnds(threading.local):
@@ -48,17 +48,17 @@ class _StepEnds(threading.local):
         self._turns = OptimizerTurns()
         self._in_step = False
 
-    def step(self, plain: Callable[..., Any], optimizer: Any, args: Any, kwargs: Any) -> Any:
+    def step(self, original: Callable[..., Any], optimizer: Any, args: Any, kwargs: Any) -> Any:
         if self._in_step:  # an optimizer that another one wraps
-            return plain(optimizer, *args, **kwargs)
+            return original(optimizer, *args, **kwargs)
         self._in_step = True
         try:
-            result = plain(optimizer, *args, **kwargs)
+            loss = original(optimizer, *args, **kwargs)
         finally:
             self._in_step = False
         if self._may_stop() and self._turns.ends_step(id(optimizer)) and self._step_ended():
             self._trim()
-        return result
+        return loss
 
     def _may_stop(self) -> bool:
         """A backward pass still needs its activations, and freeing memory would break a graph's capture."""
@@ -89,18 +89,18 @@ def start() -> None:
 def _patch() -> None:
     import torch
 
-    ends = _StepEnds(torch, ctypes.CDLL(None))
+    step_ends = _StepEnds(torch, ctypes.CDLL(None))
     wrap_step = torch.optim.Optimizer.profile_hook_step
     is_traced = torch.compiler.is_dynamo_compiling
 
     def with_step_end(step: Callable[..., Any]) -> Callable[..., Any]:
-        plain = wrap_step(step)
+        original = wrap_step(step)
 
-        @functools.wraps(plain)
+        @functools.wraps(original)
         def patched(optimizer: Any, *args: Any, **kwargs: Any) -> Any:
             if is_traced():
-                return plain(optimizer, *args, **kwargs)
-            return ends.step(plain, optimizer, args, kwargs)
+                return original(optimizer, *args, **kwargs)
+            return step_ends.step(original, optimizer, args, kwargs)
 
         return patched
 

@@ -50,20 +50,20 @@ class PeerLinks:
         self._unsent = {rank: bytearray() for rank in outgoing}
         self._unread = {rank: bytearray() for rank in incoming}
         self._sent_at = time.monotonic()
-        self._sending = threading.Lock()
+        self._send_lock = threading.Lock()
         self._receiving = False
-        self._off = False
+        self._is_off = False
         self.dying = False
         for link in (*outgoing.values(), *incoming.values()):
             link.setblocking(False)
         threading.Thread(target=self._send_signs_of_life, name="cw-same-step-gate", daemon=True).start()
         atexit.register(self._at_exit)
-        os.register_at_fork(after_in_child=self._forget)
+        os.register_at_fork(after_in_child=self._close_in_child)
 
-    def send(self, rank: int, data: bytes) -> None:
+    def send(self, rank: int, payload: bytes) -> None:
         """Queue a message. What the socket does not take now is sent while `receive` waits."""
-        with self._sending:
-            self._queue(rank, _DATA, data)
+        with self._send_lock:
+            self._queue(rank, _DATA, payload)
 
     def receive(self, rank: int, patience: float) -> bytes:
         """Return the next message of a rank.
@@ -79,12 +79,12 @@ class PeerLinks:
 
     def turn_off(self, why: str) -> None:
         """Tell the ranks that wait for us not to, and close the connections."""
-        if self._off:
+        if self._is_off:
             return
-        with self._sending:
+        with self._send_lock:
             for rank in list(self._outgoing):
                 self._queue(rank, _OFF, why.encode(errors="replace"))
-            self._off = True
+            self._is_off = True
         for link in self._incoming.values():
             link.close()
 
@@ -94,11 +94,11 @@ class PeerLinks:
         last_sign = _BUSY
         while True:
             while message := self._next_message(rank):
-                kind, data = message
+                kind, payload = message
                 if kind == _DATA:
-                    return data
+                    return payload
                 if kind == _OFF:
-                    raise GateOffError(data.decode(errors="replace"))
+                    raise GateOffError(payload.decode(errors="replace"))
                 last_sign = kind
                 if kind == _WAITING:
                     busy_for = 0.0
@@ -107,8 +107,8 @@ class PeerLinks:
                     raise GateOffError(
                         f"rank {rank} has not called the optimizer within {patience:.0f} s of another rank"
                     )
-            waited, heard = self._poll(rank)
-            silent_for = 0.0 if heard else silent_for + waited
+            waited, has_new_bytes = self._poll(rank)
+            silent_for = 0.0 if has_new_bytes else silent_for + waited
             if last_sign == _BUSY and silent_for < _SILENT_SECONDS:
                 busy_for += waited
             if silent_for > max(waiting.seconds(), patience, _SILENT_SECONDS):
@@ -123,39 +123,39 @@ class PeerLinks:
         end = _HEADER.size + length
         if len(unread) < end:
             return None
-        data = bytes(unread[_HEADER.size : end])
+        payload = bytes(unread[_HEADER.size : end])
         del unread[:end]
-        return kind, data
+        return kind, payload
 
     def _poll(self, rank: int) -> tuple[float, bool]:
         """Send and receive what is possible. Return the seconds waited, and whether the rank was heard."""
         link = self._incoming[rank]
         poll = select.poll()
         poll.register(link, select.POLLIN)
-        with self._sending:
-            for other, outgoing in self._outgoing.items():
-                if self._unsent[other]:
+        with self._send_lock:
+            for peer, outgoing in self._outgoing.items():
+                if self._unsent[peer]:
                     poll.register(outgoing, select.POLLOUT)
-        begun = time.monotonic()
+        started_at = time.monotonic()
         poll.poll(_POLL_SECONDS * 1e3)
-        waited = min(time.monotonic() - begun, _POLL_SECONDS)
-        with self._sending:
+        waited = min(time.monotonic() - started_at, _POLL_SECONDS)
+        with self._send_lock:
             self._flush_all()
         try:
-            data = link.recv(1 << 18)
+            chunk = link.recv(1 << 18)
         except BlockingIOError:
             return waited, False
         except OSError:
-            data = b""
-        if not data:
+            chunk = b""
+        if not chunk:
             waiting.await_recovery(f"rank {rank} is gone")
             raise GateOffError(f"the connection to rank {rank} is lost")
-        self._unread[rank] += data
+        self._unread[rank] += chunk
         return waited, True
 
-    def _queue(self, rank: int, kind: int, data: bytes) -> None:
+    def _queue(self, rank: int, kind: int, payload: bytes) -> None:
         if rank in self._outgoing:
-            self._unsent[rank] += _HEADER.pack(kind, len(data)) + data
+            self._unsent[rank] += _HEADER.pack(kind, len(payload)) + payload
             self._sent_at = time.monotonic()
             self._flush(rank)
 
@@ -175,12 +175,12 @@ class PeerLinks:
     def _send_signs_of_life(self) -> None:
         while self._outgoing:
             time.sleep(_SIGN_SECONDS)
-            with self._sending:
+            with self._send_lock:
                 self._flush_all()
                 is_due = time.monotonic() - self._sent_at > _SIGN_SECONDS / 2
                 kind = _WAITING if self._receiving or waiting.is_waiting() else _BUSY
                 for rank in [rank for rank in self._outgoing if not self._unsent[rank]]:
-                    if self._off:
+                    if self._is_off:
                         self._outgoing.pop(rank).close()
                     elif is_due:
                         self._queue(rank, kind, b"")
@@ -190,9 +190,9 @@ class PeerLinks:
         if not self.dying and not hasattr(sys, "last_value"):
             self.turn_off("a rank has ended before the others")
 
-    def _forget(self) -> None:
+    def _close_in_child(self) -> None:
         """In a child, such as a loader's worker, whose copies would hide the rank's death."""
-        self._off = True
+        self._is_off = True
         for link in (*self._outgoing.values(), *self._incoming.values()):
             with suppress(OSError):
                 link.close()

@@ -59,8 +59,8 @@ class Rendezvous:
         self._world = world
         self._store: Any = dist.distributed_c10d._get_default_store()
         # torchrun's store may outlive the ranks that it restarts.
-        start = self._store.add(f"cw-snapshot/gate/{world}/starts/{rank}", 1)
-        self._prefix = f"cw-snapshot/gate/{world}/{start}/"
+        start_number = self._store.add(f"cw-snapshot/gate/{world}/starts/{rank}", 1)
+        self._prefix = f"cw-snapshot/gate/{world}/{start_number}/"
         self._seconds_left = _SECONDS + _SECONDS_FOR_A_RANK * world
 
     def connect(self) -> Peers:
@@ -83,41 +83,46 @@ class Rendezvous:
         host, listener = _listen(self._store, world)
         with listener:
             address = [host, listener.getsockname()[1], token.hex()]
-            own = {"place": _place(), "zone": os.environ.get(ZONE_VARIABLE, ""), "address": address}
-            self._store.set(f"{self._prefix}rank/{rank}", json.dumps({**own, "revision": _REVISION}))
+            registration = {"place": _place(), "zone": os.environ.get(ZONE_VARIABLE, ""), "address": address}
+            self._store.set(f"{self._prefix}rank/{rank}", json.dumps({**registration, "revision": _REVISION}))
             if rank == 0:
                 self._assign_peers()
-            told = self._read(f"peers/{rank}", "rank 0 has not called the optimizer")
+            assignment = self._read(f"peers/{rank}", "rank 0 has not called the optimizer")
             outgoing = {}
-            for other, (peer_host, port, peer_token) in told["dial"]:
+            for peer_rank, (peer_host, port, peer_token) in assignment["dial"]:
                 link = socket.create_connection(
                     (peer_host or _store_host(self._store), port), self._seconds_left
                 )
-                outgoing[other] = on_failure.enter_context(link)
+                outgoing[peer_rank] = on_failure.enter_context(link)
                 link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 link.sendall(_HELLO.pack(bytes.fromhex(peer_token), rank))
-            expected = {told["previous"], *((rank - distance) % world for distance in distances(world))}
+            expected = {assignment["previous"], *((rank - distance) % world for distance in distances(world))}
             incoming = self._accept(listener, token, expected, on_failure)
-        return Peers(PeerLinks(outgoing, incoming), told["next"], told["previous"], told.get("revision", 0))
+        return Peers(
+            PeerLinks(outgoing, incoming),
+            assignment["next"],
+            assignment["previous"],
+            assignment.get("revision", 0),
+        )
 
     def _assign_peers(self) -> None:
         world = self._world
-        ranks = [
+        registrations = [
             self._read(f"rank/{rank}", f"rank {rank} has not called the optimizer") for rank in range(world)
         ]
-        nodes = nodes_of([one["place"] for one in ranks])
-        domains = failure_domains(nodes, [one.get("zone", "") for one in ranks])
-        revision = min(peer.get("revision", 0) for peer in ranks)
+        nodes = nodes_of([peer["place"] for peer in registrations])
+        domains = failure_domains(nodes, [peer.get("zone", "") for peer in registrations])
+        revision = min(peer.get("revision", 0) for peer in registrations)
         for rank, (following, previous) in enumerate(neighbours_of_all(domains)):
             dialled = {following, *((rank + distance) % world for distance in distances(world))}
-            dial = [[other, ranks[other]["address"]] for other in sorted(dialled)]
-            told = {"next": following, "previous": previous, "dial": dial, "revision": revision}
-            self._store.set(f"{self._prefix}peers/{rank}", json.dumps(told))
+            dial = [[peer_rank, registrations[peer_rank]["address"]] for peer_rank in sorted(dialled)]
+            assignment = {"next": following, "previous": previous, "dial": dial, "revision": revision}
+            self._store.set(f"{self._prefix}peers/{rank}", json.dumps(assignment))
 
     def _read(self, key: str, why_missing: str) -> Any:
         pause = 0.001
         while not self._store.check([self._prefix + key]):
-            self._spend(pause, why_missing)
+            self._count_wait(pause, why_missing)
             time.sleep(pause)
             pause = min(2 * pause, _LONGEST_POLL)
         return json.loads(self._store.get(self._prefix + key))
@@ -131,17 +136,17 @@ class Rendezvous:
             try:
                 link, _ = listener.accept()
             except socket.timeout:
-                self._spend(_LONGEST_POLL, f"rank {min(missing)} has not connected")
+                self._count_wait(_LONGEST_POLL, f"rank {min(missing)} has not connected")
                 continue
-            other = _greeted(link, token)
-            if other in missing:
-                incoming[other] = on_failure.enter_context(link)
+            peer_rank = _authenticated_rank(link, token)
+            if peer_rank in missing:
+                incoming[peer_rank] = on_failure.enter_context(link)
             else:
                 link.close()
-                self._spend(_LONGEST_POLL, f"rank {min(missing)} has not connected")
+                self._count_wait(_LONGEST_POLL, f"rank {min(missing)} has not connected")
         return incoming
 
-    def _spend(self, seconds: float, why_late: str) -> None:
+    def _count_wait(self, seconds: float, why_late: str) -> None:
         """Count time by its pauses, so that it stands still while the process is stopped."""
         if self._store.check([self._prefix + "off"]):
             raise GateOffError(self._store.get(self._prefix + "off").decode(errors="replace"))
@@ -150,15 +155,15 @@ class Rendezvous:
             raise GateOffError(f"{why_late} within {_SECONDS:.0f} s of another rank")
 
 
-def _greeted(link: socket.socket, token: bytes) -> int:
+def _authenticated_rank(link: socket.socket, token: bytes) -> int:
     """Return the rank that has dialled us, or -1 for anybody else: records are pickles."""
     hello = b""
     link.settimeout(_HELLO_SECONDS)
     with suppress(OSError, struct.error):
         while len(hello) < _HELLO.size and (more := link.recv(_HELLO.size - len(hello))):
             hello += more
-        given, rank = _HELLO.unpack(hello)
-        if hmac.compare_digest(given, token):
+        peer_token, rank = _HELLO.unpack(hello)
+        if hmac.compare_digest(peer_token, token):
             return int(rank)
     return -1
 
@@ -167,18 +172,18 @@ def _listen(store: Any, world: int) -> tuple[str, socket.socket]:
     """Return the host under which other ranks reach this one, and a listener. "" stands for the store's."""
     for interface in filter(None, os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")):
         with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-            answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("256s", interface.encode()))
-            address = socket.inet_ntoa(answer[20:24])
+            ifreq = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("256s", interface.encode()))
+            address = socket.inet_ntoa(ifreq[20:24])
             return address, socket.create_server((address, 0))
-    master = _store_host(store)
-    family, _, _, _, target = socket.getaddrinfo(master, 9, type=socket.SOCK_DGRAM)[0]
+    store_host = _store_host(store)
+    family, _, _, _, target = socket.getaddrinfo(store_host, 9, type=socket.SOCK_DGRAM)[0]
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect(target)  # this sends nothing, and only chooses the route
         address = probe.getsockname()[0]
     if address.startswith(("127.", "::1")):
         # Debian gives a machine's own name a loopback address. Other machines find it by that name.
-        if master not in (address, "localhost"):
-            return master, socket.create_server(("", 0), family=family)
+        if store_host not in (address, "localhost"):
+            return store_host, socket.create_server(("", 0), family=family)
         if os.environ.get("LOCAL_WORLD_SIZE", str(world)) != str(world):  # the others have its real name
             return "", socket.create_server(("", 0), family=family)
     return address, socket.create_server((address, 0), family=family)

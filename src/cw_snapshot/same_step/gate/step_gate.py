@@ -71,9 +71,9 @@ class StepGate:
         earlier = self.own.records[step - 1].fingerprints if step - 1 in self.own.records else ()
         pairs = zip(chain(earlier, repeat(0)), record.fingerprints)
         record = record._replace(fingerprints=array("q", [(31 * old + new) % _PRIME for old, new in pairs]))
-        voted = self.mirror({step: record}, self._patience(), number, optimizer)
+        agreed_number = self.mirror({step: record}, self._patience(), number, optimizer)
         self._passed_at.append(time.monotonic())
-        return voted
+        return agreed_number
 
     def mirror(
         self, records: dict[int, StepRecord], patience: float = math.inf, number: int = 0, optimizer: int = 0
@@ -121,22 +121,22 @@ class StepGate:
         digest = self.collectives
         self.collectives = 0
         for distance in distances(self.world):
-            other = (rank - distance) % self.world
+            sender = (rank - distance) % self.world
             links.send(
                 (rank + distance) % self.world, _VOTE.pack(step, optimizer, number, mirror_vote, digest)
             )
-            its_step, its_optimizer, its_number, its_vote, its_digest = _VOTE.unpack(
-                links.receive(other, patience)
+            peer_step, peer_optimizer, peer_number, peer_vote, peer_digest = _VOTE.unpack(
+                links.receive(sender, patience)
             )
-            if (its_step, its_optimizer) != (step, optimizer):
-                raise GateOffError(f"the ranks {other} and {rank} call different optimizers")
-            number = number if its_number == number else 0
-            mirror_vote = min(mirror_vote, its_vote)
-            digest = digest if its_digest == digest else _UNEQUAL
+            if (peer_step, peer_optimizer) != (step, optimizer):
+                raise GateOffError(f"the ranks {sender} and {rank} call different optimizers")
+            number = number if peer_number == number else 0
+            mirror_vote = min(mirror_vote, peer_vote)
+            digest = digest if peer_digest == digest else _UNEQUAL
         if digest == _UNEQUAL:
             # The records are sent by now. But a plan's target is a step whose gate a survivor has passed.
             mirror_vote = NOT_READY
-            if all(at != step for at, _ in self.own.stops):
+            if all(stop_step != step for stop_step, _ in self.own.stops):
                 self.own.stops.append((step, _UNEVEN))
         self.mirror_vote = mirror_vote
         if mirror_vote != NOT_READY:
@@ -145,9 +145,9 @@ class StepGate:
         return number
 
     def _patience(self) -> float:
-        chosen = os.environ.get(PATIENCE_VARIABLE, "")
-        if chosen.isdecimal():
-            return float(chosen)
+        setting = os.environ.get(PATIENCE_VARIABLE, "")
+        if setting.isdecimal():
+            return float(setting)
         times = list(self._passed_at)
-        step = min((later - earlier for earlier, later in zip(times, times[1:])), default=0.0)
-        return min(max(_PATIENCE_IN_STEPS * step, _LEAST_PATIENCE), _MOST_PATIENCE)
+        step_seconds = min((later - earlier for earlier, later in zip(times, times[1:])), default=0.0)
+        return min(max(_PATIENCE_IN_STEPS * step_seconds, _LEAST_PATIENCE), _MOST_PATIENCE)

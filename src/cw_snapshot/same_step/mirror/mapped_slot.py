@@ -86,9 +86,9 @@ class MappedSlot:
         trailer = offsets_trailer(offsets)
         self._put(self.size - len(trailer), trailer)
 
-    def _copy_from_host(self, placed: Sequence[tuple[int, Any]]) -> None:
+    def _copy_from_host(self, sources_at_offsets: Sequence[tuple[int, Any]]) -> None:
         """Copy tensors to their offsets. The rank waits for this, so a large state gets several threads."""
-        moves = [(len(source), offset, source.data_ptr(), source) for offset, source in placed]
+        moves = [(len(source), offset, source.data_ptr(), source) for offset, source in sources_at_offsets]
         remaining = iter(sorted(moves, key=lambda move: -move[0]))  # so that the threads end together
 
         def copy() -> None:
@@ -115,5 +115,5 @@ class MappedSlot:
             devices.unpin(self._address, self._gpu)
         _LIBC.munmap(self._address, self.size)
 
-    def _put(self, offset: int, data: bytes) -> None:
-        ctypes.memmove(self._address + offset, data, len(data))
+    def _put(self, offset: int, contents: bytes) -> None:
+        ctypes.memmove(self._address + offset, contents, len(contents))

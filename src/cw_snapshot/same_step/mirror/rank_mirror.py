@@ -45,10 +45,10 @@ class RankMirror:
         self._lock = threading.RLock()
         self._slots: list[MappedSlot] = []
         self._channel: socket.socket | None = None
-        self._made: list[VersionStamp | None] = [None, None]
+        self._stamps: list[VersionStamp | None] = [None, None]
         """The version that this process has put into each slot."""
         self._acknowledged: deque[VersionStamp | None] = deque(maxlen=2)
-        self._copy: threading.Thread | None = None
+        self._copy_thread: threading.Thread | None = None
         """Stamps a slot once its copy from a GPU has ended."""
         self._stopped = False
         self._error = ""
@@ -57,7 +57,7 @@ class RankMirror:
         """The step of the newest version that all ranks have on a second node, by the last vote."""
         self._saved_steps: deque[int] = deque(maxlen=_RECENT)
         self._stalls: deque[float] = deque(maxlen=_RECENT)
-        os.register_at_fork(after_in_child=self._forget)
+        os.register_at_fork(after_in_child=self._close_in_child)
 
     def attach(self, channel: int, slots: Sequence[int]) -> None:
         """Begin to use the agent's channel and two slots. The caller closes these descriptors.
@@ -66,30 +66,34 @@ class RankMirror:
         """
         with ExitStack() as on_failure:
             # Without the lock: mapping and pinning take seconds, and the main thread must not wait.
-            mapped = []
+            mapped_slots = []
             for descriptor in slots:
-                mapped.append(MappedSlot(descriptor, devices.gpu_of(self._state.parameters)))
-                on_failure.callback(mapped[-1].close)
-            if len(mapped) != len(self._made) or not 0 < self._slot_bytes <= min(one.size for one in mapped):
+                mapped_slots.append(MappedSlot(descriptor, devices.gpu_of(self._state.parameters)))
+                on_failure.callback(mapped_slots[-1].close)
+            if len(mapped_slots) != len(self._stamps) or not 0 < self._slot_bytes <= min(
+                one.size for one in mapped_slots
+            ):
                 raise ValueError(f"the mirror needs two slots of {self._slot_bytes} bytes")
             self.detach()
             with self._lock:
                 self._channel = socket.socket(fileno=os.dup(channel))
                 self._channel.setblocking(False)  # whatever default timeout the script has set
-                self._slots = mapped
+                self._slots = mapped_slots
                 on_failure.pop_all()
                 self._adopt_slots()
 
     def _adopt_slots(self) -> None:
         """Keep the versions that this process has made, and have the agent acknowledge them again."""
-        for number, slot in enumerate(self._slots):
-            if slot.stamp != self._made[number]:
+        for slot_number, slot in enumerate(self._slots):
+            if slot.stamp != self._stamps[slot_number]:
                 slot.set_stamp(None)
-                self._made[number] = None
-        if not any(stamp and stamp.step == self._safe_step for stamp in self._made):
+                self._stamps[slot_number] = None
+        if not any(stamp and stamp.step == self._safe_step for stamp in self._stamps):
             self._safe_step = 0
-        for _, number in sorted((stamp.step, number) for number, stamp in enumerate(self._made) if stamp):
-            self._announce(number)
+        for _, slot_number in sorted(
+            (stamp.step, slot_number) for slot_number, stamp in enumerate(self._stamps) if stamp
+        ):
+            self._announce(slot_number)
 
     def detach(self) -> None:
         """Give up the slots and the channel, which a snapshot must not have. The versions stay valid."""
@@ -118,13 +122,13 @@ class RankMirror:
         """Return the step of the newest version if that is on a second node, 0 if there is no version, and
         otherwise `NOT_READY`. This waits for a GPU's copy, as the update after the vote must.
         """
-        if self._copy and self._copy.is_alive():
-            begun = time.perf_counter()
+        if self._copy_thread and self._copy_thread.is_alive():
+            started_at = time.perf_counter()
             self._await_copy()
-            self._stalls[-1] += time.perf_counter() - begun
+            self._stalls[-1] += time.perf_counter() - started_at
         with self._lock:
             self._read_channel()
-            newest = max(filter(None, self._made), key=lambda stamp: stamp.step, default=None)
+            newest = max(filter(None, self._stamps), key=lambda stamp: stamp.step, default=None)
             if self._stopped or not self._slots or (newest and newest not in self._acknowledged):
                 return NOT_READY
             return newest.step if newest else 0
@@ -139,7 +143,7 @@ class RankMirror:
             if vote != NOT_READY:
                 self._save(stamp, vote, overlap=overlap)
             elif not self._slot_bytes and stamp.step >= UNWATCHED_STEPS:
-                self._ask_for(bytes_needed(self._state.saved_entries()))
+                self._request_slot_size(bytes_needed(self._state.saved_entries()))
         except Exception as error:
             self._error = f"its state can't be mirrored: {error or type(error).__name__}"
             self.detach()
@@ -148,7 +152,7 @@ class RankMirror:
         """Return what `ps` says of the mirror after `step`."""
         steps = list(self._saved_steps)
         # A version is the only one that counts until the next is safe, which the one after that proves.
-        again = [later - 1 - earlier for earlier, later in zip(steps, steps[2:])]
+        recomputed_steps = [later - 1 - earlier for earlier, later in zip(steps, steps[2:])]
         problem = self._error
         if not problem and not self._safe_step:
             problem = "no version of its state is on a second node yet"
@@ -159,63 +163,66 @@ class RankMirror:
             "slot_bytes": self._slot_bytes,
             "step": self._safe_step,
             "every": max((later - earlier for earlier, later in zip(steps, steps[1:])), default=0),
-            "most_again": max([step - self._safe_step, *again]) if self._safe_step else 0,
+            "most_again": max([step - self._safe_step, *recomputed_steps]) if self._safe_step else 0,
             "stall_s": max(self._stalls.copy(), default=0.0),
             "pinned": any(slot.is_pinned for slot in self._slots),
             "problem": problem,
         }
 
     def _save(self, stamp: VersionStamp, safe_step: int, *, overlap: bool) -> None:
-        begun = time.perf_counter()
+        started_at = time.perf_counter()
         with self._lock:
             if self._stopped or not self._slots:
                 return
             self._safe_step = safe_step
             entries = self._state.saved_entries()
-            needed = bytes_needed(entries)
-            if needed > min(slot.size for slot in self._slots):
-                self._ask_for(needed)
+            needed_bytes = bytes_needed(entries)
+            if needed_bytes > min(slot.size for slot in self._slots):
+                self._request_slot_size(needed_bytes)
                 self.detach()
                 return
-            steps = [made.step if made else -1 for made in self._made]
-            number = 1 - steps.index(safe_step if safe_step in steps else max(steps))
-            self._made[number] = None
+            steps = [version.step if version else -1 for version in self._stamps]
+            slot_number = 1 - steps.index(safe_step if safe_step in steps else max(steps))
+            self._stamps[slot_number] = None
             tensors = [tensor for entry in entries for tensor in entry.tensors]
-            with devices.copying(tensors) as copied:
-                self._slots[number].fill(entries)
-            self._made[number] = stamp
-            self._state.copied = copied
-            if copied and overlap:
-                self._copy = threading.Thread(
-                    target=self._finish, args=[number, stamp, copied, tensors], name="cw-mirror", daemon=True
+            with devices.copying(tensors) as copy_events:
+                self._slots[slot_number].fill(entries)
+            self._stamps[slot_number] = stamp
+            self._state.copied = copy_events
+            if copy_events and overlap:
+                self._copy_thread = threading.Thread(
+                    target=self._finish,
+                    args=[slot_number, stamp, copy_events, tensors],
+                    name="cw-mirror",
+                    daemon=True,
                 )
-                self._copy.start()
+                self._copy_thread.start()
             else:
-                self._finish(number, stamp, copied, tensors)
+                self._finish(slot_number, stamp, copy_events, tensors)
         self._error = ""
         self._saved_steps.append(stamp.step)
-        self._stalls.append(time.perf_counter() - begun)
+        self._stalls.append(time.perf_counter() - started_at)
 
     def _finish(
-        self, number: int, stamp: VersionStamp, copied: Sequence[Any], _tensors: Sequence[Any]
+        self, slot_number: int, stamp: VersionStamp, copy_events: Sequence[Any], _tensors: Sequence[Any]
     ) -> None:
         """:param _tensors: are kept until the copy ends, or the script's stream could reuse their memory."""
-        for event in copied:
+        for event in copy_events:
             event.synchronize()
-        self._slots[number].set_stamp(stamp)
-        self._announce(number)
+        self._slots[slot_number].set_stamp(stamp)
+        self._announce(slot_number)
 
     def _await_copy(self, seconds: float | None = None) -> None:
-        if self._copy:
-            self._copy.join(seconds)
+        if self._copy_thread:
+            self._copy_thread.join(seconds)
 
-    def _ask_for(self, needed: int) -> None:
-        self._slot_bytes = -(-(needed + _SPARE_BYTES) // mmap.PAGESIZE) * mmap.PAGESIZE
+    def _request_slot_size(self, needed_bytes: int) -> None:
+        self._slot_bytes = -(-(needed_bytes + _SPARE_BYTES) // mmap.PAGESIZE) * mmap.PAGESIZE
 
-    def _announce(self, number: int) -> None:
+    def _announce(self, slot_number: int) -> None:
         if self._channel:
             with suppress(OSError):  # the next vote finds that the agent is gone
-                self._channel.send(bytes([number]), socket.MSG_NOSIGNAL)
+                self._channel.send(bytes([slot_number]), socket.MSG_NOSIGNAL)
 
     def _read_channel(self) -> None:
         while self._channel:
@@ -230,7 +237,7 @@ class RankMirror:
             else:
                 self.detach()
 
-    def _forget(self) -> None:
+    def _close_in_child(self) -> None:
         """In a child, which has no slots, and whose copy of the channel would hide that the rank detaches."""
         if self._channel:
             self._channel.close()

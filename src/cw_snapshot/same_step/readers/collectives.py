@@ -31,8 +31,8 @@ def _group_argument(operator: Any) -> tuple[int, str] | None:
 
 
 def _group_of(operator: Any, args: Any, keywords: Any) -> Any:
-    at, name = _group_argument(operator) or (0, "")
-    group = args[at] if at < len(args) else keywords[name]
+    position, name = _group_argument(operator) or (0, "")
+    group = args[position] if position < len(args) else keywords[name]
     if isinstance(group, str):
         return dist.distributed_c10d._resolve_process_group(group)
     return group if isinstance(group, dist.ProcessGroup) else dist.ProcessGroup.unbox(group)

@@ -38,9 +38,9 @@ class ExportedValues:
 
     def __init__(self, log: StepLog, late: ReadsAfterStep) -> None:
         self._log = log
-        self._late = late
+        self._late_reads = late
         self._step = 0
-        self._room = 0
+        self._bytes_left = 0
         self._loans: dict[int, _Loan] = {}
 
     def supply(self, tensors: Sequence[Any], reader: str, *, compare: bool = False) -> bool:
@@ -49,26 +49,28 @@ class ExportedValues:
         :param compare: computed values must equal the first run's. A receiver's tensor may hold anything.
         """
         log = self._log
-        self._late.note(tensors, reader)
+        self._late_reads.note(tensors, reader)
         note = log.expect(reader, reader)
         if self._step != log.step:
             self._step = log.step
-            self._room = MOST_BYTES
-        self._room -= sum(one.nbytes for one in tensors)
-        for at, tensor in enumerate(tensors):
+            self._bytes_left = MOST_BYTES
+        self._bytes_left -= sum(tensor.nbytes for tensor in tensors)
+        for index, tensor in enumerate(tensors):
             if log.skipping or marks.level_of(tensor) == marks.HOLLOW:
                 # Outside of skipped steps, hollow state is installed state that is ahead of the script.
                 if note is None or (not log.skipping and marks.role_of(tensor) == "state"):
                     log.refuse(f"{reader} {NOT_COMPUTED}")
-                marks.overwrite(tensor, note[at])
+                marks.overwrite(tensor, note[index])
         values = None
         if log.skipping:
             values = note
-        elif self._room < 0:
+        elif self._bytes_left < 0:
             log.cannot_skip(
                 f"{reader} reads weights, gradients or activations, over {MOST_BYTES >> 20} MiB in one step"
             )
-        elif any(0 in one.stride() and one.numel() > 1 for one in tensors):  # it can't be overwritten
+        elif any(
+            0 in tensor.stride() and tensor.numel() > 1 for tensor in tensors
+        ):  # it can't be overwritten
             log.cannot_skip(f"{reader} reads an expanded tensor of weights, gradients or activations")
         else:
             values = list(map(devices.values_of, tensors))
@@ -85,11 +87,11 @@ class ExportedValues:
         with torch._C._DisableTorchDispatch():  # these methods copy with operators of their own
             with log.guard:
                 journaled = self.supply([tensor], reader, compare=True)
-            result = call()
-            if journaled and hasattr(result, "dtype") and tensor.is_cpu:
+            exported = call()
+            if journaled and hasattr(exported, "dtype") and tensor.is_cpu:
                 with log.guard:
-                    self._lend(tensor, result, reader)
-        return result
+                    self._lend(tensor, exported, reader)
+        return exported
 
     def check_loans(self) -> None:
         """Call this at the gate. The optimizer's step would change what such an array shows."""
@@ -109,28 +111,30 @@ class ExportedValues:
         storage = marks.storage_of(tensor)
         # A replay's storage may be smaller than the first run's, so the first run decides.
         key = reader, "whole"
-        whole = log.expect(key, reader)
-        if whole is None:
-            whole = (
+        is_whole_activation = log.expect(key, reader)
+        if is_whole_activation is None:
+            is_whole_activation = (
                 not marks.role_of(tensor)
                 and tensor.is_contiguous()
                 and tensor.nbytes == storage.nbytes()
                 and len(getattr(storage, "cw_places", ())) < 2
             )
-        log.notes.append((key, whole))
-        if whole:
+        log.notes.append((key, is_whole_activation))
+        if is_whole_activation:
             results.make_clean(storage)
             storage.cw_lent = True
         elif not log.skipping:
-            settle = functools.partial(self._settle, id(array), tensor, _version(tensor), reader)
+            settle = functools.partial(self._on_array_freed, id(array), tensor, _version(tensor), reader)
             self._loans[id(array)] = _Loan(
                 weakref.ref(array, settle), reader, marks.role_of(tensor) == "state"
             )
 
-    def _settle(self, key: int, tensor: Any, before: tuple[int, int], reader: str, _: Any) -> None:
+    def _on_array_freed(
+        self, key: int, tensor: Any, version_before: tuple[int, int], reader: str, _: Any
+    ) -> None:
         log = self._log
         with log.guard, torch._C._DisableTorchDispatch():
-            if self._loans.pop(key, None) and _version(tensor) != before:
+            if self._loans.pop(key, None) and _version(tensor) != version_before:
                 log.cannot_skip(f"a tensor changes while the script has its array from {reader}")
                 if marks.role_of(tensor) == "state":
                     log.unusable = log.stop

@@ -12,7 +12,7 @@ import torch
 from ..state.call_values import flatten
 from ..state.watch import SCALARS
 
-_OF_ADDRESSES = {
+_ADDRESS_READERS = {
     "safetensors.torch": (
         "storage_ptr",
         "storage_size",
@@ -32,14 +32,16 @@ def compares_addresses(frame: FrameType | None) -> bool:
     """Tell whether the caller of `data_ptr` or `untyped_storage` is known not to read the values."""
     while frame and frame.f_globals.get("__name__") == "torch._tensor":  # `Tensor.storage`
         frame = frame.f_back
-    return bool(frame and frame.f_code.co_name in _OF_ADDRESSES.get(frame.f_globals.get("__name__", ""), ()))
+    return bool(
+        frame and frame.f_code.co_name in _ADDRESS_READERS.get(frame.f_globals.get("__name__", ""), ())
+    )
 
 
 def has_callbacks(args: Any, keywords: Any) -> bool:
     """Tell whether `generate` gets more than tensors and settings, such as a streamer."""
     return not all(
-        type(one) in SCALARS or torch.is_tensor(one) or type(one).__name__ == "GenerationConfig"
-        for one in flatten((args, keywords), [])
+        type(leaf) in SCALARS or torch.is_tensor(leaf) or type(leaf).__name__ == "GenerationConfig"
+        for leaf in flatten((args, keywords), [])
     )
 
 
@@ -52,9 +54,9 @@ class LibraryPatches:
         self._as_save = as_save
         self._as_generate = as_generate
         self._as_schedule = as_schedule
-        self._schedules = False
+        self._has_patched_schedules = False
         self._saves = False
-        self._generates = False
+        self._has_patched_generate = False
 
     def renew(self) -> None:
         plain = getattr(sys.modules.get("safetensors.torch"), "save_file", None)
@@ -64,16 +66,18 @@ class LibraryPatches:
             for holder in gc.get_referrers(plain):  # modules have imported it by name
                 if type(holder) is dict and "__spec__" in holder:
                     holder.update({name: patched for name, one in list(holder.items()) if one is plain})
-        module = None if self._generates else sys.modules.get("transformers.generation.utils")
+        module = None if self._has_patched_generate else sys.modules.get("transformers.generation.utils")
         mixin = getattr(module, "GenerationMixin", None)
         if mixin:
-            self._generates = True
+            self._has_patched_generate = True
             mixin.generate = self._as_generate(mixin.generate)
-        module = None if self._schedules else sys.modules.get("torch.distributed.pipelining.schedules")
+        module = (
+            None if self._has_patched_schedules else sys.modules.get("torch.distributed.pipelining.schedules")
+        )
         if module:
-            self._schedules = True
+            self._has_patched_schedules = True
             # Many jobs only import the module, so a class that is gone is no reason for a ban.
             for name in ("PipelineScheduleSingle", "PipelineScheduleMulti"):
-                kind: Any = getattr(module, name, None)
-                if hasattr(kind, "step"):
-                    kind.step = self._as_schedule(kind.step)
+                schedule_class: Any = getattr(module, name, None)
+                if hasattr(schedule_class, "step"):
+                    schedule_class.step = self._as_schedule(schedule_class.step)

@@ -62,22 +62,22 @@ class _FileTimes(NamedTuple):
 
 def _times_of(path: str) -> _FileTimes | None:
     try:
-        found = Path(path).stat()
+        status = Path(path).stat()
     except OSError:
         return None
-    if not stat.S_ISREG(found.st_mode):
+    if not stat.S_ISREG(status.st_mode):
         return None
     return _FileTimes(
-        (found.st_ino, found.st_size, found.st_mtime_ns), (found.st_atime_ns, found.st_ctime_ns)
+        (status.st_ino, status.st_size, status.st_mtime_ns), (status.st_atime_ns, status.st_ctime_ns)
     )
 
 
-def _written(path: str) -> tuple[int, int, int] | None:
+def _version_of(path: str) -> tuple[int, int, int] | None:
     times = _times_of(path)
     return times.written if times else None
 
 
-def _checksums(path: str) -> Iterator[int]:
+def _running_checksums(path: str) -> Iterator[int]:
     """Yield the checksum of ever more of a file, and last that of all."""
     checksum = 0
     yield checksum
@@ -92,7 +92,7 @@ def _is_local(path: str) -> bool:
     return not ctypes.CDLL(None).statfs(os.fsencode(path), found) and found[0] in _LOCAL_FILE_SYSTEMS
 
 
-def _age(path: str, written_ns: int) -> int:
+def _backdate_access(path: str, written_ns: int) -> int:
     """Set the access time before the last write, so that the next read renews it also under `relatime`."""
     with suppress(OSError):
         os.utime(path, ns=(written_ns - 2 * 10**9, written_ns))
@@ -104,15 +104,15 @@ class SavedFiles:
 
     def __init__(self, log: StepLog, late: ReadsAfterStep) -> None:
         self._log = log
-        self._late = late
+        self._late_reads = late
         self.saver = ""
         """The function that is saving to a path now."""
         self._is_tainted = False
         self._step = 0
         self._count = 0
-        self._last: dict[str, _FileTimes] = {}
+        self._after_last_save: dict[str, _FileTimes] = {}
         """Each file as this rank's last save has left it."""
-        self._of_step: dict[str, str] = {}
+        self._savers_in_step: dict[str, str] = {}
         self._intact: dict[str, tuple[int, int, int] | None] = {}
         """Each file as it was when its checksum was found right for a replay."""
         self._copies: dict[str, str] = {}
@@ -122,7 +122,7 @@ class SavedFiles:
         level = max(map(marks.level_of, tensors), default=marks.CLEAN)
         if level == marks.HOLLOW or (level and self._log.skipping):
             self._log.refuse(f"{self.saver} {NOT_COMPUTED}")
-        self._late.note(tensors, self.saver)
+        self._late_reads.note(tensors, self.saver)
         self._is_tainted |= level == marks.TAINTED
 
     def save(self, saver: str, value: Any, name: Any, call: Callable[[], Any]) -> Any:
@@ -161,17 +161,19 @@ class SavedFiles:
 
     def check_step(self) -> None:
         """Call this at the gate."""
-        saved = self._of_step
-        self._of_step = {}
-        for path, saver in saved.items():
-            if path not in self._last or _written(path) != self._last[path].written:
+        savers = self._savers_in_step
+        self._savers_in_step = {}
+        for path, saver in savers.items():
+            if path not in self._after_last_save or _version_of(path) != self._after_last_save[path].written:
                 self._log.cannot_skip(f"the script moves or changes {path}, which {saver} has written")
 
     def _describe(self, saver: str, path: str, before: _FileTimes | None, origin: int) -> SavedFile | None:
         log = self._log
-        last = self._last.pop(path, None)
+        after_last_save = self._after_last_save.pop(path, None)
         now = _times_of(path)
-        if last and (not before or before.written != last.written):  # so would a replay, before it skips
+        if after_last_save and (
+            not before or before.written != after_last_save.written
+        ):  # so would a replay, before it skips
             log.cannot_skip(f"{saver} writes {path} again, which was removed or changed")
         if now is None or now.written[1] > MOST_BYTES:
             log.cannot_skip(
@@ -180,24 +182,26 @@ class SavedFiles:
             return None
         _, size, written_ns = now.written
         try:
-            unread_ns = _age(path, written_ns) if _is_local(path) else None
-            *_, checksum = _checksums(path)
+            unread_ns = _backdate_access(path, written_ns) if _is_local(path) else None
+            *_, checksum = _running_checksums(path)
             # That read shows whether the file system keeps access times.
             shows_reads = unread_ns not in (None, Path(path).stat().st_atime_ns)
-            shows_reads = shows_reads and _age(path, written_ns) < written_ns
+            shows_reads = shows_reads and _backdate_access(path, written_ns) < written_ns
         except OSError as error:
             log.cannot_skip(f"{saver} writes {path}, which can't be read: {error.strerror}")
             return None
         after = _times_of(path)
-        self._last[path] = _FileTimes(now.written, after.used if after and shows_reads else None)
-        self._of_step[path] = saver
-        if len(self._last) > _MOST_PATHS:
-            del self._last[next(iter(self._last))]
-        return SavedFile(path, size, checksum, last is not None and last == before, origin)
+        self._after_last_save[path] = _FileTimes(now.written, after.used if after and shows_reads else None)
+        self._savers_in_step[path] = saver
+        if len(self._after_last_save) > _MOST_PATHS:
+            del self._after_last_save[next(iter(self._after_last_save))]
+        return SavedFile(
+            path, size, checksum, after_last_save is not None and after_last_save == before, origin
+        )
 
     def _skip(self, note: SavedFile, path: str, origin: int) -> None:
-        found = _written(note.path)
-        if found is None or found != self._intact.get(note.path):
+        version = _version_of(note.path)
+        if version is None or version != self._intact.get(note.path):
             self._log.refuse(f"{note.path} was removed or changed, and its save was to be skipped")
         is_new_name = path != note.path and note.path not in self._copies
         if is_new_name and (origin != note.origin or os.path.lexists(path)):  # it would get another's values
@@ -206,11 +210,11 @@ class SavedFiles:
             self._log.refuse(f"{path} is saved, where the first run has overwritten {note.path}")
         if path != note.path:  # its name has the time in it, say
             shutil.copyfile(note.path, path)
-        for one in (path, Path(path).parent):  # scripts find their newest checkpoint by these times
+        for touched_path in (path, Path(path).parent):  # scripts find their newest checkpoint by these times
             with suppress(OSError):
-                os.utime(one)
-        self._intact[note.path] = _written(note.path)
-        self._last.pop(path, None)
+                os.utime(touched_path)
+        self._intact[note.path] = _version_of(note.path)
+        self._after_last_save.pop(path, None)
 
     def check_for(self, records: Mapping[int, StepRecord], target: int) -> Callable[[int], bool]:
         """Return a test whether the saves after a step, up to `target`, can be skipped now."""
@@ -239,16 +243,16 @@ class _FileCheck:
             if saved.path in newest and not saved.replaces_unread:
                 return False
             newest[saved.path] = saved
-        if any((_written(path) or (0, -1))[1] != saved.size for path, saved in newest.items()):
+        if any((_version_of(path) or (0, -1))[1] != saved.size for path, saved in newest.items()):
             return False
         deadline = time.monotonic() + _SECONDS_AT_A_GATE
         return all(self._is_intact(saved, deadline) for saved in newest.values())
 
     def _is_intact(self, saved: SavedFile, deadline: float) -> bool:
         path = saved.path
-        now = _written(saved.path)
+        now = _version_of(saved.path)
         if path not in self._reading or self._reading[path][0] != now:
-            self._reading[path] = now, _checksums(path), -1
+            self._reading[path] = now, _running_checksums(path), -1
         _, rest, checksum = self._reading[path]
         try:
             for checksum in rest:

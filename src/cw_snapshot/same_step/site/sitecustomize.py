@@ -55,7 +55,7 @@ class _AfterTorch:
 
 
 def _run_hidden_module() -> None:
-    ours = sys.modules.pop("sitecustomize")
+    this_module = sys.modules.pop("sitecustomize")
     sys.path[:] = [entry for entry in sys.path if entry != _HERE]
     try:
         import sitecustomize  # type: ignore[import-not-found]  # noqa: F401
@@ -63,7 +63,7 @@ def _run_hidden_module() -> None:
         if error.name != "sitecustomize":
             raise
     finally:
-        sys.modules.setdefault("sitecustomize", ours)
+        sys.modules.setdefault("sitecustomize", this_module)
 
 
 if __name__ == "sitecustomize":

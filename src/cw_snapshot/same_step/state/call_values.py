@@ -25,12 +25,12 @@ def flatten(value: Any, leaves: list[Any], depth: int = 0) -> list[Any]:
         leaves.append(value)
     elif isinstance(value, (list, tuple)):
         leaves.append(len(value))
-        for item in value:
-            flatten(item, leaves, depth + 1)
+        for element in value:
+            flatten(element, leaves, depth + 1)
     elif isinstance(value, Mapping):
         flatten([part for pair in value.items() for part in pair], leaves, depth)
     elif dataclasses.is_dataclass(value) and not isinstance(value, type):
-        flatten([getattr(value, one.name, None) for one in dataclasses.fields(value)], leaves, depth)
+        flatten([getattr(value, field.name, None) for field in dataclasses.fields(value)], leaves, depth)
     elif is_users_object(value):
         flatten(vars(value), leaves, depth)
     else:
@@ -51,12 +51,12 @@ def _is_dtensor(value: Any) -> bool:
     return marks.local(value) is not value
 
 
-def _from_local(kind: Any, tensor: Any, mesh: Any, layout: Any, requires_grad: bool) -> Any:
+def _from_local(dtensor_class: Any, tensor: Any, mesh: Any, layout: Any, requires_grad: bool) -> Any:
     placements, shape, stride = layout
     # Whether the local part requires a gradient says nothing about the DTensor.
     part = results.with_skipped_graph(tensor.detach()) if requires_grad else tensor.detach()
     with torch.enable_grad():
-        return kind.from_local(part, mesh, placements, run_check=False, shape=shape, stride=stride)
+        return dtensor_class.from_local(part, mesh, placements, run_check=False, shape=shape, stride=stride)
 
 
 @dataclasses.dataclass

@@ -15,14 +15,14 @@ from typing import Any
 from .watch import find_state, users_globals
 
 
-def take_census(modules: Sequence[Any], known: Container[int]) -> dict[str, Any]:
+def take_census(modules: Sequence[Any], module_ids: Container[int]) -> dict[str, Any]:
     """Return the lengths of containers, and the flags, integers and texts in models, by path.
 
     Floats, private attributes and the values of globals don't count: clocks, rates and ids are among them.
     """
     census: dict[str, Any] = {}
-    own = find_state([(f"{type(one).__name__}#{at}", one) for at, one in enumerate(modules)], known)
-    for key, (path, value) in {**find_state(users_globals(), known, own), **own}.items():
+    own = find_state([(f"{type(one).__name__}#{at}", one) for at, one in enumerate(modules)], module_ids)
+    for key, (path, value) in {**find_state(users_globals(), module_ids, own), **own}.items():
         if type(value) in (list, set, deque):
             census[f"len({path})"] = len(value)
         if key in own and type(value) in (dict, list):
@@ -34,7 +34,7 @@ def take_census(modules: Sequence[Any], known: Container[int]) -> dict[str, Any]
 
 def first_difference(first: dict[str, Any], now: dict[str, Any]) -> str:
     """Describe an entry that both have, with different values; "" if there is none."""
-    for path, value in first.items():
-        if now.get(path, value) != value:
-            return f"{path} is {now[path]!r}, and was {value!r} in the first run"
+    for path, first_value in first.items():
+        if now.get(path, first_value) != first_value:
+            return f"{path} is {now[path]!r}, and was {first_value!r} in the first run"
     return ""

@@ -69,16 +69,16 @@ def checksum_of(tensor: Any) -> Any:
 def gather(rows: Sequence[Any]) -> list[memoryview]:
     """Return the bytes of many small tensors of one dimension, with one copy for each device and type."""
     groups: dict[tuple[int, Any], list[int]] = {}
-    for at, row in enumerate(rows):
-        groups.setdefault((row.get_device(), row.dtype), []).append(at)
-    found = [memoryview(b"")] * len(rows)
-    for members in groups.values():
-        data = marks.bytes_of(torch.cat([rows[at] for at in members]))
+    for index, row in enumerate(rows):
+        groups.setdefault((row.get_device(), row.dtype), []).append(index)
+    row_bytes = [memoryview(b"")] * len(rows)
+    for indexes in groups.values():
+        joined = marks.bytes_of(torch.cat([rows[index] for index in indexes]))
         begin = 0
-        for at in members:
-            end = begin + rows[at].nbytes
-            found[at], begin = data[begin:end], end
-    return found
+        for index in indexes:
+            end = begin + rows[index].nbytes
+            row_bytes[index], begin = joined[begin:end], end
+    return row_bytes
 
 
 def samples(tensors: Sequence[Any], most: int) -> list[memoryview]:
@@ -92,7 +92,9 @@ def samples(tensors: Sequence[Any], most: int) -> list[memoryview]:
 
 
 def _gpus(tensors: Sequence[Any]) -> set[Any]:
-    return {one.device for one in tensors if not on_host(one)} if torch.cuda.is_initialized() else set()
+    return (
+        {tensor.device for tensor in tensors if not on_host(tensor)} if torch.cuda.is_initialized() else set()
+    )
 
 
 def wait_for_streams(tensors: Sequence[Any]) -> None:
@@ -160,8 +162,8 @@ def unpin(address: int, gpu: Any) -> None:
 def random_states() -> list[bytes]:
     """Return the state of each GPU's generator, which is on the host. This never initializes CUDA."""
     states = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else []
-    return [bytes(marks.bytes_of(one)) for one in states]
+    return [bytes(marks.bytes_of(state)) for state in states]
 
 
 def set_random_states(states: Sequence[bytes]) -> None:
-    torch.cuda.set_rng_state_all([torch.frombuffer(bytearray(one), dtype=torch.uint8) for one in states])
+    torch.cuda.set_rng_state_all([torch.frombuffer(bytearray(state), dtype=torch.uint8) for state in states])

@@ -28,8 +28,8 @@ class GroupsBeforeStep:
     def _assigned(self) -> Counters:
         """Return the scalars that have been assigned since, in place of scalars or under new keys."""
         return {
-            (at, key): value
-            for at, (group, old) in enumerate(self._groups)
+            (position, key): value
+            for position, (group, old) in enumerate(self._groups)
             for key, value in group.items()
             if isinstance(value, _SCALARS) and isinstance(old.get(key), _SCALARS)
             if key not in old or old[key] is not value
@@ -38,17 +38,17 @@ class GroupsBeforeStep:
     def changed(self) -> Counters:
         """Return those that have a new value. Whether an equal one is the same object differs by run."""
         return {
-            (at, key): value
-            for (at, key), value in self._assigned().items()
-            if repr(value) != repr(self._groups[at][1].get(key, ...))
+            (position, key): value
+            for (position, key), value in self._assigned().items()
+            if repr(value) != repr(self._groups[position][1].get(key, ...))
         }
 
     @contextmanager
     def restored(self) -> Iterator[None]:
         """Take those assignments back for the body, which looks for any other change."""
         counters = self._assigned()
-        for at, key in counters:
-            group, old = self._groups[at]
+        for position, key in counters:
+            group, old = self._groups[position]
             if key in old:
                 group[key] = old[key]
             else:
@@ -56,20 +56,20 @@ class GroupsBeforeStep:
         try:
             yield
         finally:
-            for (at, key), value in counters.items():
-                self._groups[at][0][key] = value
+            for (position, key), value in counters.items():
+                self._groups[position][0][key] = value
 
 
 def assign_counters(optimizers: Sequence[Any], counters: Counters) -> None:
     groups = _groups(optimizers)
-    for (at, key), value in counters.items():
-        groups[at][key] = value
+    for (position, key), value in counters.items():
+        groups[position][key] = value
 
 
 def _groups(optimizers: Sequence[Any]) -> list[dict[str, Any]]:
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     for optimizer in optimizers:
-        others = [value for key, value in optimizer.state.items() if not isinstance(key, torch.Tensor)]
-        if others:
-            groups += [optimizer.state, *(one for one in others if isinstance(one, dict))]
+        shared_state = [value for key, value in optimizer.state.items() if not isinstance(key, torch.Tensor)]
+        if shared_state:
+            groups += [optimizer.state, *(part for part in shared_state if isinstance(part, dict))]
     return groups

@@ -72,10 +72,10 @@ class KeptTensor(weakref.ref):  # type: ignore[type-arg]
     """How often the glue had written its storage at the last gate that sampled it, and the checksum."""
 
     def tensor(self) -> Any:
-        found = self()
-        if found is not None:
-            found._fix_weakref()  # older versions of torch need that for a tensor which only C++ has held
-        return found
+        tensor = self()
+        if tensor is not None:
+            tensor._fix_weakref()  # older versions of torch need that for a tensor which only C++ has held
+        return tensor
 
 
 class KeptReading(NamedTuple):
@@ -99,7 +99,7 @@ class KeptTensors:
 
     def __init__(self) -> None:
         self.step = 1
-        self._known: dict[int, KeptTensor] = {}
+        self._references: dict[int, KeptTensor] = {}
         self._active: dict[int, KeptTensor] = {}
         """Those whose versions are compared around each region. Of the others only samples are."""
         self._suspects: dict[int, KeptTensor] = {}
@@ -113,11 +113,11 @@ class KeptTensors:
         self._reading: KeptReading | None = None
         self._in_optimizer = False
         self._thread = threading.get_ident()
-        self._repeating = threading.RLock()
+        self._repeated_call_lock = threading.RLock()
         """Held during a call that a replay repeats, whose writes are noted only when it ends."""
         self._finding = 0, ""
         """The last step whose gate has found something unexplained, and what."""
-        self._collecting = False
+        self._in_garbage_collection = False
         self._searched = False
         self._replaced_in: set[int] = set()
         """The steps in which a region has replaced a kept tensor."""
@@ -133,7 +133,11 @@ class KeptTensors:
         """Follow these tensors, and return the references to those that are new."""
         added = []
         for tensor in tensors:
-            if id(tensor) in self._known or type(tensor) not in _PLAIN_CLASSES or not marks.is_plain(tensor):
+            if (
+                id(tensor) in self._references
+                or type(tensor) not in _PLAIN_CLASSES
+                or not marks.is_plain(tensor)
+            ):
                 continue
             kept = KeptTensor(tensor, self._note_freed)
             kept.may_be_torchs = False
@@ -144,13 +148,13 @@ class KeptTensors:
             kept.reported = reported
             kept.is_result = is_result
             marks.storage_of(tensor).cw_kept = True
-            self._known[kept.key] = self._active[kept.key] = kept
+            self._references[kept.key] = self._active[kept.key] = kept
             added.append(kept)
         return added
 
     def forget(self, tensors: Iterable[Any]) -> None:
         for key in map(id, tensors):
-            self._known.pop(key, None)
+            self._references.pop(key, None)
             self._active.pop(key, None)
             self._suspects.pop(key, None)
             self._found_late.pop(key, None)
@@ -158,7 +162,7 @@ class KeptTensors:
         self._to_sample.clear()
 
     def let_go(self) -> None:
-        self._known = {}
+        self._references = {}
         self._suspects = {}
         self._found_late = {}
         self._reading = None
@@ -178,21 +182,22 @@ class KeptTensors:
         self._searched = True
         self.search_due = False
         # Frozen objects are hidden. Only the first search looks at them, since it freezes the others too.
-        frozen = is_first and gc.get_freeze_count() > 0
-        if frozen:
+        must_unfreeze = is_first and gc.get_freeze_count() > 0
+        if must_unfreeze:
             gc.unfreeze()
         tensors = _tensors_of_heap()
-        if frozen:
+        if must_unfreeze:
             gc.freeze()
         self.too_many = len(tensors) > MOST_TENSORS + len(own)
         if self.too_many:
             return
         for key in map(id, own):
-            self._known.pop(key, None)
+            self._references.pop(key, None)
             self._active.pop(key, None)
-        others = set(map(id, chain(own, scratch)))
+        excluded_ids = set(map(id, chain(own, scratch)))
         added = self.add(
-            (one for one in tensors if id(one) not in others and _has_memory(one)), reported=is_first
+            (tensor for tensor in tensors if id(tensor) not in excluded_ids and _has_memory(tensor)),
+            reported=is_first,
         )
         for kept in added:
             kept.may_be_torchs = True
@@ -205,15 +210,15 @@ class KeptTensors:
     def begin_region(
         self, inputs: Sequence[Any] = (), *, optimizer: bool = False, backward: bool = False
     ) -> None:
-        known = list(self._active.values())
+        active = list(self._active.values())
         # A backward pass frees its graph, which counts as a holder in newer versions of torch.
-        counted = [] if backward else [kept for kept in known if kept.may_be_torchs]
+        counted = [] if backward else [kept for kept in active if kept.may_be_torchs]
         holders = _holders(counted)
-        versioned = [kept for kept in known if kept.has_version]
+        versioned = [kept for kept in active if kept.has_version]
         compared = list(self._suspects.values())
         if torch.is_inference_mode_enabled():  # nothing else can write a tensor without a version
-            given = set(map(id, inputs))
-            compared += [kept for kept in known if not kept.has_version and kept.key not in given]
+            input_ids = set(map(id, inputs))
+            compared += [kept for kept in active if not kept.has_version and kept.key not in input_ids]
         self._change = None
         self._in_optimizer = optimizer
         tensors = [kept.tensor() for kept in compared]
@@ -269,20 +274,20 @@ class KeptTensors:
         in_region = self._reading is not None and threading.get_ident() == self._thread
         in_optimizer = self._in_optimizer
         change = None
-        paused = None
+        paused_reading = None
         if in_region:
             with guard:
                 change = self.end_region()
                 self.begin_region()
-                paused = self._reading
+                paused_reading = self._reading
                 self._reading = None
-        with self._repeating:
+        with self._repeated_call_lock:
             try:
                 yield
             finally:
                 if in_region:
                     with guard:
-                        self._reading = paused
+                        self._reading = paused_reading
                         self.end_region()  # only so that its writes explain later samples
                         self.begin_region(optimizer=in_optimizer)
                         self._change = change or self._change
@@ -297,7 +302,7 @@ class KeptTensors:
 
     def note_new_data(self, tensor: Any) -> None:
         """Note an assignment to a tensor's `.data`."""
-        kept = self._known.get(id(tensor))
+        kept = self._references.get(id(tensor))
         if kept:
             kept.sample = None
         if self._reading is not None and (kept or marks.role_of(tensor) == "state"):
@@ -305,7 +310,9 @@ class KeptTensors:
 
     def weights_written_so_far(self) -> list[Any]:
         """Return what `take_written_weights` would if the running region ended now."""
-        aliases = [one for one in self._aliases.copy() if one._version and marks.role_of(one) == "state"]
+        aliases = [
+            alias for alias in self._aliases.copy() if alias._version and marks.role_of(alias) == "state"
+        ]
         return aliases + self._written_weights
 
     def take_written_weights(self) -> list[Any]:
@@ -325,14 +332,16 @@ class KeptTensors:
             self._change = Change(f"changes a kept tensor of shape {list(tensor.shape)}")
 
     def _note_freed(self, kept: KeptTensor) -> None:
-        if self._known.get(kept.key) is not kept:
+        if self._references.get(kept.key) is not kept:
             return
-        del self._known[kept.key]
+        del self._references[kept.key]
         self._active.pop(kept.key, None)
         self._suspects.pop(kept.key, None)
         self._found_late.pop(kept.key, None)
         in_region = (
-            self._reading is not None and not self._collecting and threading.get_ident() == self._thread
+            self._reading is not None
+            and not self._in_garbage_collection
+            and threading.get_ident() == self._thread
         )
         if in_region:
             self._note_replaced(kept)
@@ -345,13 +354,13 @@ class KeptTensors:
             self.search_due = True  # for its successor
 
     def _note_collection(self, phase: str, _: Any) -> None:
-        self._collecting = phase == "start"
+        self._in_garbage_collection = phase == "start"
 
     # --- at the gate --------------------------------------------------------------------------
 
     def ban(self) -> str:
         """Return why the kept tensors can't be followed, or ""."""
-        if self.too_many or len(self._known) > MOST_TENSORS:
+        if self.too_many or len(self._references) > MOST_TENSORS:
             return f"the script keeps more than {MOST_TENSORS} tensors"
         return (
             "calls of the model replace tensors that the script keeps, again and again"
@@ -374,41 +383,47 @@ class KeptTensors:
 
         What this step's gate has found counts too. Its stop is later than the target, but the write is not.
         """
-        is_locked = self._repeating.acquire(timeout=_REPEATED_CALL_SECONDS)
+        is_locked = self._repeated_call_lock.acquire(timeout=_REPEATED_CALL_SECONDS)
         try:
-            earlier = {kept.key: kept.sample for kept in list(self._known.values())}
-            chosen = [kept for kept in map(self._known.get, earlier) if kept and earlier[kept.key]]
-            for kept, sample, shape in self._samples(chosen):
+            earlier_samples = {kept.key: kept.sample for kept in list(self._references.values())}
+            references = [
+                kept
+                for kept in map(self._references.get, earlier_samples)
+                if kept and earlier_samples[kept.key]
+            ]
+            for kept, sample, shape in self._samples(references):
                 # An assignment to `.data` drops the sample.
-                if kept.sample and _differs_unseen(earlier[kept.key], sample):
+                if kept.sample and _differs_unseen(earlier_samples[kept.key], sample):
                     return _UNSEEN_WRITE.format(shape)
         finally:
             if is_locked:
-                self._repeating.release()
+                self._repeated_call_lock.release()
         return self._made_unseen() or self._finding_of_step()
 
     def _finding_of_step(self) -> str:
-        step, what = self._finding
-        return what if step == self.step else ""
+        step, finding = self._finding
+        return finding if step == self.step else ""
 
     def _made_unseen(self) -> str:
-        due = [key for key, step in list(self._found_late.items()) if step <= self.step]
-        made = [kept.tensor() for kept in map(self._known.get, due) if kept]
-        for tensor in filter(_is_comparable, made):
+        due_keys = [key for key, step in list(self._found_late.items()) if step <= self.step]
+        tensors = [kept.tensor() for kept in map(self._references.get, due_keys) if kept]
+        for tensor in filter(_is_comparable, tensors):
             return f"a call of the model, or a thread, has made a kept tensor of shape {list(tensor.shape)}"
         return ""
 
     def renew_samples(self) -> None:
         """Call this after skipped steps, in which nothing was sampled."""
-        for kept in list(self._known.values()):
+        for kept in list(self._references.values()):
             kept.sample = None
             self._active[kept.key] = kept
         self._take_samples(list(self._active.values()))
 
     def lasting(self) -> list[Any]:
         """Return the tensors that every run has alike after the same step."""
-        chosen = (kept for kept in list(self._known.values()) if kept.reported and kept.since < self.step)
-        return list(filter(_is_comparable, map(KeptTensor.tensor, chosen)))
+        references = (
+            kept for kept in list(self._references.values()) if kept.reported and kept.since < self.step
+        )
+        return list(filter(_is_comparable, map(KeptTensor.tensor, references)))
 
     def _next_to_sample(self) -> list[KeptTensor]:
         """Return those that have just outlived a step, and a few others in turn."""
@@ -417,7 +432,9 @@ class KeptTensors:
         if len(active) > _MOST_ACTIVE:
             self._set_aside(active)
         if not self._to_sample:
-            self._to_sample.extend(kept for kept in list(self._known.values()) if kept.since < self.step - 1)
+            self._to_sample.extend(
+                kept for kept in list(self._references.values()) if kept.since < self.step - 1
+            )
         return new + [self._to_sample.popleft() for _ in range(min(len(self._to_sample), _SAMPLED_AT_A_GATE))]
 
     def _set_aside(self, active: Sequence[KeptTensor]) -> None:
@@ -426,9 +443,9 @@ class KeptTensors:
             if kept.sample is not None and not kept.sample[0]:
                 self._active.pop(kept.key, None)
 
-    def _take_samples(self, chosen: Sequence[KeptTensor]) -> None:
+    def _take_samples(self, references: Sequence[KeptTensor]) -> None:
         """Renew the samples. A tensor that has changed without a known write is this step's finding."""
-        for kept, sample, shape in self._samples(chosen):
+        for kept, sample, shape in self._samples(references):
             if _differs_unseen(kept.sample, sample):
                 # First, so that a rescue has either the finding or the earlier sample.
                 self._finding = self.step, self._finding_of_step() or _UNSEEN_WRITE.format(shape)
@@ -436,22 +453,24 @@ class KeptTensors:
             kept.sample = sample
 
     def _samples(
-        self, chosen: Sequence[KeptTensor]
+        self, references: Sequence[KeptTensor]
     ) -> Iterator[tuple[KeptTensor, _Sample | None, list[int]]]:
         """Yield each tensor that is no suspect, with its present sample and its shape."""
-        for at in range(0, len(chosen), _SAMPLED_AT_ONCE):
+        for start in range(0, len(references), _SAMPLED_AT_ONCE):
             pairs = []
-            for kept in (one for one in chosen[at : at + _SAMPLED_AT_ONCE] if one.key not in self._suspects):
+            for kept in (
+                one for one in references[start : start + _SAMPLED_AT_ONCE] if one.key not in self._suspects
+            ):
                 tensor = kept.tensor()
                 if _is_comparable(tensor):
                     pairs.append((kept, tensor))
                 else:
                     yield kept, None, []
             parts = devices.samples([tensor for _, tensor in pairs], _SAMPLE_ELEMENTS)
-            for (kept, tensor), data in zip(pairs, parts):
+            for (kept, tensor), sampled_bytes in zip(pairs, parts):
                 # The count is read after the data, so it includes each write that the data shows.
                 writes = getattr(marks.storage_of(tensor), "cw_writes", 0)
-                yield kept, (writes, zlib.crc32(data)), list(tensor.shape)
+                yield kept, (writes, zlib.crc32(sampled_bytes)), list(tensor.shape)
 
 
 def _differs_unseen(old: _Sample | None, new: _Sample | None) -> bool:

@@ -24,8 +24,8 @@ _MOST_TURNS = 16
 _FIRST_WALKS = 64
 _WALK_EVERY = 17
 """A walk through a graph costs milliseconds. A prime, so that no pass of an iteration is always left out."""
-_GRAPH = "a backward pass uses a graph from before another optimizer's step"
-_CHANGED = "gradients from before one optimizer's step are used again before the next one"
+_WHY_GRAPH = "a backward pass uses a graph from before another optimizer's step"
+_WHY_CHANGED = "gradients from before one optimizer's step are used again before the next one"
 
 
 class _Turn(NamedTuple):
@@ -36,7 +36,7 @@ class _Turn(NamedTuple):
     """The sequence number of autograd's first node after that step."""
 
 
-class _LeftGradient:
+class _LeftoverGradient:
     """A gradient that has outlived a step."""
 
     def __init__(self, parameter: Any, step: int) -> None:
@@ -62,8 +62,8 @@ class OptimizerOrder:
         """:param lock: a rescue holds it, so that the held gradients stay as they are."""
         self._lock = lock
         self._turns: deque[_Turn] = deque(maxlen=_MOST_TURNS)
-        self._several = False
-        self._left: dict[int, _LeftGradient] = {}
+        self._has_several_optimizers = False
+        self._leftovers: dict[int, _LeftoverGradient] = {}
         self._touched: set[int] = set()
         """The storages of the gradients that the glue has used in this step."""
         self._needed: dict[int, set[int]] = {}
@@ -93,36 +93,42 @@ class OptimizerOrder:
 
     def note_inputs(self, tensors: Sequence[Any]) -> None:
         """Call this before the glue or a region uses these."""
-        if self._left:
-            used = {id(marks.storage_of(one)) for one in tensors if marks.role_of(one) == "gradient"}
-            self._touched |= used
-            if used and any(id(marks.storage_of(one)) in used for one in self.held.values()):
+        if self._leftovers:
+            used_storages = {
+                id(marks.storage_of(tensor)) for tensor in tensors if marks.role_of(tensor) == "gradient"
+            }
+            self._touched |= used_storages
+            if used_storages and any(
+                id(marks.storage_of(gradient)) in used_storages for gradient in self.held.values()
+            ):
                 self._release()
 
     def note_change_of_gradients(self) -> None:
         """Call this before a region that may change any gradient."""
         self._release()
-        self._left = {key: one for key, one in self._left.items() if one.remains()}
-        for one in self._left.values():
-            one.touched = True
+        self._leftovers = {key: leftover for key, leftover in self._leftovers.items() if leftover.remains()}
+        for leftover in self._leftovers.values():
+            leftover.touched = True
 
     def note_backward(self, roots: Sequence[Any]) -> None:
-        if not self._several or self.why_no_target:
+        if not self._has_several_optimizers or self.why_no_target:
             return
-        last = self._turns[-1].optimizer
-        self._walks[last] += 1
-        if self._walks[last] <= _FIRST_WALKS or self._walks[last] % _WALK_EVERY == 0:
+        last_optimizer = self._turns[-1].optimizer
+        self._walks[last_optimizer] += 1
+        if self._walks[last_optimizer] <= _FIRST_WALKS or self._walks[last_optimizer] % _WALK_EVERY == 0:
             oldest = _oldest_node(roots)
-            self._blocked.update((one.optimizer, _GRAPH) for one in self._turns if oldest < one.next_node)
+            self._blocked.update(
+                (turn.optimizer, _WHY_GRAPH) for turn in self._turns if oldest < turn.next_node
+            )
 
     def note_gate(self, optimizer: Any) -> None:
         """Learn which gradients from earlier steps an optimizer is about to use."""
-        for parameter in _parameters(optimizer) if self._left else ():
-            left = self._left.pop(id(parameter), None)
-            if left and left.remains():
-                for earlier in left.outlived:
-                    if left.touched or left.storage in self._touched:
-                        self._blocked.setdefault(earlier, _CHANGED)
+        for parameter in _parameters(optimizer) if self._leftovers else ():
+            leftover = self._leftovers.pop(id(parameter), None)
+            if leftover and leftover.remains():
+                for earlier in leftover.outlived:
+                    if leftover.touched or leftover.storage in self._touched:
+                        self._blocked.setdefault(earlier, _WHY_CHANGED)
                     else:
                         self._needed.setdefault(earlier, set()).add(id(parameter))
 
@@ -132,41 +138,41 @@ class OptimizerOrder:
         :param parameters: none after a skipped step, whose gradients say nothing.
         """
         self._turns.append(_Turn(step, optimizer, torch.autograd._get_sequence_nr()))
-        self._several = any(one.optimizer != optimizer for one in self._turns)
-        earlier = self._left
-        self._left = {}
-        for parameter in parameters if self._several else ():
+        self._has_several_optimizers = any(turn.optimizer != optimizer for turn in self._turns)
+        earlier_leftovers = self._leftovers
+        self._leftovers = {}
+        for parameter in parameters if self._has_several_optimizers else ():
             # The hook does not follow those of the first step, and would not see them cleared.
             if parameter.grad is not None and marks.role_of(parameter.grad):
-                left = earlier.get(id(parameter))
-                if left and left.remains():
-                    left.touched |= left.storage in self._touched
+                leftover = earlier_leftovers.get(id(parameter))
+                if leftover and leftover.remains():
+                    leftover.touched |= leftover.storage in self._touched
                 else:
-                    left = _LeftGradient(parameter, step)
-                left.outlived.add(optimizer)
-                self._left[id(parameter)] = left
+                    leftover = _LeftoverGradient(parameter, step)
+                leftover.outlived.add(optimizer)
+                self._leftovers[id(parameter)] = leftover
         self._touched = set()
         needed = () if self.why_no_target else self._needed.get(optimizer, ())
-        self.held = {key: self._left[key].parameter.grad for key in needed if key in self._left}
+        self.held = {key: self._leftovers[key].parameter.grad for key in needed if key in self._leftovers}
 
     def _release(self) -> None:
         if self.held:
             with self._lock:
-                self._blocked[self._turns[-1].optimizer] = _CHANGED
+                self._blocked[self._turns[-1].optimizer] = _WHY_CHANGED
                 self.held = {}
 
 
 def _parameters(optimizer: Any) -> list[Any]:
-    return [one for group in optimizer.param_groups for one in group["params"]]
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def _oldest_node(roots: Sequence[Any]) -> float:
     """Return the lowest sequence number in the graph of these tensors. Those of leaves are the highest."""
-    todo = [one.grad_fn for one in roots]
-    seen = set()
+    todo = [root.grad_fn for root in roots]
+    visited = set()
     while todo:
         node = todo.pop()
-        if node is not None and node not in seen:
-            seen.add(node)
+        if node is not None and node not in visited:
+            visited.add(node)
             todo += (following for following, _ in node.next_functions)
-    return float(min((node._sequence_nr() for node in seen), default=float("inf")))
+    return float(min((node._sequence_nr() for node in visited), default=float("inf")))

@@ -63,7 +63,7 @@ def note_place(tensor: Any, step: int, key: Any) -> None:
 
 def living_results(step: int) -> list[tuple[Any, dict[Any, Any]]]:
     """Return the storages of a step's large results that still exist, each with its results by key."""
-    found = []
+    living = []
     for storage in list(_placed):
         if storage.cw_step < step:
             _placed.discard(storage)
@@ -71,8 +71,8 @@ def living_results(step: int) -> list[tuple[Any, dict[Any, Any]]]:
             views = {}
             for (dtype, *layout), key in storage.cw_places.items():
                 views[key] = torch.empty(0, dtype=dtype, device=storage.device).set_(storage, *layout)
-            found.append((storage, views))
-    return found
+            living.append((storage, views))
+    return living
 
 
 def taint(tensor: Any, step: int) -> None:
@@ -84,8 +84,8 @@ def taint(tensor: Any, step: int) -> None:
 def make_clean(storage: Any) -> None:
     """Note that every run has all values of a large result."""
     storage.cw_level = marks.CLEAN
-    for known in (large_results, _placed):
-        known.discard(storage)
+    for storages in (large_results, _placed):
+        storages.discard(storage)
     for name in ("cw_step", "cw_places", "cw_of_weights"):
         vars(storage).pop(name, None)
 
@@ -123,22 +123,24 @@ def with_skipped_graph(tensor: Any) -> Any:
         return _SkippedForward.apply(torch.zeros((), requires_grad=True), [tensor])
 
 
-def _memory_of(value: Any, kind: type) -> bytes:
+def _memory_of(instance: Any, kind: type) -> bytes:
     """Return the fields of a native object. `getstate` would take twenty times as long."""
-    return ctypes.string_at(id(value) + object.__basicsize__, kind.__basicsize__ - object.__basicsize__)
+    return ctypes.string_at(id(instance) + object.__basicsize__, kind.__basicsize__ - object.__basicsize__)
 
 
 def random_states() -> dict[str, Any]:
     """Return values that change with the process's global generators."""
-    python: Any = random.random.__self__  # type: ignore[attr-defined]
+    python_generator: Any = random.random.__self__  # type: ignore[attr-defined]
     states = {
         "torch": bytes(marks.bytes_of(torch.get_rng_state())),
         "cuda": devices.random_states(),
-        "python": (_memory_of(python, random.Random.__mro__[1]), python.gauss_next),
+        "python": (_memory_of(python_generator, random.Random.__mro__[1]), python_generator.gauss_next),
     }
     numpy = sys.modules.get("numpy.random.mtrand")
     if numpy:
-        states["numpy"] = [_memory_of(one, type(one)) for one in (numpy._rand, numpy._rand._bit_generator)]
+        states["numpy"] = [
+            _memory_of(generator, type(generator)) for generator in (numpy._rand, numpy._rand._bit_generator)
+        ]
     return states
 
 

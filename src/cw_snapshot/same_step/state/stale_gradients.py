@@ -13,22 +13,28 @@ class StaleGradients:
 
     def __init__(self, parameters: Sequence[Any]) -> None:
         self._parameters = [
-            one for one in parameters if one.grad is not None and marks.level_of(one.grad) == marks.HOLLOW
+            parameter
+            for parameter in parameters
+            if parameter.grad is not None and marks.level_of(parameter.grad) == marks.HOLLOW
         ]
-        self.tensors = [one.grad for one in self._parameters]
-        self._versions = [one._version for one in self.tensors]
+        self.tensors = [parameter.grad for parameter in self._parameters]
+        self._versions = [gradient._version for gradient in self.tensors]
 
     def written(self) -> list[Any]:
         """Return those that the region may have written. A DTensor's version does not always tell."""
         pairs = zip(self.tensors, self._versions)
-        return [one for one, version in pairs if one._version != version or marks.local(one) is not one]
+        return [
+            gradient
+            for gradient, version in pairs
+            if gradient._version != version or marks.local(gradient) is not gradient
+        ]
 
     def keep_hollow(self, *, accumulated: bool) -> None:
         """Mark them again after the region.
 
         :param accumulated: the region may have put the sum with an old gradient into a new tensor.
         """
-        for parameter, old in zip(self._parameters, self.tensors):
-            marks.mark(old, marks.HOLLOW)
+        for parameter, old_gradient in zip(self._parameters, self.tensors):
+            marks.mark(old_gradient, marks.HOLLOW)
             if accumulated and parameter.grad is not None:
                 marks.mark(parameter.grad, marks.HOLLOW)

@@ -28,7 +28,7 @@ class SwappedWeights:
         self._written_in_last_step: set[int] = set()
         self._written_before_region: set[int] = set()
         self._copies: dict[int, Any] = {}
-        self._room = MOST_BYTES
+        self._bytes_left = MOST_BYTES
         self.why_no_target = ""
         """Why no replay can go on from the last step with this rank's state, or ""."""
         self.doubt = ""
@@ -38,7 +38,7 @@ class SwappedWeights:
         self._written_in_last_step = set(written_in_last_step)
         self._written_before_region = set()
         self._copies = {}
-        self._room = MOST_BYTES
+        self._bytes_left = MOST_BYTES
         self.why_no_target = ""
 
     def note_region(self, written: Collection[int]) -> None:
@@ -58,20 +58,20 @@ class SwappedWeights:
         storage.cw_is_swapped = True
         if id(storage) not in self._copies:
             self.why_no_target = "the script has since changed the weights for a call, and back"
-            if self._room < storage.nbytes() or id(storage) in self._written_in_last_step:
+            if self._bytes_left < storage.nbytes() or id(storage) in self._written_in_last_step:
                 self.doubt = _NO_COPY
 
     def _copy(self, storage: Any) -> None:
         # What is written in every step would be copied in every step.
-        if id(storage) not in self._written_in_last_step and storage.nbytes() <= self._room:
-            self._room -= storage.nbytes()
+        if id(storage) not in self._written_in_last_step and storage.nbytes() <= self._bytes_left:
+            self._bytes_left -= storage.nbytes()
             self._copies[id(storage)] = torch.UntypedStorage(storage.nbytes(), device="cpu").copy_(storage)
 
     def unswapped(self, entry: dict[str, Any]) -> dict[str, Any]:
         """Return an entry with the values that its tensors had after the last step."""
-        return {name: self._former(one) for name, one in entry.items()} if self._copies else entry
+        return {name: self._before_swap(part) for name, part in entry.items()} if self._copies else entry
 
-    def _former(self, value: Any) -> Any:
+    def _before_swap(self, value: Any) -> Any:
         copy = self._copies.get(id(marks.storage_of(value))) if torch.is_tensor(value) else None
         if copy is None:
             return value

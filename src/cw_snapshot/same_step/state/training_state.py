@@ -134,7 +134,7 @@ class TrainingState:
     def note_writes(self, tensors: Sequence[Any]) -> None:
         """Call this with the lock, before the glue writes these."""
         self._swapped.before_write(tensors, self.writes)
-        self.writes.update(id(marks.storage_of(one)) for one in tensors)
+        self.writes.update(id(marks.storage_of(tensor)) for tensor in tensors)
 
     def note_region(self) -> None:
         self._swapped.note_region(self.writes)
@@ -152,17 +152,19 @@ class TrainingState:
     def has_other_gradients(self) -> bool:
         leaves = list(self._leaves.values())
         return self._average_has_gradient() or any(
-            one.is_leaf and one.grad is not None and not marks.role_of(one) for one in leaves
+            leaf.is_leaf and leaf.grad is not None and not marks.role_of(leaf) for leaf in leaves
         )
 
     def _average_has_gradient(self) -> bool:
-        return any(one.grad is not None for one in self._weights[len(self.parameters) :])
+        return any(average.grad is not None for average in self._weights[len(self.parameters) :])
 
     def buffers(self) -> list[Any]:
-        return [one for module in self.modules for one in module._buffers.values() if one is not None]
+        return [
+            buffer for module in self.modules for buffer in module._buffers.values() if buffer is not None
+        ]
 
     def buffer_versions(self) -> list[tuple[int, int]]:
-        return [(id(one), one._version) for one in self.buffers() if not one.is_inference()]
+        return [(id(buffer), buffer._version) for buffer in self.buffers() if not buffer.is_inference()]
 
     def _entry(self, parameter: Any) -> dict[str, Any]:
         """Return a parameter's optimizer state, with the parameter itself under ""."""
@@ -174,8 +176,8 @@ class TrainingState:
         State that belongs to no parameter goes with its optimizer's first one.
         """
         for number, optimizer in enumerate(self.optimizers):
-            own = optimizer.state.get(parameter, {})
-            yield from ((f"{number}.{key}", own, key) for key in own)
+            parameter_state = optimizer.state.get(parameter, {})
+            yield from ((f"{number}.{key}", parameter_state, key) for key in parameter_state)
             if parameter is not next(
                 (one for group in optimizer.param_groups for one in group["params"]), None
             ):
@@ -188,7 +190,7 @@ class TrainingState:
                 else:
                     yield f"{number}.state[{key!r}]", optimizer.state, key
 
-    def _average_tensors(self) -> list[Any]:
+    def _whole_averages(self) -> list[Any]:
         return _whole_tensors(self._averages)
 
     def _journaled_tensors(self) -> list[Any]:
@@ -196,14 +198,14 @@ class TrainingState:
 
     def _entries(self) -> Iterator[dict[str, Any]]:
         """Yield the state after the last step: an entry for each parameter, and then for each average."""
-        for at, parameter in enumerate(self.parameters):
+        for position, parameter in enumerate(self.parameters):
             entry = {**self._entry(parameter), "": self._copies.of(parameter)}
             if id(parameter) in self.order.held:
                 entry[_GRADIENT] = self.order.held[id(parameter)]
-            if self.counters and not at:
+            if self.counters and not position:
                 entry[_COUNTERS] = self.counters
             yield self._swapped.unswapped(entry)
-        yield from (self._swapped.unswapped({"": one}) for one in self._average_tensors())
+        yield from (self._swapped.unswapped({"": average}) for average in self._whole_averages())
 
     def own_tensors(self) -> list[Any]:
         """Return the parameters with their gradients and optimizer states, and the buffers."""
@@ -212,18 +214,21 @@ class TrainingState:
 
     def names(self) -> list[str]:
         """Return a name for each fingerprint."""
-        known: dict[int, str] = {}
-        parts = {id(part) for module in self.modules for part in module.children()}
-        for model in (module for module in self.modules if id(module) not in parts):
+        names_by_id: dict[int, str] = {}
+        submodule_ids = {id(part) for module in self.modules for part in module.children()}
+        for model in (module for module in self.modules if id(module) not in submodule_ids):
             for name, parameter in model.named_parameters():
-                known.setdefault(id(parameter), name)
-        names = [known.get(id(one), f"a parameter of shape {list(one.shape)}") for one in self.parameters]
-        return names + [f"a moving average of {one.nbytes} bytes" for one in self._average_tensors()]
+                names_by_id.setdefault(id(parameter), name)
+        names = [
+            names_by_id.get(id(parameter), f"a parameter of shape {list(parameter.shape)}")
+            for parameter in self.parameters
+        ]
+        return names + [f"a moving average of {average.nbytes} bytes" for average in self._whole_averages()]
 
     def checksums(self) -> list[tuple[str, int]]:
         """Return the checksum of each whole tensor, with a name."""
         entries = list(zip(self.names(), self._entries()))
-        entries += [("a buffer", {"": one}) for one in self._journaled_tensors()]
+        entries += [("a buffer", {"": buffer}) for buffer in self._journaled_tensors()]
         return [
             (f"the optimizer's {key.split('.', 1)[-1]} of {name}" if key else name, marks.checksum(value))
             for name, entry in entries
@@ -266,13 +271,13 @@ class TrainingState:
         # By id, so that tensors which the optimizer has replaced are freed.
         ids = self._ids
         self._ids = list(map(id, inner + self.buffers()))
-        has_new_tensors = before != self._sizes or ids != self._ids or not self._marked(inner[-2:])
+        has_new_tensors = before != self._sizes or ids != self._ids or not self._all_marked(inner[-2:])
         if has_new_tensors or self.replaced() or self._average_has_gradient():
             self.taint()
         return before[:2] != self._sizes[:2]
 
-    def _marked(self, values: list[Any]) -> bool:
-        return all(marks.role_of(one) for one in values if torch.is_tensor(one))
+    def _all_marked(self, values: list[Any]) -> bool:
+        return all(marks.role_of(part) for part in values if torch.is_tensor(part))
 
     def replaced(self, *, only_saved: bool = False) -> bool:
         """Tell whether a parameter has got other memory, as by `weight.data = …`, which is no operator.
@@ -296,10 +301,12 @@ class TrainingState:
         :param before: `weight_versions` before the region.
         :param written: what it has written without a new version, or given new `.data`.
         """
-        places, had_copies = self.written_weights(before, written)
+        positions, had_copies = self.written_weights(before, written)
         if not had_copies:
-            self._copies.add([self._weights[at] for at in places if at < len(self.parameters)])
-        return had_copies and all(map(self._follow_new_data, places))
+            self._copies.add(
+                [self._weights[position] for position in positions if position < len(self.parameters)]
+            )
+        return had_copies and all(map(self._follow_new_data, positions))
 
     def written_weights(self, before: Sequence[int], written: Sequence[Any]) -> tuple[list[int], bool]:
         """Return the positions of the weights that a region has written, and whether all that it has written
@@ -309,25 +316,25 @@ class TrainingState:
         if before == versions and not written:
             return [], True
         tensors = set(map(id, written))
-        storages = {id(marks.storage_of(one)) for one in written}
-        places = [
-            at
-            for at, (one, old, new) in enumerate(zip(self._weights, before, versions))
-            if old != new or id(one) in tensors or id(self._storages[at]) in storages
+        storages = {id(marks.storage_of(tensor)) for tensor in written}
+        positions = [
+            position
+            for position, (one, old, new) in enumerate(zip(self._weights, before, versions))
+            if old != new or id(one) in tensors or id(self._storages[position]) in storages
         ]
-        weights = [self._weights[at] for at in places]
-        only_weights = storages <= {id(marks.storage_of(one)) for one in weights}
-        return places, only_weights and all(map(self._copies.fits, weights))
+        weights = [self._weights[position] for position in positions]
+        only_weights = storages <= {id(marks.storage_of(weight)) for weight in weights}
+        return positions, only_weights and all(map(self._copies.fits, weights))
 
-    def _follow_new_data(self, at: int) -> bool:
+    def _follow_new_data(self, position: int) -> bool:
         """Accept a parameter's new storage, unless other tensors are known to share it."""
-        storage = marks.storage_of(self._weights[at])
-        if storage is not self._storages[at]:
+        storage = marks.storage_of(self._weights[position])
+        if storage is not self._storages[position]:
             if hasattr(storage, "cw_level") or hasattr(storage, "cw_kept"):
                 return False
-            self._former_storages.append(weakref.ref(self._storages[at]))
-            self._storages[at] = storage
-            marks.mark(self._weights[at], marks.TAINTED, "state")
+            self._former_storages.append(weakref.ref(self._storages[position]))
+            self._storages[position] = storage
+            marks.mark(self._weights[position], marks.TAINTED, "state")
         return True
 
     def await_copy(self) -> None:
@@ -336,7 +343,9 @@ class TrainingState:
             event.synchronize()
 
     def before_update(self, optimizer: Any, step: int, *, skipping: bool) -> None:
-        position = next(at for at, one in enumerate(self.optimizers) if one is optimizer)
+        position = next(
+            position for position, candidate in enumerate(self.optimizers) if candidate is optimizer
+        )
         self.order.note_gate(optimizer)
         self.groups_before = GroupsBeforeStep(self.optimizers)
         self._turn = step, position, () if skipping else self.parameters
@@ -356,40 +365,48 @@ class TrainingState:
 
         :param spread: whether the slices of successive steps lie far apart. All ranks must choose alike.
         """
-        parameters = self.parameters + self._average_tensors()
-        sampled = [(at, gradient) for at, one in enumerate(parameters) if (gradient := one.grad) is not None]
-        for at in range(len(parameters)) if of_all else range(-step % _TURNS, len(parameters), _TURNS):
-            entry = self._entry(parameters[at]).values()
-            sampled += [(at, one) for one in entry if isinstance(one, torch.Tensor)]
-        found = [0] * len(parameters)
+        parameters = self.parameters + self._whole_averages()
+        sampled = [
+            (position, gradient)
+            for position, one in enumerate(parameters)
+            if (gradient := one.grad) is not None
+        ]
+        for position in range(len(parameters)) if of_all else range(-step % _TURNS, len(parameters), _TURNS):
+            entry = self._entry(parameters[position]).values()
+            sampled += [(position, one) for one in entry if isinstance(one, torch.Tensor)]
+        fingerprints = [0] * len(parameters)
         # The second term moves on where the number of slices is a multiple of the turns.
         slices = _slices([marks.local(one) for _, one in sampled], step + step // _TURNS, spread=spread)
-        for (at, _), data in zip(sampled, slices):
-            found[at] = zlib.crc32(data, found[at])
+        for (position, _), data in zip(sampled, slices):
+            fingerprints[position] = zlib.crc32(data, fingerprints[position])
         # A region may write any element from the rank's own data, so these are compared whole.
-        wholes = [(at, devices.checksum_of(one)) for at, one in enumerate(parameters) if one in self._copies]
-        for at, checksum in wholes:
-            found[at] = zlib.crc32(pickle.dumps(checksum), found[at])
+        whole_checksums = [
+            (position, devices.checksum_of(parameter))
+            for position, parameter in enumerate(parameters)
+            if parameter in self._copies
+        ]
+        for position, checksum in whole_checksums:
+            fingerprints[position] = zlib.crc32(pickle.dumps(checksum), fingerprints[position])
         if self.counters:
-            found[0] = zlib.crc32(repr(self.counters).encode(), found[0])
-        return found
+            fingerprints[0] = zlib.crc32(repr(self.counters).encode(), fingerprints[0])
+        return fingerprints
 
     def buffer_values(self) -> list[bytes]:
         """Return the bytes of each buffer; none for a large one that has never changed, such as a mask."""
         buffers = [marks.local(one).detach() for one in self._journaled_tensors()]
-        for at, buffer in enumerate(buffers):
-            if buffer.nbytes > _SMALL_BUFFER_BYTES and self._large_buffers.get(at, 0) is not None:
-                now = devices.checksum_of(buffer)
-                if self._large_buffers.setdefault(at, now) == now:
-                    buffers[at] = buffer.new_empty(0)
+        for position, buffer in enumerate(buffers):
+            if buffer.nbytes > _SMALL_BUFFER_BYTES and self._large_buffers.get(position, 0) is not None:
+                checksum = devices.checksum_of(buffer)
+                if self._large_buffers.setdefault(position, checksum) == checksum:
+                    buffers[position] = buffer.new_empty(0)
                 else:
-                    self._large_buffers[at] = None
-        return list(map(bytes, devices.gather([one.reshape(-1) for one in buffers])))
+                    self._large_buffers[position] = None
+        return list(map(bytes, devices.gather([buffer.reshape(-1) for buffer in buffers])))
 
     def tensor_bytes(self) -> int:
         """Return how many bytes `save` writes at least."""
-        tensors = (one for entry in self._entries() for one in entry.values() if torch.is_tensor(one))
-        return sum(marks.local(one).nbytes for one in tensors)
+        tensors = (part for entry in self._entries() for part in entry.values() if torch.is_tensor(part))
+        return sum(marks.local(tensor).nbytes for tensor in tensors)
 
     def save(self, file: IO[bytes]) -> list[int]:
         """Write each parameter with its optimizer state, and return the offset of each."""
@@ -397,15 +414,19 @@ class TrainingState:
         with devices.own_streams(self.parameters, self.written):
             for entry in self._entries():
                 offsets.append(file.tell())
-                data = {name: marks.bytes_of(one) for name, one in entry.items() if torch.is_tensor(one)}
-                header = self._header(entry, {name: zlib.crc32(values) for name, values in data.items()})
-                file.writelines([header, *data.values(), _header_checksum(header)])
+                tensor_bytes = {
+                    name: marks.bytes_of(part) for name, part in entry.items() if torch.is_tensor(part)
+                }
+                header = self._header(
+                    entry, {name: zlib.crc32(values) for name, values in tensor_bytes.items()}
+                )
+                file.writelines([header, *tensor_bytes.values(), _header_checksum(header)])
         return offsets
 
     def saved_entries(self) -> list[SavedEntry]:
         """Return what `save` would write, but without checksums, which cost several times a copy."""
         return [
-            SavedEntry(self._header(entry, {}), [one for one in entry.values() if torch.is_tensor(one)])
+            SavedEntry(self._header(entry, {}), [part for part in entry.values() if torch.is_tensor(part)])
             for entry in self._entries()
         ]
 
@@ -426,7 +447,7 @@ class TrainingState:
         :param checksums: false for a version of the mirror, which has none.
         :raises ValueError: the file is damaged, or its state has another form.
         """
-        entries = [*map(self._entry, self.parameters), *({"": one} for one in self._average_tensors())]
+        entries = [*map(self._entry, self.parameters), *({"": average} for average in self._whole_averages())]
         journaled = self._journaled_tensors()
         ahead: dict[int, int] = {}
         if (len(sources), len(buffers)) != (len(entries), len(journaled)):
@@ -448,10 +469,10 @@ class TrainingState:
                     continue
                 tensor = entry[name]
                 (form, checksum, writes) = header
-                data = file.read(marks.local(tensor).nbytes)
-                if (form, checksum) != (_form(tensor), zlib.crc32(data) if checksums else None):
+                contents = file.read(marks.local(tensor).nbytes)
+                if (form, checksum) != (_form(tensor), zlib.crc32(contents) if checksums else None):
                     raise ValueError(f"the rescued state of parameter {position} is damaged")
-                marks.overwrite(tensor, data)
+                marks.overwrite(tensor, contents)
                 if ahead.setdefault(id(marks.storage_of(tensor)), writes) != writes:
                     raise ValueError(
                         f"the surviving ranks that supplied parameter {position} were at different "
@@ -459,8 +480,8 @@ class TrainingState:
                     )
             if checksums:
                 _check_header(file, offset, header_bytes)
-        for buffer, data in zip(journaled, buffers):
-            marks.overwrite(buffer, data)
+        for buffer, contents in zip(journaled, buffers):
+            marks.overwrite(buffer, contents)
         self.taint()
         self._copies.renew()
         self.ahead = {key: writes for key, writes in ahead.items() if writes}
@@ -499,9 +520,11 @@ def _is_average(parameter: Any) -> bool:
 
 def _whole_tensors(references: Sequence[Any]) -> list[Any]:
     """Return the bytes of each storage that still exists, as a tensor."""
-    storages = (one() for one in references)
+    storages = (reference() for reference in references)
     return [
-        torch.empty(0, dtype=torch.uint8, device=one.device).set_(one) for one in storages if one is not None
+        torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)
+        for storage in storages
+        if storage is not None
     ]
 
 
@@ -544,8 +567,8 @@ def _slices(tensors: list[Any], number: int, *, spread: bool) -> list[Any]:
             views[len(found)] = tensor, begin, size
         found.append(data)
     with torch.no_grad():
-        for at, data in zip(views, devices.gather([_view(*one) for one in views.values()])):
-            found[at] = data
+        for position, data in zip(views, devices.gather([_view(*one) for one in views.values()])):
+            found[position] = data
     return found
 
 

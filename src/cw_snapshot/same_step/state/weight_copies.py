@@ -27,11 +27,11 @@ class WeightCopies:
 
     def add(self, parameters: Sequence[Any]) -> None:
         """Copy these too from the next `renew` on, unless all copies would exceed `MOST_BYTES`."""
-        new = [one for one in parameters if one not in self]
-        if sum(marks.local(one).nbytes for one in (*new, *self.tensors())) > MOST_BYTES:
+        new_parameters = [parameter for parameter in parameters if parameter not in self]
+        if sum(marks.local(tensor).nbytes for tensor in (*new_parameters, *self.tensors())) > MOST_BYTES:
             return
         with torch.inference_mode(mode=False):
-            for parameter in new:
+            for parameter in new_parameters:
                 part = marks.local(parameter)
                 copy = torch.empty(part.shape, dtype=part.dtype, device="cpu", pin_memory=part.is_cuda)
                 self._pairs[id(parameter)] = parameter, copy
