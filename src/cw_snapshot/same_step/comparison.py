@@ -19,7 +19,7 @@ _HOLD_SECONDS = 600
 
 
 class RankComparison:
-    """A request for those checksums.
+    """A drill's request for a rank's checksums.
 
     :param number: positive, and the same for all ranks.
     :param file: gets a line of JSON with the step and the checksums.

@@ -1,7 +1,8 @@
 """The hook's control socket, on which the node's agent asks for a rank's state, a rescue or a replay.
 
-A request is one line of JSON, and so is its answer. Files come as descriptors, so a rank needs no access to
-the agent's folders.
+A request is one line of JSON, and so is its answer. The request `{"do": "size"}` calls `RankControl.on_size`,
+and any other keys become keyword arguments. Files come as descriptors, so a rank needs no access to the
+agent's folders.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ if TYPE_CHECKING:
     from .hook import RankHook
 
 _MOST_FILES = 250
+_RECEIVE_BYTES = 1 << 16
 _UCRED = struct.Struct("iII")
+"""The answer to SO_PEERCRED: pid, uid and gid."""
 
 
 def start() -> None:
@@ -54,7 +57,9 @@ def _start() -> None:
     def before_exit(kind: Any, error: BaseException, trace: Any) -> None:
         await_if_peer_lost(error)
         previous_excepthook(kind, error, trace)
-        if control.hook and control.phase in ("skipping", "proving") and not is_lost_peer(error):
+        is_replaying = control.phase in ("skipping", "proving")
+        replay_has_failed = is_replaying and not is_lost_peer(error)
+        if control.hook and replay_has_failed:
             control.hook.log.refuse(f"the script has raised {error!r}")
 
     sys.excepthook = before_exit
@@ -68,6 +73,7 @@ class RankControl:
         self._fault = fault
         self._rescue: Any = None
         self._taken_at = 0
+        """The last finished step at the time of the latest take."""
 
     @property
     def phase(self) -> str:
@@ -85,45 +91,58 @@ class RankControl:
                     connection.sendall(json.dumps(self._answer(connection)).encode() + b"\n")
 
     def _answer(self, connection: socket.socket) -> Any:
-        line, descriptors, _, _ = socket.recv_fds(connection, 1 << 16, _MOST_FILES, socket.MSG_CMSG_CLOEXEC)
+        line, descriptors, _, _ = socket.recv_fds(
+            connection, _RECEIVE_BYTES, _MOST_FILES, socket.MSG_CMSG_CLOEXEC
+        )
         with ExitStack() as open_files:
             files = [
                 open_files.enter_context(os.fdopen(descriptor, _mode(descriptor)))
                 for descriptor in descriptors
             ]
-            while not line.endswith(b"\n") and (more := connection.recv(1 << 16)):
-                line += more
+            while not line.endswith(b"\n"):
+                chunk = connection.recv(_RECEIVE_BYTES)
+                if not chunk:
+                    break
+                line += chunk
+
             try:
                 request = json.loads(line)
-                answer = getattr(self, "on_" + request.pop("do"))(files, **request)
-                if request.get("number"):  # a replay closes its files itself
+                handler = getattr(self, "on_" + request.pop("do"))
+                answer = handler(files, **request)
+                # Only replays and comparisons have a number. They use their files later, and close them.
+                if request.get("number"):
                     open_files.pop_all()
             except Exception as error:
                 return {"error": str(error) or repr(error)}
         return answer
 
     def on_status(self, _files: list[IO[bytes]]) -> dict[str, Any]:
+        """Report the rank's step, and what would keep it from a same-step recovery."""
         hook = self.hook
         if hook is None or hook.gate is None:
             return {"rank": None, "obstacle": hook.ban if hook else self._fault}
         step = hook.log.step - 1
         stops = list(hook.gate.own.stops)
-        # One stop only costs the steps up to it. A row of them up to now leaves nothing to skip.
-        in_a_row = len(stops) > 2 and stops[-3][0] >= max(step - 5, UNWATCHED_STEPS)
-        return {
+        last_stop, why_last_stop = stops[-1] if stops else (0, "")
+        # One stop only costs the steps up to it. Three in the last few steps leave nothing to skip.
+        first_recent_step = max(step - 5, UNWATCHED_STEPS)
+        always_stops = len(stops) >= 3 and stops[-3][0] >= first_recent_step
+        status: dict[str, Any] = {
             "rank": hook.gate.own.rank,
             "step": step,
-            "obstacle": hook.ban or (f"every step: {stops[-1][1]}" if in_a_row else ""),
+            "obstacle": hook.ban or (f"every step: {why_last_stop}" if always_stops else ""),
             "doubt": hook.doubt or hook.log.determinism.doubt,
             "tolerant": None if hook.gate.has_older_hooks else hook.log.determinism.is_refuted,
             "replay": self.phase,
             "taken_at": self._taken_at,
-            "last_stop": min(step, stops[-1][0]) if stops else 0,
-            "why_last_stop": stops[-1][1] if stops else "",
+            "last_stop": min(step, last_stop),
+            "why_last_stop": why_last_stop,
             "journal_from": hook.gate.own.first_step,
             "mirrors": hook.gate.mirrored.rank,
-            **({"mirror": hook.mirror.status(step, stops[-1] if stops else (0, ""))} if hook.mirror else {}),
         }
+        if hook.mirror:
+            status["mirror"] = hook.mirror.status(step, (last_stop, why_last_stop))
+        return status
 
     def on_size(self, _files: list[IO[bytes]]) -> dict[str, Any]:
         """Say how many bytes `on_tensors` would write at least."""
@@ -131,10 +150,11 @@ class RankControl:
 
     def on_mirror(self, files: list[IO[bytes]]) -> dict[str, Any]:
         """Attach the mirror to a channel and two slots."""
-        if not (self.hook and self.hook.mirror) or self.hook.ban:
+        mirror = self.hook.mirror if self.hook and not self.hook.ban else None
+        if not mirror:
             raise ValueError("the rank has no mirror")
         channel, *slots = (file.fileno() for file in files)
-        self.hook.mirror.attach(channel, slots)
+        mirror.attach(channel, slots)
         return {}
 
     def on_detach(self, _files: list[IO[bytes]]) -> dict[str, Any]:
@@ -148,10 +168,9 @@ class RankControl:
         assert self.hook and self.hook.gate
         fingerprints = list(self.hook.gate.own.records[step].fingerprints)
         digest = hashlib.blake2b(repr(fingerprints).encode(), digest_size=16).hexdigest()
-        return {
-            "group": digest,
-            **({"prints": fingerprints, "names": self.hook.state.names()} if whole else {}),
-        }
+        if not whole:
+            return {"group": digest}
+        return {"group": digest, "prints": fingerprints, "names": self.hook.state.names()}
 
     def on_compare(
         self, files: list[IO[bytes]], number: int, hold: bool, at_version: bool = False
@@ -163,7 +182,10 @@ class RankControl:
         return {}
 
     def on_take(self, files: list[IO[bytes]]) -> dict[str, Any]:
-        """Detach the mirror, and drop the records from before the last take. This one may still fail."""
+        """Prepare for a take: detach the mirror, and drop the records from before the previous take.
+
+        The records since the previous take stay, because the new take may still fail.
+        """
         hook = self.hook
         if hook and hook.gate:
             if hook.mirror:
@@ -178,6 +200,7 @@ class RankControl:
         return self.on_status(files)
 
     def on_rescue(self, files: list[IO[bytes]]) -> Any:
+        """Stop the rank, and write its own journal and the mirrored journal into the two files."""
         from .rescue import RankRescue
 
         assert self.hook is not None
@@ -185,12 +208,14 @@ class RankControl:
         return self._rescue.write_journals(*files)
 
     def on_tensors(self, files: list[IO[bytes]], step: int) -> dict[str, Any]:
+        """Write the state after `step` into the file. `on_rescue` must have come first."""
         self._rescue.write_tensors(step, *files)
         return {}
 
     def on_replay(
         self, files: list[IO[bytes]], number: int, steps: list[int], sources: list[int], groups: list[int]
     ) -> dict[str, Any]:
+        """Accept this rank's part of a plan. The ranks vote on it at their next gate."""
         from .replay import RankReplay
 
         if self.hook is None or self.hook.replay:

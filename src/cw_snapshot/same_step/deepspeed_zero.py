@@ -29,7 +29,10 @@ _MOST_DEPTH = 5
 _NORM = "_global_grad_norm"
 _JOURNALED_PARTS = ("loss_scaler", "_backward_hook_state")
 _CLOCKS = "timers"
-"""They differ in every run. The accepted version only starts, stops and logs them."""
+"""The attribute with the optimizer's timers, which differ in every run and so are not compared.
+
+The accepted version of DeepSpeed only starts, stops and logs them.
+"""
 
 
 class RegionPatches(Protocol):
@@ -47,6 +50,8 @@ class RegionPatches(Protocol):
 
 
 class DeepSpeedPatches:
+    """Wraps the methods of DeepSpeed's engine and ZeRO optimizer."""
+
     def __init__(self, patches: RegionPatches) -> None:
         self._patches = patches
         self._hook = patches.hook
@@ -77,6 +82,8 @@ class DeepSpeedPatches:
         return self._patches.in_glue and not self._hook.ban and torch.distributed.get_world_size() > 1
 
     def _as_checked(self, original: Callable[..., Any]) -> Any:
+        """Wrap a method of the engine so that it bans a job whose configuration is not supported."""
+
         @functools.wraps(original)
         def patched(engine: Any, *args: Any, **kwargs: Any) -> Any:
             if self._is_following:
@@ -130,7 +137,7 @@ class DeepSpeedPatches:
 
         def update_and_report() -> list[dict[str, Any]]:
             update()
-            return list(map(_scalars, _journaled(zero_optimizer)))
+            return list(map(_scalars, _journaled_objects(zero_optimizer)))
 
         hook.meet_optimizer(zero_optimizer.optimizer)
         with self._patches.region(STEP):
@@ -139,13 +146,15 @@ class DeepSpeedPatches:
             hook.state.await_copy()
             if self._patches.journals:
                 scalars = hook.regions.run(SHARDED_UPDATE, update_and_report, ())
-                for owner, values in zip(_journaled(zero_optimizer), scalars) if log.skipping else ():
-                    vars(owner).update(values)
+                if log.skipping:  # the update has not run, so set what it left in the first run
+                    for owner, values in zip(_journaled_objects(zero_optimizer), scalars):
+                        vars(owner).update(values)
             else:
                 update()
             if not log.skipping and log.step >= UNWATCHED_STEPS - 1:
                 with log.guard:
                     self._check_other_state(zero_optimizer)
+            # The weights are updated already. This only passes the gate and ends the step.
             with hook.stepping(zero_optimizer.optimizer, lambda: None):
                 pass
 
@@ -155,7 +164,7 @@ class DeepSpeedPatches:
         A replay leaves them as they are. Options of DeepSpeed that have never run here may count in them.
         """
         current_state = {}
-        for owner in _journaled(zero_optimizer):
+        for owner in _journaled_objects(zero_optimizer):
             for name in vars(owner).keys() - {*_scalars(owner), *_JOURNALED_PARTS, _CLOCKS}:
                 leaves = _plain_leaves(vars(owner)[name], {id(zero_optimizer)}, _MOST_DEPTH)
                 current_state[f"{type(owner).__name__}.{name}"] = list(leaves)
@@ -169,7 +178,7 @@ class DeepSpeedPatches:
             self._hook.log.forbid(f"{name} changes from step to step, and is not mirrored", at_line=False)
 
 
-def _journaled(zero_optimizer: Any) -> list[Any]:
+def _journaled_objects(zero_optimizer: Any) -> list[Any]:
     """Return the objects whose scalars a replay sets after each update."""
     return [zero_optimizer, *(getattr(zero_optimizer, name) for name in _JOURNALED_PARTS)]
 
@@ -188,11 +197,14 @@ def _plain_leaves(value: Any, visited_ids: set[int], depth: int) -> Iterator[str
         yield repr(value)
         return
     yield type(value).__name__
-    if not depth or id(value) in visited_ids or isinstance(value, (torch.nn.Module, torch.optim.Optimizer)):
+    if not depth or id(value) in visited_ids:
+        return
+    if isinstance(value, (torch.nn.Module, torch.optim.Optimizer)):
         return
     visited_ids.add(id(value))
     if type(value).__module__.startswith("deepspeed.") and not isinstance(value, (dict, list)):
         value = getattr(value, "__dict__", ())
     if isinstance(value, (dict, list, tuple, set)):
-        for item in value.values() if isinstance(value, dict) else value:
-            yield from _plain_leaves(item, visited_ids, depth - 1)
+        children = value.values() if isinstance(value, dict) else value
+        for child in children:
+            yield from _plain_leaves(child, visited_ids, depth - 1)

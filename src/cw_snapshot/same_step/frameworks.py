@@ -33,7 +33,7 @@ _DEEPSPEED_OPTIONS = {
 """The engine's methods that tell of options with state which a replay would lack."""
 
 
-def _classes(instance: Any) -> dict[str, type]:
+def _classes_by_name(instance: Any) -> dict[str, type]:
     return {base.__name__: base for base in type(instance).__mro__}
 
 
@@ -41,28 +41,26 @@ def why_unsupported(state: TrainingState, *, mirrored: bool) -> str:
     """Return why no death of this job could be survived, or ""."""
     world = torch.distributed.get_world_size()
     if not mirrored and any(
-        "ZeroRedundancyOptimizer" in _classes(optimizer) for optimizer in state.optimizers
+        "ZeroRedundancyOptimizer" in _classes_by_name(optimizer) for optimizer in state.optimizers
     ):
         return f"ZeroRedundancyOptimizer shards the optimizer's state over all ranks, {_NO_REPLICA}"
     for module in state.modules:
-        if "FullyShardedDataParallel" in _classes(module):
+        if "FullyShardedDataParallel" in _classes_by_name(module):
             return (
                 "FullyShardedDataParallel keeps weights where the hook can't rescue them; "
                 "DDP and `fully_shard` work"
             )
-        if "DeepSpeedEngine" in _classes(module):
+        if "DeepSpeedEngine" in _classes_by_name(module):
             why = why_engine_unsupported(module, mirrored=mirrored)
             if why:
                 return why
-        if any(
-            one is not None and not isinstance(one, torch.distributed.ProcessGroup)
-            for _, one in _hooks(module)
-        ):
+        if _has_stateful_communication_hook(module):
             return "DDP has a communication hook with a state of its own, which is not rescued"
         for name, parameter in module._parameters.items():
             if not mirrored and hasattr(parameter, "placements"):
-                sizes = zip(parameter.device_mesh.shape, parameter.placements)
-                if math.prod(size for size, place in sizes if not place.is_replicate()) == world:
+                dimensions = zip(parameter.device_mesh.shape, parameter.placements)
+                shards = math.prod(size for size, placement in dimensions if not placement.is_replicate())
+                if shards == world:
                     return (
                         f"{type(module).__name__}.{name} is sharded over all ranks, {_NO_REPLICA}, "
                         "or give `fully_shard` a mesh of two dimensions (HSDP)"
@@ -102,8 +100,8 @@ def why_engine_unsupported(engine: Any, *, mirrored: bool) -> str:
 
 
 def prepare_step(optimizer: Any, log: StepLog) -> None:
-    """Call this before the gate of each step, also of a skipped one."""
-    if "ZeroRedundancyOptimizer" not in _classes(optimizer):
+    """Prepare a step of ZeroRedundancyOptimizer. Call this before each gate, also in a skipped step."""
+    if "ZeroRedundancyOptimizer" not in _classes_by_name(optimizer):
         return
     if optimizer._overlap_with_ddp:
         log.forbid("ZeroRedundancyOptimizer with `overlap_with_ddp` updates the weights in the backward pass")
@@ -115,29 +113,32 @@ def prepare_step(optimizer: Any, log: StepLog) -> None:
 
 def is_plain_optimizer(optimizer: Any) -> bool:
     """Tell whether an optimizer's step runs only torch's own code."""
-    everywhere = sys.modules["torch.optim.optimizer"]
-    return type(optimizer).__module__.startswith("torch.optim.") and not (
-        optimizer._optimizer_step_pre_hooks
-        or optimizer._optimizer_step_post_hooks
-        or everywhere._global_optimizer_pre_hooks
-        or everywhere._global_optimizer_post_hooks
+    optimizer_module = sys.modules["torch.optim.optimizer"]
+    if not type(optimizer).__module__.startswith("torch.optim."):
+        return False
+    if optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
+        return False
+    return not (optimizer_module._global_optimizer_pre_hooks or optimizer_module._global_optimizer_post_hooks)
+
+
+def _has_stateful_communication_hook(module: Any) -> bool:
+    """Tell whether a DDP module has a communication hook whose state is more than a process group."""
+    return any(
+        hook_state is not None and not isinstance(hook_state, torch.distributed.ProcessGroup)
+        for _, hook_state in vars(module).get("_comm_hooks", ())
     )
-
-
-def _hooks(module: Any) -> Any:
-    return vars(module).get("_comm_hooks", ())
 
 
 def adapt(module: Any, repeated: Callable[[Any, str, Any, Any], AbstractContextManager[None]]) -> None:
     """Report a LightningModule's calls of `log`, which change the Trainer's state from inside a region."""
-    base: Any = _classes(module).get("LightningModule")
+    base: Any = _classes_by_name(module).get("LightningModule")
     if base is None or hasattr(base.log, "cw_adapted"):
         return
     original = base.log
 
     @functools.wraps(original)
     def log(self: Any, *args: Any, **kwargs: Any) -> Any:
-        copies = tree_map_only(torch.Tensor, lambda one: one.detach().clone(), (args, kwargs))
+        copies = tree_map_only(torch.Tensor, lambda tensor: tensor.detach().clone(), (args, kwargs))
         with repeated(self, "log", *copies):
             return original(self, *args, **kwargs)
 

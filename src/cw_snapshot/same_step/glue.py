@@ -1,4 +1,8 @@
-"""The operators that a script runs between regions. A replay runs them too, unless they read tainted data.
+"""Follows the glue: the operators that a script runs between regions, such as model calls.
+
+A replay runs the glue too, but lacks the values of tainted tensors, which come from the weights. So the first
+run journals each operator that reads such a tensor. The replay takes small results from the journal, and
+makes hollow placeholders for the others.
 
 A large tensor that outlives its step, and that the glue updates in place from the weights alone, is a moving
 average (`lerp_`, `mul_` and `add_`, `AveragedModel`). It is rescued like a parameter. The step in which the
@@ -9,7 +13,7 @@ from __future__ import annotations
 
 import functools
 import re
-from typing import Any, Callable
+from typing import Any, Callable, NamedTuple
 
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -31,6 +35,14 @@ _OF_SHAPE = re.compile(
 """Operators that read only the shape, type and device of their first argument."""
 
 
+class _OperatorTraits(NamedTuple):
+    name: str
+    kind: str
+    """`view`, `random`, `collective`, `opaque` if its effects are unknown, or "" for a pure operator."""
+    written_arguments: list[tuple[int, str]]
+    """The position and name of each argument that it writes."""
+
+
 class _OperatorCall:
     """One call of an operator. It remembers its outcome, so that an error of the hook's never repeats it."""
 
@@ -50,7 +62,7 @@ class _OperatorCall:
         return self._results[-1]
 
     def outcome(self) -> Any:
-        """Return or raise what the operator has, and call it if that has not happened yet."""
+        """Return the operator's result or raise its error. Call it first if it has not run yet."""
         if self.error is None:
             return self._results[-1] if self._results else self()
         try:
@@ -59,8 +71,9 @@ class _OperatorCall:
             self.error = None  # its traceback leads back here, and would keep the tensors alive
 
     def written(self) -> list[Any]:
+        """Return the tensors that the operator writes in place."""
         args = self.args
-        written_arguments = _traits(self.operator)[2]
+        written_arguments = _traits(self.operator).written_arguments
         return marks.tensors_in(
             [
                 args[position] if position < len(args) else self.keywords.get(name)
@@ -116,6 +129,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         self._kept.add(marks.tensors_in(result))
 
     def _follow(self, call: _OperatorCall) -> Any:
+        """Run or replay an operator, as its kind and the marks of its inputs require."""
         log = self._log
         operator = call.operator
         inputs = marks.tensors_in((call.args, call.keywords))
@@ -128,16 +142,22 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         highest_level = max(map(marks.level_of, inputs), default=marks.CLEAN)
         if highest_level == marks.CLEAN:
             return call()
-        if self.files.saver and kind in ("", "view") and not _writes_tainted(kind, call):
+
+        # A replay skips a save as a whole, so the save's own reads need no notes.
+        is_part_of_save = self.files.saver and kind in ("", "view")
+        if is_part_of_save and not _writes_tainted(kind, call):
             self.files.note_read(inputs)
             return call()
         if kind == "view":
             return self._follow_view(name, call, inputs, highest_level)
+
         written = call.written()
         if any(hasattr(marks.storage_of(tensor), "cw_lent") for tensor in written):
             log.cannot_skip(f"{name} writes a tensor that shares its memory with a NumPy array")
+        # Only pure operators may write the weights: the others can give each replica other values.
         changes_state = bool(kind) and "state" in map(marks.role_of, written)
-        if kind == "opaque" or changes_state or self.files.saver or not all(map(marks.is_plain, inputs)):
+        has_unknown_effect = kind == "opaque" or changes_state or self.files.saver
+        if has_unknown_effect or not all(map(marks.is_plain, inputs)):
             self.note_read(highest_level, name)
             if "state" in map(marks.role_of, written):
                 log.unusable = log.stop
@@ -152,7 +172,9 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
     def _follow_view(self, name: str, call: _OperatorCall, inputs: list[Any], level: int) -> Any:
         """Follow an operator that mostly returns a view. Where it has copied, the copy is tainted too."""
         view = call()
-        for copy in (tensor for tensor in marks.tensors_in(view) if marks.level_of(tensor) == marks.CLEAN):
+        for copy in marks.tensors_in(view):
+            if marks.level_of(copy) != marks.CLEAN:  # a true view shares its input's storage and marks
+                continue
             self._late_reads.note(inputs, name)
             results.taint(copy, self._log.step)
             marks.storage_of(copy).cw_of_weights = _derives_from_weights(inputs)
@@ -164,6 +186,8 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         state_tensors = [tensor for tensor in written if self._is_state(tensor, inputs, name)]
         if not state_tensors:
             return self._journaled(name, call, inputs, written)
+
+        # The mirror may still be copying this state, and a rescue reads it under the lock.
         self._state.await_copy()
         devices.wait_for_streams(state_tensors)
         with self._state.lock:
@@ -180,7 +204,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
     ) -> Any:
         """Follow a random operator or a collective. Their results are not the same on all replicas."""
         log = self._log
-        name = _traits(call.operator)[0]
+        name = _traits(call.operator).name
         if any(is_running_value(tensor, log.step) for tensor in written):
             log.cannot_skip(f"{name} keeps a large running value of gradients or activations")
         if kind == "random":
@@ -207,9 +231,11 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         result = self._journaled(name, call, inputs, written)
         key = name, "generators"
         note = log.expect(key, name)
-        if note is not None and (log.skipping or has_hollow_input):
-            results.set_random_states(note[0])
-            for generator, state in zip(generators, note[1]):
+        must_replay = log.skipping or has_hollow_input
+        if note is not None and must_replay:
+            global_states, generator_states = note
+            results.set_random_states(global_states)
+            for generator, state in zip(generators, generator_states):
                 generator.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
         else:
             note = (
@@ -281,7 +307,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         return True
 
     def _write_only(self, other_positions: list[int], name: str, call: Any, written: list[Any]) -> None:
-        """Make a call for those of its tensors alone that are at the positions `other_positions`."""
+        """Run a `_foreach_` operator on only the tensors at `other_positions` of its lists."""
         log = self._log
         # One call for all averages: the small ones are not rescued, so it must still write those.
         if "_foreach_" not in name or len(call.args[0]) != len(written):
@@ -295,16 +321,18 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         call.operator(*args, **call.keywords)
 
     def _leave_out(self, name: str, call: Any, written: list[Any], returns: bool) -> Any:
-        """Pass over a write whose effect the installed tensors already hold."""
+        """Pass over a write whose effect the installed tensors already hold.
+
+        The donor may have been rescued some writes into the next step. `TrainingState.ahead` has their count.
+        """
         log = self._log
         state = self._state
         log.expect(name, name)
         state_by_storage = {
             id(marks.storage_of(tensor)): tensor for tensor in written if marks.role_of(tensor) == "state"
         }
-        if (len(written) > 1 and returns) or any(
-            state.writes[key] > state.ahead.get(key, 0) for key in state_by_storage
-        ):
+        returns_several = len(written) > 1 and returns
+        if returns_several or any(state.writes[key] > state.ahead.get(key, 0) for key in state_by_storage):
             log.refuse(f"{name} writes tensors that were rescued at different points of the step")
         other_positions = [index for index, tensor in enumerate(written) if marks.role_of(tensor) != "state"]
         if other_positions:
@@ -322,7 +350,9 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         return result
 
     def _journaled(self, name: str, call: Any, inputs: list[Any], written: list[Any]) -> Any:
+        """Run an operator and journal its results, or rebuild them from the journal."""
         log = self._log
+        # Zeroing a whole storage does not depend on its old values, so they may be hollow.
         clears = "zero_." in name and all(
             tensor.nbytes == marks.storage_of(tensor).nbytes() for tensor in written
         )
@@ -331,7 +361,8 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         note = log.expect(name, name)
         of_weights = _derives_from_weights(inputs)
         has_hollow_input = not clears and marks.HOLLOW in map(marks.level_of, inputs)
-        if note is not None and (log.skipping or has_hollow_input):
+        must_replay = log.skipping or has_hollow_input
+        if note is not None and must_replay:
             if not log.skipping and "state" in map(marks.role_of, written):
                 log.refuse(f"{name} reads a tensor that was not computed, because its step was skipped")
             log.notes.append((name, note))
@@ -356,12 +387,15 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
     def _run_on_hollow(self, name: str, call: Any, written: list[Any], of_weights: bool) -> Any:
         """Run an operator on the way to a write that will be left out. Its results are hollow."""
         log = self._log
-        is_random = _traits(call.operator)[1] == "random"
-        if is_random or not (of_weights and self._state.ahead) or any(map(marks.role_of, written)):
+        is_random = _traits(call.operator).kind == "random"
+        may_feed_omitted_write = not is_random and of_weights and self._state.ahead
+        if not may_feed_omitted_write or any(map(marks.role_of, written)):
             log.refuse(f"{name} reads a tensor that was not computed, because its step was skipped")
-        outputs = marks.tensors_in([result := call(), written])
+        result = call()
+        outputs = marks.tensors_in([result, written])
         if not outputs:
             log.refuse(f"{name} reads a tensor that was not computed, because its step was skipped")
+        # Tainted first, so that the note does not take these meaningless values for true ones.
         for tensor in outputs:
             marks.mark(tensor, marks.TAINTED)
         log.notes.append((name, self._describe(result, written)))
@@ -370,6 +404,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         return result
 
     def _describe(self, result: Any, written: list[Any]) -> Any:
+        """Return an operator's note: an entry for each output, and the result with `_Slot`s for tensors."""
         leaves, tree_spec = ([result], None) if torch.is_tensor(result) else tree_flatten(result)
         outputs = list({id(tensor): tensor for tensor in (*written, *marks.tensors_in(leaves))}.values())
         if not all(map(marks.is_plain, outputs)):
@@ -388,26 +423,28 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
 
 
 @functools.cache
-def _traits(operator: Any) -> tuple[str, str, list[tuple[int, str]]]:
-    """Return an operator's name, its kind, and the arguments that it writes."""
+def _traits(operator: Any) -> _OperatorTraits:
+    """Classify an operator by its schema and tags."""
+    name = str(operator)
     if not isinstance(operator, torch._ops.OpOverload):
-        return str(operator), "opaque", []
-    arguments = enumerate(operator._schema.arguments)
+        return _OperatorTraits(name, "opaque", [])
     writes = [
-        (index, argument.name)
-        for index, argument in arguments
+        (position, argument.name)
+        for position, argument in enumerate(operator._schema.arguments)
         if argument.alias_info and argument.alias_info.is_write
     ]
-    if operator.is_view or torch.Tag.inplace_view in operator.tags or "record_stream" in str(operator):
-        return str(operator), "view", writes
+    reads_no_values = operator.is_view or torch.Tag.inplace_view in operator.tags or "record_stream" in name
+    if reads_no_values:
+        return _OperatorTraits(name, "view", writes)
     if operator.namespace == "c10d":  # their schemas don't say that they write their first argument
         writes = [(0, "")]
     if collectives.is_collective(operator):
-        return str(operator), "collective", writes
+        return _OperatorTraits(name, "collective", writes)
     if "c10d" in operator.namespace:
         is_wait = operator._schema.name.endswith(("::wait_tensor", "::_wrap_tensor_autograd"))
-        return str(operator), "view" if is_wait else "opaque", writes
-    return str(operator), "random" if torch.Tag.nondeterministic_seeded in operator.tags else "", writes
+        return _OperatorTraits(name, "view" if is_wait else "opaque", writes)
+    is_random = torch.Tag.nondeterministic_seeded in operator.tags
+    return _OperatorTraits(name, "random" if is_random else "", writes)
 
 
 def is_running_value(tensor: Any, step: int) -> bool:
@@ -427,7 +464,7 @@ def _reads_only_shape(name: str) -> bool:
 
 
 def _derives_from_weights(tensors: list[Any]) -> bool:
-    """Tell whether all tainted ones come from the weights, and not from gradients or activations."""
+    """Tell whether all tainted tensors among these come from the weights, not gradients or activations."""
     return all(
         marks.role_of(tensor) in ("state", "buffer")
         or getattr(marks.storage_of(tensor), "cw_of_weights", False)
@@ -437,7 +474,10 @@ def _derives_from_weights(tensors: list[Any]) -> bool:
 
 
 def _is_same_on_replicas(tensors: list[Any]) -> bool:
-    """Tell whether a write of these is the same on all replicas. A large clean one may be the rank's own."""
+    """Tell whether a write from these inputs is the same on all replicas.
+
+    A large clean tensor may be the rank's own data.
+    """
     return _derives_from_weights(tensors) and all(
         marks.level_of(tensor) or tensor.numel() <= results.SMALL for tensor in tensors
     )
@@ -451,15 +491,20 @@ class _Slot:
 
 
 def _rebuild(note: Any, written: list[Any], step: int, note_index: int) -> Any:
-    """:param note_index: the note's position in its step."""
-    entries = note[0]
-    (slots, tree_spec) = tree_flatten(note[1])
+    """Repeat an operator's writes from its note, and return its result. This reverses `_describe`.
+
+    :param note_index: the note's position in its step.
+    """
+    entries, result_with_slots = note
+    slots, tree_spec = tree_flatten(result_with_slots)
+    # The entries begin with the tensors that are written in place. The new tensors follow.
     outputs = list({id(tensor): tensor for tensor in written}.values())
     for index, (tensor, entry) in enumerate(zip(outputs, entries)):
         if entry.data is not None:
             marks.overwrite(tensor, entry.data)
         else:
-            vars(marks.storage_of(marks.mark(tensor, marks.HOLLOW))).setdefault("cw_step", step)
+            marks.mark(tensor, marks.HOLLOW)
+            vars(marks.storage_of(tensor)).setdefault("cw_step", step)
             results.note_place(tensor, step, (note_index, index))
     new_indexes = range(len(outputs), len(entries))
     outputs += [

@@ -1,4 +1,7 @@
-"""The course of a rank's steps: each ends at the gate, with the optimizer's step."""
+"""Leads a rank through its steps: it makes each step's record, passes the gate, and drives a replay.
+
+`patches.py` calls this from torch's patched functions. The package's docstring explains the terms.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ _COUNTERS = "the counters in the optimizer's `param_groups`"
 _SEARCH_EVERY = 256
 """Steps between two searches for the objects to watch."""
 _MOST_LATE = 8
-"""Of models, and of optimizers, after the first steps: the hook keeps each alive that it has seen."""
+"""The most new models, and new optimizers, after the first steps. The hook keeps all of them alive."""
 _MOST_NOTES = 200_000
 _TOKEN_BITS = 52
 """So that every reader of JSON keeps a token exact."""
@@ -84,6 +87,7 @@ class RankHook:
         """None again once the replay has ended well."""
         self.comparison: RunningComparison | None = None
         self.update = self.state.lock
+        """The lock that is held while the weights change."""
         self.pending_update: Callable[[], Any] | None = None
         """Finishes the step, while the rank is at the gate."""
         self.compiled: dict[Any, Any] = {}
@@ -108,10 +112,13 @@ class RankHook:
     def doubt(self) -> str:
         """Why some deaths would be rollbacks although steps can be skipped, or ""."""
         has_version = self.mirror and self.gate and self._has_version(self.mirror, self.gate)
-        return ("" if has_version else self.state.doubt) or self.late.doubt
+        if has_version:  # a replay to the mirror's version does not need a survivor's state
+            return self.late.doubt
+        return self.state.doubt or self.late.doubt
 
     def _has_version(self, mirror: rank_mirror.RankMirror, gate: StepGate) -> bool:
-        return not mirror.status(self.log.step - 1, max(gate.own.stops.copy(), default=(0, "")))["problem"]
+        last_stop = max(gate.own.stops.copy(), default=(0, ""))
+        return not mirror.status(self.log.step - 1, last_stop)["problem"]
 
     def meet(self, model: Any) -> None:
         """Count a model's weights and buffers among the rank's state."""
@@ -127,7 +134,7 @@ class RankHook:
                 frameworks.adapt(module, self.regions.repeated)
             if self.gate:
                 state.taint()
-            watched_objects = self.regions.watch.found
+            watched_objects = self.regions.watch.objects
             if watched_objects:
                 new_objects = find_state([(type(model).__name__, model)], state.positions, watched_objects)
                 self.regions.watch = StateWatch(state.modules, {**watched_objects, **new_objects})
@@ -139,7 +146,8 @@ class RankHook:
         self._count_late("optimizers")
 
     def _count_late(self, category: str) -> None:
-        self._late_counts[category] += self.log.step > UNWATCHED_STEPS
+        if self.log.step > UNWATCHED_STEPS:
+            self._late_counts[category] += 1
         if self._late_counts[category] > _MOST_LATE:
             self.log.forbid(f"the script makes new {category} again and again")
 
@@ -149,7 +157,10 @@ class RankHook:
 
     @contextmanager
     def stepping(self, optimizer: Any, update: Callable[[], Any]) -> Iterator[None]:
-        """Pass the gate, and end the step. The body changes the weights as `update` does, unless skipping."""
+        """Surround an optimizer's step: pass the gate before the body, and begin the next step after it.
+
+        :param update: changes the weights as the body does. A rescue calls it for a rank at the gate.
+        """
         log = self.log
         state = self.state
         agreed_number = 0
@@ -167,6 +178,7 @@ class RankHook:
         if not log.skipping:
             self.pending_update = finish
             agreed_number = self._pass_gate(record, optimizer)
+
         holding_comparison = None
         with self.update:
             self.pending_update = None
@@ -183,13 +195,17 @@ class RankHook:
                 self._writes_between_updates |= bool(state.writes)
                 state.begin_step()
                 self._make_version(record.token)
-            if self.replay and log.ban and not log.first_run:
+
+            is_banned_before_skipping = log.ban and not log.first_run
+            all_ranks_have_plan = agreed_number or log.skipping
+            if self.replay and is_banned_before_skipping:
                 self.replay.give_up(self)
-            elif self.replay and (agreed_number or log.skipping):
+            elif self.replay and all_ranks_have_plan:
                 self.replay.advance(self)
             elif self.comparison and agreed_number:
                 holding_comparison = self.comparison
                 self.report_comparison()
+
             log.next_step()
             self.kept.step = log.step
             log.stop = "" if log.skipping else stop
@@ -197,11 +213,13 @@ class RankHook:
                 self._note_counters()
         if log.ban and not self._is_off:
             self._turn_off()
-        if holding_comparison:
+        if holding_comparison:  # outside of the lock, which the rescue needs
             holding_comparison.stand_still()
 
     def _make_version(self, token: int) -> None:
-        if self.mirror and self.gate and not (self.log.skipping or self.log.ban):
+        if self.log.skipping or self.log.ban:
+            return
+        if self.mirror and self.gate:
             stamp = VersionStamp(self.gate.own.rank, self.log.step, token)
             self.mirror.end_step(stamp, self.gate.mirror_vote, overlap=not self._writes_between_updates)
 
@@ -233,31 +251,44 @@ class RankHook:
             self.gate = gate = self.gate or StepGate()
             if log.ban:
                 gate.turn_off(f"on rank {gate.own.rank}, {log.ban}")
-            position = next((at for at, one in enumerate(self.state.optimizers) if one is optimizer), -1)
-            request = self.replay or (self.comparison if self.comparison and self.comparison.hold else None)
-            if self.replay and not self.replay.may_begin(self):
-                request = None
+            position = self._position_of(optimizer)
+            request = self._request_to_vote_for()
             gate.collectives = self.glue.collectives.digest()
-            gate.mirror_vote = (
-                self.mirror.vote() if self.mirror and self._may_be_target(record, position) else NOT_READY
-            )
-            if (
-                not self.replay
-                and self.comparison
-                and self.comparison.at_version
-                and gate.mirror_vote == NOT_READY
-            ):
+            if self.mirror and self._may_be_target(record, position):
+                gate.mirror_vote = self.mirror.vote()
+            else:
+                gate.mirror_vote = NOT_READY
+            needs_version = not self.replay and self.comparison and self.comparison.at_version
+            if needs_version and gate.mirror_vote == NOT_READY:
                 request = None
+
             self.state.await_copy()
             agreed_number = gate.pass_through(log.step, record, request.number if request else 0, position)
             if gate.off and not log.ban:
                 log.forbid(gate.off, at_line=False)
         return agreed_number
 
+    def _position_of(self, optimizer: Any) -> int:
+        """Return an optimizer's position among those that the hook knows, or -1."""
+        for position, candidate in enumerate(self.state.optimizers):
+            if candidate is optimizer:
+                return position
+        return -1
+
+    def _request_to_vote_for(self) -> RunningReplay | RunningComparison | None:
+        """Return the request that this rank is ready to carry out together with all others."""
+        replay = self.replay
+        if replay:
+            return replay if replay.may_begin(self) else None
+        if self.comparison and self.comparison.hold:
+            return self.comparison
+        return None
+
     def _may_be_target(self, record: StepRecord, optimizer: int) -> bool:
         """Return whether a replay could go on from the state after this step, so that a version is of use."""
         is_stop = any(step == self.log.step for step, _ in record.stops)
-        if is_stop or self.replay or self.log.step <= UNWATCHED_STEPS:
+        is_always_computed = is_stop or self.log.step <= UNWATCHED_STEPS
+        if is_always_computed or self.replay:
             return False
         return self.state.order.ends_with(optimizer)
 
@@ -274,18 +305,21 @@ class RankHook:
         kept_result_step = max((step for step in result_steps if step < log.step - 1), default=0)
         if kept_result_step:
             stops.append((kept_result_step, "the script keeps a large result of that step"))
-        # A stop, so that a replay computes this step and makes the same choice.
-        if self.late.turns_to_whole_results(any(step >= log.step - 2 for step, _ in stops)):
+        has_recent_stop = any(step >= log.step - 2 for step, _ in stops)
+        if self.late.turns_to_whole_results(has_recent_stop):
+            # A stop, so that a replay computes this step and makes the same choice.
             stops.insert(0, (log.step, "the hook starts to record large results in full at this step"))
         return stops
 
     def _record(self, optimizer: Any) -> StepRecord:
+        """Return the record of the step that ends now. After a ban, it has only the ban as a stop."""
         log = self.log
         state = self.state
         if not log.ban:
             with log.guard:
-                groups = [{k: v for k, v in one.items() if k != "params"} for one in optimizer.param_groups]
-                log.expect(key := repr(groups), STEP)
+                # A replay must arrive at the same learning rate and other settings.
+                key = repr([_settings_of(group) for group in optimizer.param_groups])
+                log.expect(key, STEP)
                 log.notes.append((key, True))
                 if log.skipping:
                     return StepRecord([], [], b"", [])
@@ -299,24 +333,31 @@ class RankHook:
                     log.unusable = log.stop
                 self.glue.end_step()
                 stops = self._stops()
+
                 # In the first step only the optimizer knows the parameters.
                 devices.wait_for_streams(state.parameters or optimizer.param_groups[0]["params"])
-                if self.kept.search_due or (log.step >= self._next_search and not self._last_search):
+                begins_periodic_search = log.step >= self._next_search and not self._last_search
+                if self.kept.search_due or begins_periodic_search:
                     self.kept.search(state.own_tensors(), self.schedules.scratch_tensors())
                 unexplained = self.kept.unexplained()
                 if unexplained and not log.stop:
                     stops.insert(0, (log.step, unexplained))
+
                 spread = self.gate is not None and not self.gate.has_older_hooks
                 fingerprints = state.fingerprints(log.step, of_all=log.step <= UNWATCHED_STEPS, spread=spread)
                 notes = pickle.dumps(log.notes) + log.determinism.nonce
                 return StepRecord(
                     stops, fingerprints, notes, state.buffer_values(), self.late.values_for_record()
                 )
+        # Also reached when the guard has turned an error above into a ban.
         return StepRecord([(log.step, log.ban)], [], b"", [])
 
     @contextmanager
     def _watched(self, optimizer: Any) -> Iterator[None]:
-        """Ban the job if the body changes more than the state: it is too late for this step's record."""
+        """Ban the job if the optimizer's step changes more than the weights and its own state.
+
+        A stop would come too late, since the step's record has been sent.
+        """
         log = self.log
         with log.guard:
             users_code = not frameworks.is_plain_optimizer(optimizer)
@@ -337,9 +378,8 @@ class RankHook:
             with log.guard:
                 with self.state.groups_before.restored():
                     assigned = self.regions.changes_since(STEP, before)
-                if (
-                    buffer_versions and buffer_versions != self.state.buffer_versions()
-                ):  # the record has the earlier values
+                # The record has the buffers' earlier values.
+                if buffer_versions and buffer_versions != self.state.buffer_versions():
                     log.cannot_skip(f"{STEP} changes a model's buffers")
                 if log.stop and self.step_hooks.move_post_hooks(optimizer):
                     log.stop = ""
@@ -360,6 +400,7 @@ class RankHook:
         log.ban = log.ban or self.kept.ban()
         if log.step < self._next_search:
             return stop
+
         roots = [(type(root).__name__, root) for root in (*state.modules, *state.optimizers)]
         roots += [("a compiled function", function) for function in self.compiled.values()]
         rescued = {id(optimizer.state): ("", None) for optimizer in state.optimizers}
@@ -368,18 +409,19 @@ class RankHook:
         if previous_search:
             # Only what two searches in a row find is held: the rest would keep activations alive.
             lasting = {key: entry for key, entry in self._last_search.items() if key in previous_search}
-            for _, one in lasting.values() if self.compiled else ():
-                if isinstance(one, torch.nn.Module) and id(one) not in state.positions:
-                    stop = f"a new {type(one).__name__} is found"
-                    state.add_model(one)
-                    state.taint()
+            if self.compiled:  # the hook does not see the calls of models inside a compiled function
+                for _, candidate in lasting.values():
+                    if isinstance(candidate, torch.nn.Module) and id(candidate) not in state.positions:
+                        stop = f"a new {type(candidate).__name__} is found"
+                        state.add_model(candidate)
+                        state.taint()
             self.regions.watch = StateWatch(state.modules, {**lasting, **rescued})
             self._last_search = {}
             self._next_search = log.step + _SEARCH_EVERY - 1
         return stop if log.step > UNWATCHED_STEPS else ""
 
     def _turn_off(self) -> None:
-        """Say so in the log, let the other ranks go on alone, and keep nothing of the script's alive."""
+        """Log the ban, let the other ranks go on alone, and release the script's objects."""
         self._is_off = True
         say(f"same-step recovery is off, so a death will be a rollback: {self.ban}")
         if self.gate:
@@ -392,3 +434,7 @@ class RankHook:
         self.regions.watch = StateWatch()
         self._last_search = {}
         self.compiled = {}
+
+
+def _settings_of(param_group: dict[str, Any]) -> dict[str, Any]:
+    return {name: setting for name, setting in param_group.items() if name != "params"}

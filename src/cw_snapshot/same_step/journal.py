@@ -37,7 +37,7 @@ class StepRecord(NamedTuple):
     large_results: Mapping[Any, tuple[Any, bytes]] = {}
     """For a script that reads them after the optimizer's step (`ReadsAfterStep`)."""
     token: int = 0
-    """That of the mirror's version after this step, if one is made (`VersionStamp`)."""
+    """Ties this record to the mirror's version after this step, if a version is made (`VersionStamp`)."""
 
     @property
     def size(self) -> int:
@@ -66,10 +66,13 @@ class StepJournal:
         self._whole_steps = self._whole_steps | {
             step
         }  # a new set, since a rescue reads it from another thread
-        self._shorten(
-            {one for one in self._whole_steps if one < step - _REPORTED_STEPS}.difference(self.versions)
-        )
-        self.stops.extend(stop for stop in sorted(record.stops) if not self.stops or stop > self.stops[-1])
+        old_steps = {earlier for earlier in self._whole_steps if earlier < step - _REPORTED_STEPS}
+        self._shorten(old_steps.difference(self.versions))
+
+        for stop in sorted(record.stops):
+            if not self.stops or stop > self.stops[-1]:
+                self.stops.append(stop)
+
         while len(self.records) > _REPORTED_STEPS:
             oldest = next(iter(self.records))
             if self.bytes <= MOST_BYTES and oldest >= self.needed_from:
@@ -79,7 +82,9 @@ class StepJournal:
     def _shorten(self, steps: set[int]) -> None:
         """Drop the buffers and large results of these steps. They can be most of a record."""
         self._whole_steps = self._whole_steps - steps
-        for step in filter(self.records.__contains__, steps):
+        for step in steps:
+            if step not in self.records:
+                continue
             full_record = self.records[step]
             self.records[step] = full_record._replace(buffers=[], large_results={})
             self.bytes -= full_record.size - self.records[step].size
@@ -89,8 +94,12 @@ class StepJournal:
         return min(self.records.copy(), default=0)
 
     def summary(self) -> JournalSummary:
+        """Return what a plan needs of this journal. A rescue calls this from another thread."""
         records = sorted(self.records.copy().items())
-        stops = [*self.stops, *((step - 1, "the journal begins after that step") for step, _ in records[:1])]
+        stops = list(self.stops)
+        if records:
+            first_step, _ = records[0]
+            stops.append((first_step - 1, "the journal begins after that step"))
         fingerprints = [(step, list(record.fingerprints)) for step, record in records[-_REPORTED_STEPS:]]
         whole_steps = self._whole_steps
         tokens = [(step, record.token) for step, record in records if record.token and step in whole_steps]

@@ -1,4 +1,10 @@
-"""Routes a script's calls of torch through the hook. Only the main thread of the rank itself is followed."""
+"""Routes a script's calls of torch through the hook. Only the main thread of the rank itself is followed.
+
+A heavy call, such as a forward pass, runs as a region, which a replay skips whole. Between regions, in the
+glue, a dispatch mode sees each operator. `install` lists what is patched.
+
+The wrappers test `_is_traced` first and inline, so that dynamo traces only the original function.
+"""
 
 from __future__ import annotations
 
@@ -34,13 +40,18 @@ def _is_distributed() -> bool:
 
 
 class _Patches:
+    """Makes the wrappers, and knows whether a region runs. Each `as_*` method returns one wrapper."""
+
     def __init__(self, hook: RankHook) -> None:
         self.hook = hook
         self.thread = threading.get_ident()
-        self.journals = self.forked = False
+        self.journals = False
+        """Whether calls are journaled: from the first gate on, until a ban."""
+        self.forked = False
         self.running = ""
         """The kind of the region that runs."""
         self._wrappers: set[types.CodeType] = set()
+        """The code of our wrappers, which dynamo must not compile."""
         self._libraries = LibraryPatches(self.as_save, self.as_generate, self.as_schedule)
         self._deepspeed = DeepSpeedPatches(self)
 
@@ -55,7 +66,8 @@ class _Patches:
             mode = torch._C._get_dispatch_stack_at(index)
             if not hasattr(mode, "_mode_key"):  # torch's own, for tracing, are always beneath
                 torch._C._pop_torch_dispatch_stack(None)
-                script_modes += [mode] * (mode is not self.hook.glue)
+                if mode is not self.hook.glue:
+                    script_modes.append(mode)
         if active:
             torch._C._push_on_torch_dispatch_stack(self.hook.glue)
         for mode in reversed(script_modes):
@@ -63,6 +75,7 @@ class _Patches:
 
     @contextmanager
     def region(self, kind: str) -> Iterator[None]:
+        """Run the body as a region, without our dispatch mode: it would change torch's choice of kernels."""
         if self.journals:
             self._set_mode(active=False)
         self.running = kind
@@ -73,7 +86,8 @@ class _Patches:
             raise
         finally:
             self.hook.pending_update = None  # a script that gets the gate's error may drop its gradients
-            self.running, self.journals = "", self.hook.gate is not None and not self.hook.ban
+            self.running = ""
+            self.journals = self.hook.gate is not None and not self.hook.ban
             if self.journals:
                 self._set_mode(active=True)
 
@@ -84,6 +98,8 @@ class _Patches:
         self.journals = False
 
     def _wraps(self, original: Callable[..., Any]) -> Callable[[Any], Any]:
+        """Like `functools.wraps`, and also remember the wrapper's code for `_hide_from_dynamo`."""
+
         def wrap(patched: Any) -> Any:
             self._wrappers.add(patched.__code__)
             return functools.wraps(original)(patched)
@@ -106,7 +122,8 @@ class _Patches:
     def as_region(self, kind: str, original: Callable[..., Any]) -> Any:
         @self._wraps(original)
         def patched(*args: Any, **kwargs: Any) -> Any:
-            if _is_traced() or not self.in_glue or self.hook.ban:
+            passes_through = _is_traced() or not self.in_glue or self.hook.ban
+            if passes_through:
                 return original(*args, **kwargs)
             models = []
             if kind == COMPILED:
@@ -118,9 +135,12 @@ class _Patches:
         return patched
 
     def as_call(self, original: Callable[..., Any]) -> Any:
+        """Wrap `Module.__call__`. A model's call is a region, and that of a module without state is glue."""
+
         @self._wraps(original)
         def patched(*args: Any, **kwargs: Any) -> Any:
-            if _is_traced() or self.running or not self.in_glue or self.hook.ban:
+            passes_through = _is_traced() or self.running or not self.in_glue or self.hook.ban
+            if passes_through:
                 return original(*args, **kwargs)
             model = args[0]
             if id(model) in self.hook.state.positions or next(model.parameters(), None) is not None:
@@ -135,6 +155,8 @@ class _Patches:
         return patched
 
     def as_compile(self, original: Callable[..., Any]) -> Any:
+        """Wrap `torch.compile`, so that each call of a compiled function is a region."""
+
         @functools.wraps(original)
         def patched(*args: Any, **kwargs: Any) -> Any:
             if _is_traced():
@@ -145,9 +167,8 @@ class _Patches:
             is_new_function = isinstance(compiled, types.FunctionType) and compiled is not uncompiled
             if isinstance(compiled, types.FunctionType) and hasattr(compiled, "_torchdynamo_orig_callable"):
                 return self.as_region(COMPILED, compiled)
-            if (
-                is_new_function and uncompiled is not None
-            ):  # as glue, under our mode, it would not be compiled
+            # As glue, under our dispatch mode, such a function would not be compiled.
+            if is_new_function and uncompiled is not None:
                 self.hook.log.forbid("a function from `torch.compile` lacks `_torchdynamo_orig_callable`")
             return compiled
 
@@ -166,6 +187,8 @@ class _Patches:
             for code in (*self._wrappers, _Patches.in_glue.fget.__code__, _Patches._step.__code__):  # type: ignore[attr-defined]
                 torch._dynamo.eval_frame.skip_code(code)
             return
+
+        # The guard has turned an error into a ban. Take our wrapper off the models, since dynamo sees it.
         call = torch.nn.Module.__call__
         if getattr(call, "__code__", None) in self._wrappers:  # with `fullgraph`, that limit is an error
             torch.nn.Module.__call__ = call.__wrapped__
@@ -176,7 +199,8 @@ class _Patches:
             if _is_traced():
                 self.hook.log.ban = f"{STEP} is compiled"
                 return original(optimizer, *args, **kwargs)
-            if self.in_glue and not self.hook.ban and _is_distributed():
+            is_followed = self.in_glue and not self.hook.ban and _is_distributed()
+            if is_followed:
                 step = functools.partial(self._step, original, optimizer)
                 return self.hook.step_hooks.run(step, optimizer, args, kwargs)
             return self._step(original, optimizer, args, kwargs)
@@ -202,7 +226,7 @@ class _Patches:
             other_kwargs = {name: argument for name, argument in kwargs.items() if name != "closure"}
             other_args = args if "closure" in kwargs else args[1:]
             return self._step_with_closure(
-                closure, optimizer, lambda one: original(optimizer, one, *other_args, **other_kwargs)
+                closure, optimizer, lambda wrapped: original(optimizer, wrapped, *other_args, **other_kwargs)
             )
         with self.region(STEP), hook.stepping(optimizer, call):
             return None if hook.log.skipping else call()
@@ -237,6 +261,7 @@ class _Patches:
             return result
 
     def as_reader(self, name: str) -> Any:
+        """Wrap one of `_READERS`, whose reads the dispatch mode does not see."""
         original = getattr(torch.Tensor, name)
 
         @self._wraps(original)
@@ -246,48 +271,63 @@ class _Patches:
                 in_other_thread = (
                     threading.get_ident() != self.thread and torch._C._current_graph_task_id() < 0
                 )
-                if in_other_thread or (self.in_glue and name == "retain_grad"):
+                retains_gradient = name == "retain_grad" and self.in_glue
+                if in_other_thread or retains_gradient:  # a replay can supply the values for neither
                     level = marks.TAINTED if name == "retain_grad" else marks.level_of(tensor)
                     self.hook.glue.note_read(level, f"Tensor.{name}")
-                elif self.in_glue and marks.level_of(tensor) and not compares_addresses(sys._getframe(1)):
-                    return self.hook.glue.read(
-                        tensor, name, functools.partial(original, tensor, *args, **kwargs)
-                    )
+                else:
+                    is_tainted_read = self.in_glue and marks.level_of(tensor)
+                    if is_tainted_read and not compares_addresses(sys._getframe(1)):
+                        read = functools.partial(original, tensor, *args, **kwargs)
+                        return self.hook.glue.read(tensor, name, read)
             return original(tensor, *args, **kwargs)
 
         return patched
 
     def as_save(self, saver: str, original: Callable[..., Any], *names: str) -> Any:
-        """:param names: of the first two parameters, which are the value and the file."""
+        """Wrap a function that saves tensors to a file.
+
+        :param saver: the function's name in messages.
+        :param names: of its first two parameters, which are the object to save and the file.
+        """
+        object_parameter, file_parameter = names
         files = self.hook.glue.files
 
         @self._wraps(original)
         def patched(*args: Any, **kwargs: Any) -> Any:
-            if not _is_traced() and self.journals and self.in_glue and not (self.hook.ban or files.saver):
-                value, path = map({**dict(zip(names, args)), **kwargs}.get, names)
+            is_followed = not _is_traced() and self.journals and self.in_glue and not self.hook.ban
+            if is_followed and not files.saver:  # a save within a save belongs to the outer one
+                arguments = {**dict(zip(names, args)), **kwargs}
+                path = arguments.get(file_parameter)
                 if isinstance(path, (str, os.PathLike)):
-                    return files.save(saver, value, path, functools.partial(original, *args, **kwargs))
+                    save = functools.partial(original, *args, **kwargs)
+                    return files.save(saver, arguments.get(object_parameter), path, save)
             return original(*args, **kwargs)
 
         return patched
 
     def as_generate(self, original: Callable[..., Any]) -> Any:
-        """One region in place of one for each token. Callbacks must not be skipped, so they prevent that."""
+        """Wrap transformers' `generate` as one region, in place of one for each token.
+
+        A call with callbacks is left as it is, since a replay must not skip them.
+        """
 
         @self._wraps(original)
         def patched(*args: Any, **kwargs: Any) -> Any:
-            if _is_traced() or not self.in_glue or self.hook.ban or has_callbacks(args[1:], kwargs):
+            passes_through = _is_traced() or not self.in_glue or self.hook.ban
+            if passes_through or has_callbacks(args[1:], kwargs):
                 return original(*args, **kwargs)
             return self._run(FORWARD, original, args, kwargs, [args[0]])
 
         return patched
 
     def as_schedule(self, original: Callable[..., Any]) -> Any:
-        """One region for all microbatches, whose activations and gradients go from rank to rank."""
+        """Wrap a pipeline's step as one region: its microbatches go from rank to rank."""
 
         @self._wraps(original)
         def patched(schedule: Any, *args: Any, **kwargs: Any) -> Any:
-            if _is_traced() or not self.in_glue or self.hook.ban:
+            passes_through = _is_traced() or not self.in_glue or self.hook.ban
+            if passes_through:
                 return original(schedule, *args, **kwargs)
             with self.region(PIPELINE):
                 return self._run_schedule(original, schedule, args, kwargs)
@@ -319,13 +359,14 @@ class _Patches:
         return outputs
 
     def as_data(self, original: Any) -> property:
-        """`Tensor.data` gives an alias whose writes leave the tensor's version as it is."""
+        """Wrap `Tensor.data`, which gives an alias whose writes leave the tensor's version as it is."""
         kept = self.hook.kept
         guard = self.hook.log.guard
 
         def get(tensor: Any) -> Any:
             alias = original.__get__(tensor)
-            if not _is_traced() and self.running and self.journals:
+            in_journaled_region = not _is_traced() and self.running and self.journals
+            if in_journaled_region:
                 with guard:
                     kept.note_alias(tensor, alias)
             return alias
@@ -344,7 +385,10 @@ class _Patches:
         return property(get, assign, doc=original.__doc__)
 
     def as_capture(self, original: Callable[..., Any]) -> Any:
-        """A graph's launches pass no operator that we see, and our copies would invalidate its capture."""
+        """Wrap the start of a CUDA graph's capture, which bans the job if it happens in the glue.
+
+        A graph's launches pass no operator that we see, and our copies would invalidate its capture.
+        """
 
         @self._wraps(original)
         def patched(*args: Any, **kwargs: Any) -> Any:
@@ -358,6 +402,8 @@ class _Patches:
         return patched
 
     def as_swap(self, original: Callable[..., Any]) -> Any:
+        """Wrap `swap_tensors`, which refuses tensors that the hook has weak references to."""
+
         @functools.wraps(original)
         def patched(*tensors: Any, **keyword_tensors: Any) -> Any:
             self.hook.kept.forget((*tensors, *keyword_tensors.values()))
@@ -366,7 +412,10 @@ class _Patches:
         return patched
 
     def as_wait(self, original: Callable[..., Any]) -> Any:
-        """A script may catch the error of a collective between regions, and exit."""
+        """Wrap `Work.wait`, so that a rank that loses a peer between regions waits for a recovery.
+
+        The script might otherwise catch the collective's error, and exit.
+        """
 
         def patched(*args: Any, **kwargs: Any) -> Any:
             if not (self.journals and self.in_glue):

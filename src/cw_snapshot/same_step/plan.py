@@ -1,5 +1,8 @@
 """Decides from the survivors' reports which steps a replay skips, and who supplies each parameter. Pure.
 
+A donor is a survivor whose weights can be rescued. A fingerprint is a checksum of samples of one parameter:
+ranks with equal fingerprints are replicas. A version is a rank's own state, as the mirror has copied it.
+
 It reads only plain values, never a job's pickles, so that root may run it.
 """
 
@@ -29,7 +32,7 @@ class JournalSummary(_SummaryWithMirror):
     stops: list[tuple[int, str]]
     """The newest steps that can't be skipped, with the reasons."""
     fingerprints: list[tuple[int, list[int]]]
-    """For the newest steps, that of each parameter. Each covers all steps before it too."""
+    """For each of the newest steps, the fingerprint of each parameter. It covers all earlier steps too."""
 
 
 class _NewerReport(TypedDict, total=False):
@@ -43,7 +46,7 @@ class RescueReport(_NewerReport):
     world: int
     step: int
     at_gate: bool
-    """It has all gradients of the next step, and so can finish it alone."""
+    """Whether the rank has all gradients of the next step, and so can finish that step alone."""
     unusable: str
     """Why its tensors are not those after `step`; empty if they are."""
     own: JournalSummary
@@ -101,12 +104,13 @@ def make_plan(reports: Sequence[RescueReport], versions: Collection[VersionStamp
     try:
         return _plan_with_versions([journals[rank] for rank in range(world)], set(versions))
     except RollbackNeededError:
-        with suppress(RollbackNeededError):  # a job with a mirror seldom has replicas, so that is no news
+        # If donors fail too, report the mirror's reason: a job with a mirror seldom has replicas.
+        with suppress(RollbackNeededError):
             return _plan_with_donors(survivors, journals, world)
         raise
 
 
-def _start(stops: Sequence[tuple[int, str]], target: int) -> tuple[int, str]:
+def _last_computed_step(stops: Sequence[tuple[int, str]], target: int) -> tuple[int, str]:
     """Return the last step that a replay computes, and why."""
     start, why = max([(UNWATCHED_STEPS, "the job's first steps are always computed again"), *stops])
     if start >= target:
@@ -114,15 +118,18 @@ def _start(stops: Sequence[tuple[int, str]], target: int) -> tuple[int, str]:
     return start, why
 
 
+def _surviving_tokens(journal: JournalSummary, versions: set[VersionStamp]) -> dict[int, int]:
+    """Return the tokens of a rank's versions that some living node has, by step."""
+    return {
+        step: token
+        for step, token in journal.get("tokens", ())
+        if VersionStamp(journal["rank"], step, token) in versions
+    }
+
+
 def _plan_with_versions(journals: Sequence[JournalSummary], versions: set[VersionStamp]) -> ReplayPlan:
-    tokens = [
-        {
-            step: token
-            for step, token in one.get("tokens", ())
-            if VersionStamp(one["rank"], step, token) in versions
-        }
-        for one in journals
-    ]
+    """Plan a replay to the newest step of which every rank has a version."""
+    tokens = [_surviving_tokens(journal, versions) for journal in journals]
     if not all(tokens):
         raise RollbackNeededError(
             f"the state of rank {tokens.index({})} has no replica, and no living node has a version of it "
@@ -133,7 +140,9 @@ def _plan_with_versions(journals: Sequence[JournalSummary], versions: set[Versio
         raise RollbackNeededError("the mirror has no step of which all ranks' versions have survived")
     target = max(common_steps)
     # Also the stops after the target count: such a stop may be the discovery of earlier, unseen changes.
-    start, why = _start([(step, why) for journal in journals for step, why in journal["stops"]], target)
+    start, why = _last_computed_step(
+        [(step, why) for journal in journals for step, why in journal["stops"]], target
+    )
     return ReplayPlan(
         start=start,
         why_start=why,
@@ -149,9 +158,10 @@ def _plan_with_versions(journals: Sequence[JournalSummary], versions: set[Versio
 def _plan_with_donors(
     survivors: Mapping[int, RescueReport], journals: Mapping[int, JournalSummary], world: int
 ) -> ReplayPlan:
+    """Plan a replay to the newest step that a survivor has finished."""
     target = max(report["step"] for report in survivors.values())
     stops = [(step, why) for journal in journals.values() for step, why in journal["stops"] if step <= target]
-    start, why = _start(stops, target)
+    start, why = _last_computed_step(stops, target)
     for report in survivors.values():
         if report["step"] == target and report.get("no_target"):
             raise RollbackNeededError(f"no replay can go on from step {target}: {report['no_target']}")
@@ -162,9 +172,15 @@ def _plan_with_donors(
     donors = [rank for rank in ranks_at_target if not survivors[rank]["unusable"]]
     if not donors:
         raise RollbackNeededError(f"rank {ranks_at_target[0]}: {survivors[ranks_at_target[0]]['unusable']}")
-    by_prints: dict[tuple[int, ...], int] = {}
-    groups = [by_prints.setdefault(_fingerprints(journals[rank], target), rank) for rank in range(world)]
-    sources = _sources({group: prints for prints, group in by_prints.items()}, {groups[d] for d in donors})
+
+    # The first rank with certain fingerprints gives its number to their group.
+    group_by_prints: dict[tuple[int, ...], int] = {}
+    groups = []
+    for rank in range(world):
+        fingerprints = _fingerprints(journals[rank], target)
+        groups.append(group_by_prints.setdefault(fingerprints, rank))
+    prints_by_group = {group: prints for prints, group in group_by_prints.items()}
+    sources = _sources(prints_by_group, {groups[donor] for donor in donors})
     return ReplayPlan(
         start=start, why_start=why, target=target, groups=groups, donors=donors, sources=sources
     )
@@ -178,9 +194,12 @@ def _fingerprints(journal: JournalSummary, step: int) -> tuple[int, ...]:
 
 
 def _sources(prints: Mapping[int, tuple[int, ...]], with_donor: set[int]) -> dict[str, list[int]]:
-    suppliers = {
-        entry: group for group in sorted(with_donor, reverse=True) for entry in enumerate(prints[group])
-    }
+    """Return for each group without a donor the group that supplies each of its parameters."""
+    suppliers: dict[tuple[int, int], int] = {}
+    for group in sorted(with_donor):
+        for position, fingerprint in enumerate(prints[group]):
+            suppliers.setdefault((position, fingerprint), group)
+
     sources = {}
     for group in sorted(prints.keys() - with_donor):
         unsupplied = [
@@ -226,9 +245,13 @@ def neighbours_of_all(nodes: Sequence[Hashable]) -> list[tuple[int, int]]:
     Both are on other nodes, unless one node has more than half of the ranks.
     """
     world = len(nodes)
-    first = {node: at for at, node in reversed(list(enumerate(nodes)))}
-    order = sorted(range(world), key=lambda rank: first[nodes[rank]])
-    distance = max(Counter(nodes).values()) % world or 1
+    lowest_rank: dict[Hashable, int] = {}
+    for rank, node in enumerate(nodes):
+        lowest_rank.setdefault(node, rank)
+    # The ranks form a ring, node by node. A jump by the size of the largest node leaves any node.
+    order = sorted(range(world), key=lambda rank: lowest_rank[nodes[rank]])
+    largest_node_size = max(Counter(nodes).values())
+    distance = largest_node_size if largest_node_size < world else 1
     neighbours = {
         rank: (order[(place + distance) % world], order[place - distance]) for place, rank in enumerate(order)
     }
@@ -253,7 +276,7 @@ def unmirrored_rank(ranks: Sequence[LiveRank]) -> LiveRank | None:
 
 
 def all_groups_span_nodes(ranks: Sequence[LiveRank]) -> bool:
-    """Return whether each rank has a whole replica on another node. Single tensors then need no look."""
+    """Return whether each rank has a whole replica on another node, so that no tensor can lack one."""
     return all(len(nodes) > 1 for nodes in _nodes_of_groups(ranks).values())
 
 
@@ -268,11 +291,13 @@ def tensor_without_replica(
     holders: dict[tuple[int, int], set[str]] = {}
     for group, nodes in _nodes_of_groups(ranks).items():
         for entry in enumerate(prints[group]):
-            holders.setdefault(entry, set()).update(islice(nodes, 2))
-    for one in {one.group: one for one in reversed(ranks)}.values():
-        for entry in enumerate(prints[one.group]):
-            if len(holders[entry]) == 1:
-                return one, entry[0]
+            holders.setdefault(entry, set()).update(islice(nodes, 2))  # two nodes prove a replica
+
+    first_rank_of_group = {rank.group: rank for rank in reversed(ranks)}
+    for rank in first_rank_of_group.values():
+        for position, fingerprint in enumerate(prints[rank.group]):
+            if len(holders[position, fingerprint]) == 1:
+                return rank, position
     return None
 
 

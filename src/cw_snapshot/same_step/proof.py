@@ -31,6 +31,7 @@ class DeterminismEvidence:
 
     def __init__(self) -> None:
         self.is_refuted = False
+        """Whether the job has been seen not to be deterministic."""
         self.doubt = ""
         """Why not even the tolerance would let a replay be proven."""
         self.nonce = b""
@@ -40,8 +41,14 @@ class DeterminismEvidence:
         self.nonce = os.urandom(_NONCE_BYTES)
 
     def has_repeated(self, first: StepRecord | None) -> bool:
-        """Return whether the last backward pass is a second run of that record's, and not the snapshot's."""
-        return first is not None and not (self.nonce and first.notes.endswith(self.nonce))
+        """Return whether the restored rank has itself computed the last backward pass of this record.
+
+        If the nonces are equal, the pass began before the snapshot, and so is no independent second run.
+        """
+        if first is None:
+            return False
+        is_same_run = self.nonce and first.notes.endswith(self.nonce)
+        return not is_same_run
 
     def observe(self, first_run: Mapping[int, StepRecord], computed: Mapping[int, StepRecord]) -> None:
         """Compare the steps that a restored rank has computed with their first run, up to a difference."""
@@ -50,16 +57,18 @@ class DeterminismEvidence:
             has_other_prints = first_run[step].fingerprints != computed[step].fingerprints
             if not has_other_prints and first_run[step].notes == computed[step].notes:
                 continue
-            first = _compared_parts(first_run[step])
-            again = _compared_parts(computed[step])
-            call = _first_distant_call(first, again)
+            first_calls = _compared_parts(first_run[step])
+            repeated_calls = _compared_parts(computed[step])
+            distant_call = _first_distant_call(first_calls, repeated_calls)
             # With equal gradients, a large difference is no rounding: an unseeded sample, for example.
-            if has_other_prints or (first != again and not call):
+            differs_by_rounding = first_calls != repeated_calls and not distant_call
+            if has_other_prints or differs_by_rounding:
                 self.is_refuted = True
-                if call and step > steps[0]:  # only then is it known to have begun with equal weights
+                # A step is known to have begun with equal weights only if an equal step precedes it.
+                if distant_call and step > steps[0]:
                     self.doubt = (
-                        f"two runs of step {step} have differed in {call} by more than the tolerance, so a "
-                        "death may be a rollback; use deterministic kernels"
+                        f"two runs of step {step} have differed in {distant_call} by more than the "
+                        "tolerance, so a death may be a rollback; use deterministic kernels"
                     )
                 return
 
@@ -88,17 +97,19 @@ def is_close(first: Any, again: Any, tolerance: float) -> bool:
 def _has_close_values(first: TensorEntry, again: TensorEntry, tolerance: float) -> bool:
     has_same_form = first._replace(data=None) == again._replace(data=None)
     has_values = first.data and again.data
-    if not (has_same_form and has_values and first.dtype.is_floating_point):
+    may_be_rounded = has_same_form and has_values and first.dtype.is_floating_point
+    if not may_be_rounded:
         return False
     old = _values(first)
     new = _values(again)
-    scale = max(float(old.nan_to_num(0, 0, 0).abs().max()), _LEAST_SCALE)
+    largest_finite = float(old.nan_to_num(0, 0, 0).abs().max())
+    scale = max(largest_finite, _LEAST_SCALE)
     return bool(old.shape == new.shape and old.allclose(new, rtol=0, atol=tolerance * scale, equal_nan=True))
 
 
 def _values(entry: TensorEntry) -> Any:
-    data = pickle.loads(pickle.dumps(entry.data))  # noqa: S301 - this awaits a copy from a GPU
-    return torch.frombuffer(bytearray(data), dtype=torch.uint8).view(entry.dtype).double()
+    contents = pickle.loads(pickle.dumps(entry.data))  # noqa: S301 - this awaits a copy from a GPU
+    return torch.frombuffer(bytearray(contents), dtype=torch.uint8).view(entry.dtype).double()
 
 
 def _entries(value: Any) -> Iterator[TensorEntry]:
@@ -120,6 +131,6 @@ def _first_distant_call(first: Sequence[Any], again: Sequence[Any]) -> str:
     tolerance = tolerance_for(first)
     for old, new in zip(first, again):
         if not is_close(old, new, tolerance):
-            key = old[0]
+            key, _ = old
             return str(key[0] if isinstance(key, tuple) else key)
     return ""

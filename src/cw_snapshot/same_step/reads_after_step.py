@@ -16,7 +16,7 @@ from .state import marks, results
 from .step_log import StepLog
 
 MOST_BYTES = 8 << 20
-"""Of the large results that one record has."""
+"""The most bytes of large results in one record."""
 _WHOLE_BYTES = 1 << 20
 _STOPS_IN_A_ROW = 4
 
@@ -34,26 +34,39 @@ class ReadsAfterStep:
         """Why a death in some later step would be a rollback."""
 
     def note(self, inputs: Sequence[Any], reader: str, written: Sequence[Any] = ()) -> None:
+        """Check whether `reader` reads a result of the previous step that a replay would lack."""
         log = self._log
-        running = [marks.storage_of(one) for one in written]
-        for storage in () if log.skipping else map(marks.storage_of, inputs):
-            if (
-                getattr(storage, "cw_step", 0) == log.step - 1 > 0
-                and getattr(storage, "cw_role", "gradient") == "gradient"
-                and getattr(storage, "cw_cleared", 0) != log.step
-                and not hasattr(storage, "cw_recorded")
-                and all(one is not storage for one in running)
-            ):
-                why = f"{reader} reads a large result or a gradient after the optimizer's step"
-                if not self._last_read_step or self._last_read_step == log.step - 1:
-                    log.cannot_skip(why)
-                elif self._last_read_step != log.step:
-                    self.doubt = f"now and then {why}, and a death in such a step is a rollback"
-                self._last_read_step = log.step
+        if log.skipping or log.step == 1:
+            return
+        written_storages = [marks.storage_of(tensor) for tensor in written]
+        for storage in map(marks.storage_of, inputs):
+            is_from_previous_step = getattr(storage, "cw_step", 0) == log.step - 1
+            if is_from_previous_step and self._would_be_lacking(storage, written_storages):
+                self._note_late_read(reader)
                 return
 
+    def _would_be_lacking(self, storage: Any, written_storages: Sequence[Any]) -> bool:
+        if getattr(storage, "cw_role", "") in ("state", "buffer"):  # a replay installs these
+            return False
+        if getattr(storage, "cw_cleared", 0) == self._log.step:  # zeroed since, so its old values are gone
+            return False
+        if hasattr(storage, "cw_recorded"):  # the previous step's record has its values
+            return False
+        # What is updated in place is a running value, which `glue.py` follows.
+        return all(written is not storage for written in written_storages)
+
+    def _note_late_read(self, reader: str) -> None:
+        log = self._log
+        why = f"{reader} reads a large result or a gradient after the optimizer's step"
+        is_first_or_in_a_row = not self._last_read_step or self._last_read_step == log.step - 1
+        if is_first_or_in_a_row:
+            log.cannot_skip(why)
+        elif self._last_read_step != log.step:
+            self.doubt = f"now and then {why}, and a death in such a step is a rollback"
+        self._last_read_step = log.step
+
     def turns_to_whole_results(self, has_new_stop: bool) -> bool:
-        """Call this once a step, and learn whether `whole_bytes` changes now.
+        """Begin to journal results whole if stops go on. Call this once a step; True if that begins now.
 
         If the script also hands its results to NumPy or keeps them, only whole ones let it skip steps. Those
         fill the journal sooner.
@@ -67,9 +80,12 @@ class ReadsAfterStep:
     def values_for_record(self) -> dict[Any, tuple[Any, bytes]]:
         """Return the form and the bytes of the step's large results that the script still has."""
         values: dict[Any, tuple[Any, bytes]] = {}
-        bytes_left = MOST_BYTES if self._last_read_step else 0
-        living = results.living_results(self._log.step) if bytes_left else []
-        for storage, views in sorted(living, key=lambda found: found[0].nbytes()):
+        if not self._last_read_step:
+            return values
+        bytes_left = MOST_BYTES
+        living = results.living_results(self._log.step)
+        # The smallest first, so that as many as possible fit.
+        for storage, views in sorted(living, key=lambda storage_and_views: storage_and_views[0].nbytes()):
             bytes_left -= sum(view.nbytes for view in views.values())
             if bytes_left < 0:
                 break
@@ -79,7 +95,9 @@ class ReadsAfterStep:
 
     def install(self, values: Mapping[Any, tuple[Any, bytes]]) -> None:
         """Give the last skipped step's large results their values. What the record lacks stays hollow."""
-        for storage, views in results.living_results(self._log.step) if values else ():
+        if not values:
+            return
+        for storage, views in results.living_results(self._log.step):
             if all(key in values and values[key][0] == _form(view) for key, view in views.items()):
                 for key, view in views.items():
                     marks.overwrite(view, values[key][1])

@@ -1,4 +1,9 @@
-"""Regions: outermost model calls, backward passes, clipping and pipelines' steps. A replay skips each."""
+"""Runs or skips regions: outermost model calls, backward passes, clipping and pipelines' steps.
+
+The first run journals a note for each region. Its key identifies the inputs, and its value has the results
+and side effects. A replay compares the key, and rebuilds the results without the call. A side effect that a
+note can't hold makes the step a stop, which a replay must compute.
+"""
 
 from __future__ import annotations
 
@@ -60,6 +65,7 @@ class RegionRunner:
         self.may_trace = True
         """False once the script uses `torch.compile`, which would compile the tracer."""
         self._running: tuple[Any, WatchReading] | None = None
+        """The key of the region that runs, and the watched state before it."""
         self._unchecked_weights: list[int] | None = None
         """The weights' versions before a region, until its writes are checked."""
         self._changing_lines: dict[str, str] = {}
@@ -71,27 +77,39 @@ class RegionRunner:
         """Return the notes of the step under way, for a rescue. A running region gets a census."""
         running = self._running
         notes = list(self._log.notes)
-        arrived = next(
-            (position for position, note in enumerate(notes) if not devices.has_arrived(note)), None
-        )
-        if arrived is not None or running is None or not devices.has_arrived(running[0]):
-            return notes[:arrived]
+        for index, note in enumerate(notes):
+            if not devices.has_arrived(note):  # its copy from a GPU may wait for the dead rank for ever
+                return notes[:index]
+        if running is None:
+            return notes
+        key, before = running
+        if not devices.has_arrived(key):
+            return notes
+
         try:
             census = take_census(self._state.modules, self._state.positions)
-            changed = {name for _, name in self.watch.assigned_since(running[1])}
+            changed_names = {name for _, name in self.watch.assigned_since(before)}
         except RuntimeError:  # the region still runs, and has changed a container
             return notes
-        if running is not self._running or len(notes) != len(self._log.notes):
+        has_moved_on = running is not self._running or len(notes) != len(self._log.notes)
+        if has_moved_on:
             return notes
-        kept = {path: one for path, one in census.items() if changed.isdisjoint(path.strip(")").split("."))}
-        return [*notes, (running[0], _Interrupted(kept))]
+        # A replay takes its census before the region, so leave out what the region has assigned since.
+        # A path reads `a.b` or `len(a.b)`.
+        unchanged = {
+            path: entry
+            for path, entry in census.items()
+            if changed_names.isdisjoint(path.strip(")").split("."))
+        }
+        return [*notes, (key, _Interrupted(unchanged))]
 
     def has_spoiled_weights(self) -> bool:
         """Tell a rescue whether an unfinished region has written state that has no copy."""
         before = self._unchecked_weights
         if before is None:
             return False
-        return not self._state.written_weights(before, self._kept.weights_written_so_far())[1]
+        _, all_have_copies = self._state.written_weights(before, self._kept.weights_written_so_far())
+        return not all_have_copies
 
     @contextmanager
     def repeated(self, module: Any, name: str, args: Any, kwargs: Any) -> Iterator[None]:
@@ -109,7 +127,8 @@ class RegionRunner:
             self._stop_for_change(kind, path, path)
         for (position, name), value in self.watch.assigned_since(before).items():
             module = self._state.modules[position]
-            if type(value) in SCALARS or value is ABSENT or self._can_journal(value):
+            is_plain = type(value) in SCALARS or value is ABSENT
+            if is_plain or self._can_journal(value):
                 assigned[position, name] = value
             elif not isinstance(module, _DDP):  # it lists its buffers anew
                 self._stop_for_change(kind, f"{type(module).__name__}.{name}", (position, name))
@@ -118,8 +137,10 @@ class RegionRunner:
         return assigned
 
     def _stop_for_change(self, kind: str, name: str, changed_object: Any) -> None:
+        """Make the step a stop, and have the next region of this kind traced to find the changing line."""
         why = f"{kind} changes {name}"
-        if self.may_trace and why not in self._changing_lines and len(self._changing_lines) < _MOST_TRACES:
+        needs_trace = why not in self._changing_lines and len(self._changing_lines) < _MOST_TRACES
+        if self.may_trace and needs_trace:
             self._to_trace.setdefault(kind, (why, changed_object))
         self._log.cannot_skip(why, self._changing_lines.get(why, ""))
 
@@ -136,6 +157,7 @@ class RegionRunner:
         return type(value) is torch.Tensor and value.numel() <= results.SMALL and not marks.level_of(value)
 
     def require_computed(self, kind: str, tensors: list[Any]) -> None:
+        """Refuse the replay if a real call would get placeholders in place of values."""
         if self._state.ahead or marks.HOLLOW in map(marks.level_of, tensors):
             self._log.refuse(f"{kind} gets a tensor that was not computed, because its step was skipped")
 
@@ -152,7 +174,11 @@ class RegionRunner:
             log.cannot_skip(f"{kind} computes the gradient of a tensor that is not a parameter")
 
     def run(self, kind: str, call: Callable[[], Any], arguments: Any, callbacks: Sequence[Any] = ()) -> Any:
-        """:param callbacks: as for `StateWatch.read`."""
+        """Run `call` and journal it, or in a skipped step return its result from the journal.
+
+        :param arguments: those of the call, which a replay compares with the first run's.
+        :param callbacks: as for `StateWatch.read`.
+        """
         log = self._log
         state = self._state
         stale_gradients = StaleGradients(())
@@ -167,6 +193,8 @@ class RegionRunner:
             if log.skipping:
                 log.notes.append((key, note))
                 return self._skip(*note)
+
+            # Read all that the call could change, to compare it afterwards.
             stale_gradients = self._before_real_call(kind, inputs)
             users_code = kind != CLIPPING
             versions = _versions(inputs)
@@ -177,6 +205,8 @@ class RegionRunner:
             self._running = (key, before)
             self._note_kind_of_call(kind)
             self._kept.begin_region(inputs, optimizer=kind == SHARDED_UPDATE, backward=kind == "backward")
+
+        # Outside of the guard: the call's errors are the script's own.
         try:
             result = call()
         except results.SkippedGraphError as error:
@@ -189,6 +219,7 @@ class RegionRunner:
                 self.require_computed(kind, stale_gradients.tensors)
             log.cannot_skip(f"{kind} raises {type(error).__name__}")
             raise
+
         self._running = None
         if not log.ban:
             with log.guard:
@@ -201,7 +232,7 @@ class RegionRunner:
                 if kind == CLIPPING:
                     self.require_computed(kind, stale_gradients.written())
                 stale_gradients.keep_hollow(accumulated=kind in _WITH_BACKWARD)
-                if note:
+                if note:  # the proof of a replay compares all but the pickle
                     log.require_same(kind, note[1:], produced[1:])
                 log.notes.append((key, produced))
         return result
@@ -226,7 +257,10 @@ class RegionRunner:
         return functools.partial(self._traced, call, why, tracer)
 
     def _note_kind_of_call(self, kind: str) -> None:
-        """A first evaluation is where a library makes the tensors that it then keeps."""
+        """Ask for a search of the heap after each new kind of call.
+
+        A first evaluation, for example, is where a library makes the tensors that it then keeps.
+        """
         call_kind = kind, torch.is_grad_enabled(), torch.is_inference_mode_enabled()
         if call_kind not in self._kinds_of_calls:
             self._kinds_of_calls.add(call_kind)
@@ -249,6 +283,7 @@ class RegionRunner:
         return StaleGradients(self._state.parameters if is_proof and kind != FORWARD else ())
 
     def _comparable_input(self, kind: str, leaf: Any) -> Any:
+        """Return what stands for an input in a note's key; None if a replay would lack its values."""
         if not isinstance(leaf, torch.Tensor):
             return plain_value(leaf)
         if not marks.is_plain(marks.local(leaf)):
@@ -260,6 +295,7 @@ class RegionRunner:
         return None
 
     def _describe(self, kind: str, outcome: Any, generators: dict[str, Any] | None) -> tuple[Any, ...]:
+        """Return the value of a region's note. Its four parts are the arguments of `_skip`."""
         log = self._log
         pickled = io.BytesIO()
         gradients = []
@@ -280,16 +316,18 @@ class RegionRunner:
                     storage.cw_level = marks.TAINTED
                     storage.cw_role = "gradient"
                     storage.cw_step = log.step
-        whole = sum(one.nbytes for one in pickler.made) <= self._late_reads.whole_bytes
+
+        whole = sum(tensor.nbytes for tensor in pickler.tensors) <= self._late_reads.whole_bytes
         entries = [
-            results.describe(one, log.step, (len(log.notes), position), whole=whole)
-            for position, one in enumerate(pickler.made)
+            results.describe(tensor, log.step, (len(log.notes), position), whole=whole)
+            for position, tensor in enumerate(pickler.tensors)
         ]
-        self._kept.add(pickler.made, is_result=True)
+        self._kept.add(pickler.tensors, is_result=True)
         advanced_generators = results.changed_random_states(generators) if generators else {}
         return pickled.getvalue(), entries, advanced_generators, gradients
 
     def _skip(self, pickled: bytes, entries: list[Any], generators: Any, gradients: list[Any]) -> Any:
+        """Repeat a region's side effects from its note, and return its result."""
         state = self._state
         step = self._log.step
         note_index = len(self._log.notes) - 1
@@ -342,7 +380,9 @@ def _versions(tensors: list[Any]) -> list[int]:
 
 
 def _same_leaves(before: list[Any], after: list[Any]) -> bool:
-    pairs = zip(before, after)
-    return len(before) == len(after) and all(
-        a is b or (type(a) is type(b) is int and a == b) for a, b in pairs
+    """Compare by identity, but integers by value: `flatten` makes a new one for each container's length."""
+    if len(before) != len(after):
+        return False
+    return all(
+        old is new or (type(old) is type(new) is int and old == new) for old, new in zip(before, after)
     )

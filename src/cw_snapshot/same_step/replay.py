@@ -24,7 +24,7 @@ _PROOF_STEPS = 2
 
 
 def _determinism(hook: RankHook) -> DeterminismEvidence | None:
-    """Return None if some rank's hook knows only the exact proof."""
+    """Return the rank's evidence on determinism, or None if some rank's hook knows only the exact proof."""
     return None if getattr(hook.gate, "has_older_hooks", True) else hook.log.determinism
 
 
@@ -51,7 +51,9 @@ class RankReplay:
         :param tensors: the file of each such group.
         :param progress: gets a line of JSON for each phase, which outlives the rank.
         """
-        self.number, (self._start, self._target), self._sources = number, steps, sources
+        self.number = number
+        self._start, self._target = steps
+        self._sources = sources
         self._journal = journal
         self._tensors = tensors
         self._progress = progress
@@ -77,6 +79,7 @@ class RankReplay:
         before the rank can tell whether it is deterministic.
         """
         step = hook.log.step
+        # No skipping would begin at this step, and `advance` needs the vote to go on.
         if self.phase != "waiting" or not self._start <= step < self._target:
             return True
         if self._files_are_there is None:
@@ -91,15 +94,18 @@ class RankReplay:
         return self._records
 
     def _must_repeat_a_step(self, hook: RankHook) -> bool:
+        """Return whether the rank must compute another step, to learn whether it is deterministic."""
         step = hook.log.step
         determinism = _determinism(hook)
         if determinism is None or determinism.is_refuted:
             return False
         if determinism.has_repeated(self._records.get(step)):
             return False
-        # The only step that could be skipped is computed only if the proof has something to compare.
+        if step + 1 < self._target:
+            return True
+        # Only one step is left to skip. Give it up only if the proof would have something to compare.
         proof_record = self._records.get(self._target + 1)
-        return step + 1 < self._target or bool(proof_record and pickle.loads(proof_record.notes))  # noqa: S301
+        return bool(proof_record and pickle.loads(proof_record.notes))  # noqa: S301
 
     def advance(self, hook: RankHook) -> None:
         """Go on at the end of a step. Outside of skipped steps, all ranks must have this plan."""
@@ -110,7 +116,7 @@ class RankReplay:
         elif self.phase == "proving":
             is_due = log.step >= self._target + _PROOF_STEPS
             if is_due and hook.state.order.all_stepped_after(self._target):
-                gc.collect()
+                gc.collect()  # a hollow tensor that is only garbage does no harm
                 if any(storage.cw_level == marks.HOLLOW for storage in marks.hollow_storages):
                     log.refuse(
                         "the script keeps a tensor that was not computed, because its step was skipped"
@@ -144,18 +150,26 @@ class RankReplay:
         if determinism and hook.gate:
             with log.guard:
                 determinism.observe(log.first_run, hook.gate.own.records)
-        log.skipping, self._first_skipped = True, log.step + 1
+        log.skipping = True
+        self._first_skipped = log.step + 1
         self.enter("skipping")
 
     def _install(self, hook: RankHook) -> None:
+        """Load the rescued state at the end of the last skipped step, and begin the proof."""
         log = hook.log
         state = hook.state
         try:
             offsets = {group: read_offsets(file) for group, file in self._tensors.items()}
-            groups = self._sources or [group for group, found in offsets.items() for _ in found]
-            sources = [(self._tensors[group], offsets[group][at]) for at, group in enumerate(groups)]
+            groups = list(self._sources)
+            if not groups:  # one group supplies all parameters
+                for group, group_offsets in offsets.items():
+                    groups += [group] * len(group_offsets)
+            sources = [
+                (self._tensors[group], offsets[group][position]) for position, group in enumerate(groups)
+            ]
             is_version = self._is_version(hook)
             state.load(sources, log.first_run[log.step].buffers, checksums=not is_version)
+            # A writer clears a slot's stamp first, so an unchanged stamp proves a whole read.
             if is_version != self._is_version(hook):
                 raise ValueError("the mirror's version was overwritten while it was read")
             hook.late.install(log.first_run[log.step].large_results)

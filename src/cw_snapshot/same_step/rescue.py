@@ -20,13 +20,16 @@ if TYPE_CHECKING:
 _CHECKSUM_MAGIC = b"cw-crc32"
 _CHECKSUM = struct.Struct("<8sI")
 """Follows a journal's pickle, since a replay installs buffers from it. a357bd17 writes and reads none."""
+_TRAILER_LENGTH_BYTES = 8
 _UPDATE_SECONDS = 30
 _MIRRORED_UPDATE_SECONDS = 1
 """A sharded optimizer's step may wait for the dead rank, and the mirror's versions need no living donor."""
 
 
 class RankRescue:
-    """Invariant: once `write_journals` has begun, the script never changes the rank's weights again.
+    """Stops a surviving rank, and writes what a replay needs of it.
+
+    Invariant: once `write_journals` has begun, the script never changes the rank's weights again.
 
     Both methods can be called again, as a recovery can be.
     """
@@ -47,6 +50,8 @@ class RankRescue:
         assert gate is not None
         if hook.mirror:
             hook.mirror.stop()
+
+        # `unusable` rules out the rank's living state. `why_distrusted` rules out its mirrored versions too.
         if hook.replay and hook.replay.phase != "waiting":  # it may hold the lock while it waits for a peer
             why_distrusted = "the rank's last replay is not proven yet"
             unusable = why_distrusted
@@ -54,11 +59,15 @@ class RankRescue:
             seconds = _MIRRORED_UPDATE_SECONDS if hook.mirror else _UPDATE_SECONDS
             self.stopped = self.stopped or hook.update.acquire(timeout=seconds)
             why_distrusted = hook.ban
-            unusable = hook.ban or log.unusable if self.stopped else "the rank hangs in the optimizer's step"
+            unusable = hook.ban or log.unusable
+            if not self.stopped:
+                unusable = "the rank hangs in the optimizer's step"
         unusable = unusable or self._why_spoiled()
-        if not (why_distrusted if hook.mirror else unusable) and not self._unexplained:
+        is_ruled_out = why_distrusted if hook.mirror else unusable
+        if not is_ruled_out and not self._unexplained:
             with devices.own_streams(hook.state.parameters, hook.state.written):
                 self._unexplained = hook.kept.unexplained_for_rescue()
+
         # Before the journals: the main thread may still add a step's record, and then reach the gate.
         at_gate = hook.pending_update is not None
         report = RescueReport(
@@ -85,12 +94,14 @@ class RankRescue:
         :raises ValueError: the rank does not have that state.
         """
         hook = self._hook
-        if self.stopped and hook.pending_update and hook.log.step == step:
+        is_stopped_in_step = self.stopped and hook.log.step == step
+        if is_stopped_in_step and hook.pending_update:  # at the gate it has all gradients, and needs no peer
             update = hook.pending_update
             hook.pending_update = None
             update()
             self._steps_finished = 1
-        if not self.stopped or hook.log.step - 1 + self._steps_finished != step or hook.log.unusable:
+        has_finished_step = self.stopped and hook.log.step - 1 + self._steps_finished == step
+        if not has_finished_step or hook.log.unusable:
             raise ValueError(hook.log.unusable or f"the rank does not have the state after step {step}")
         size = hook.state.tensor_bytes()
         try:
@@ -136,7 +147,7 @@ def read_journal(file: IO[bytes]) -> dict[int, StepRecord]:
 
 def read_offsets(file: IO[bytes]) -> list[int]:
     """Return where each parameter is in a file of `write_tensors`."""
-    end = file.seek(-8, os.SEEK_END)
+    end = file.seek(-_TRAILER_LENGTH_BYTES, os.SEEK_END)
     length = int.from_bytes(file.read(), "little")
     try:
         file.seek(end - length)

@@ -37,7 +37,8 @@ def parse_stamp(data: bytes) -> VersionStamp | None:
     """Return the stamp that these bytes are, or None."""
     if len(data) != STAMP_BYTES or not data.startswith(_MAGIC):
         return None
-    return VersionStamp(*_STAMP.unpack(data)[1:])
+    _magic, rank, step, token = _STAMP.unpack(data)
+    return VersionStamp(rank, step, token)
 
 
 def read_stamp(descriptor: int) -> VersionStamp | None:

@@ -29,8 +29,9 @@ class StepHooks:
     def __init__(self, log: StepLog) -> None:
         self._log = log
         self._post_as_glue: set[int] = set()
+        """The ids of the optimizers whose post-step hooks run after the step."""
         self._pre_in_step: set[int] = set()
-        """Both hold the ids of optimizers."""
+        """The ids of the optimizers whose pre-step hooks must stay within the step."""
 
     def move_post_hooks(self, optimizer: Any) -> bool:
         """Run an optimizer's post-step hooks as glue from now on. Tell whether that changes anything.
@@ -54,14 +55,15 @@ class StepHooks:
             return step(args, kwargs)
         with _hidden(optimizer, moved):
             loss = step(args, kwargs)
-        for hook in getattr(optimizer, _POST).values() if _POST in moved else ():
-            hook(optimizer, (optimizer, *args), kwargs)
+        if _POST in moved:
+            for hook in getattr(optimizer, _POST).values():
+                hook(optimizer, (optimizer, *args), kwargs)
         return loss
 
     def _moves_pre_hooks(self, optimizer: Any) -> bool:
         with self._log.guard:
             if _can_move(optimizer, _PRE) and id(optimizer) not in self._pre_in_step:
-                # Those of all optimizers must stay first.
+                # Global pre-step hooks run within the step, and must stay ahead of the optimizer's own.
                 return not sys.modules["torch.optim.optimizer"]._global_optimizer_pre_hooks
         return False
 
@@ -73,17 +75,19 @@ class StepHooks:
             new_arguments = hook(optimizer, args, kwargs)
             if new_arguments is not None:
                 args, kwargs = new_arguments
-        if (
-            self._log.unusable != unusable_before
-        ):  # they write gradients into the weights, as only the step may
+        # The hooks have written gradients into the weights, as only the step may.
+        if self._log.unusable != unusable_before:
             self._pre_in_step.add(id(optimizer))
         return args[1:], kwargs
 
 
 def _can_move(optimizer: Any, name: str) -> bool:
     """Tell whether an optimizer has such hooks, and calls them once: `super().step()` may call them too."""
-    steps = (vars(kind).get("step") for kind in type(optimizer).__mro__)
-    return bool(getattr(optimizer, name)) and sum(getattr(step, "hooked", False) for step in steps) == 1
+    if not getattr(optimizer, name):
+        return False
+    # torch sets `hooked` on each class's `step` that it has wrapped to call the hooks.
+    steps = (vars(base).get("step") for base in type(optimizer).__mro__)
+    return sum(getattr(step, "hooked", False) for step in steps) == 1
 
 
 @contextmanager

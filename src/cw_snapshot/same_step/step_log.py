@@ -1,6 +1,7 @@
 """The notes of the step under way, and their comparison with the first run's in a replay.
 
-A step is a stop if:
+A replay skips regions, such as model calls, and runs the glue between them. A step is a stop, which a replay
+must compute, if:
 
 - a region changes a kept tensor, or a container or random generator that the models or the globals of the
   user's modules lead to;
@@ -16,7 +17,7 @@ A step is a stop if:
 - the script reads a large result or a gradient after the optimizer's step, for the first time or in two steps
   in a row.
 
-A job is banned if it uses a framework that `frameworks.py` lists, or if:
+A job is banned, so that no step can be skipped, if it uses a framework that `frameworks.py` lists, or if:
 
 - the optimizer's step draws random numbers, changes buffers or other watched state than its own, raises an
   exception, is compiled or called inside a region, or does not call its closure exactly once (LBFGS);
@@ -66,7 +67,7 @@ class _Guard:
 
 
 def _is_from_signal_handler(error: Exception) -> bool:
-    """Such an error is the script's own, though it arose while the hook ran."""
+    """Tell whether a signal handler has raised the error. It is then the script's own, and must reach it."""
     handlers = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
     return any(frame.f_code in handlers for frame, _ in traceback.walk_tb(error.__traceback__))
 
@@ -84,8 +85,10 @@ class StepLog:
         self.ban = ""
         """Why no step can be skipped."""
         self.guard = _Guard(self)
+        """`with log.guard:` swallows an error of its body, and bans the job. The code after it still runs."""
         self.skipping = False
         self.first_run: dict[int, StepRecord] = {}
+        """The records that a replay follows, by step. Empty outside of a replay."""
         self.on_refusal: Callable[[str], None] | None = None
         self.determinism = DeterminismEvidence()
         self._expected: list[tuple[Any, Any]] = []
@@ -120,6 +123,7 @@ class StepLog:
         os._exit(REFUSED)
 
     def cannot_skip(self, why: str, line: str = "") -> None:
+        """Make this step a stop; the first reason counts. If it is being skipped, refuse the replay."""
         if self.skipping:
             self.refuse(why)
         self.stop = self.stop or why + (line or _users_line())
@@ -132,7 +136,10 @@ class StepLog:
 
     def is_next(self, key: Any) -> bool:
         """Tell whether the first run has made this call at this point."""
-        return len(self.notes) < len(self._expected) and bool(self._expected[len(self.notes)][0] == key)
+        if len(self.notes) >= len(self._expected):
+            return False
+        expected_key, _ = self._expected[len(self.notes)]
+        return bool(expected_key == key)
 
     def expect(self, key: Any, name: str) -> Any:
         """Return the first run's result of the next call; None if the journal does not reach so far."""

@@ -31,7 +31,7 @@ def is_waiting() -> bool:
 
 
 def give_up() -> None:
-    """Note that the process has waited in another way."""
+    """Note that the process has used up its one wait, so that `await_recovery` returns at once."""
     global _waited
     _waited = True
 
@@ -63,7 +63,10 @@ def is_lost_peer(error: BaseException) -> bool:
 
 
 def _lost_peer_message(error: BaseException) -> str:
-    """Return the message that says so, or "". A pipeline's stage wraps the errors of its passes."""
+    """Return the message that tells of a lost peer, or "".
+
+    The error's cause counts too, since a pipeline's stage wraps the errors of its passes.
+    """
     messages = (str(cause) for cause in (error, error.__cause__) if isinstance(cause, RuntimeError))
     return next(filter(_LOST_PEER.search, messages), "")
 
@@ -71,4 +74,5 @@ def _lost_peer_message(error: BaseException) -> str:
 def await_if_peer_lost(error: BaseException) -> None:
     """Wait for a recovery if `error` says that another rank is gone. The caller then raises it as it is."""
     if is_lost_peer(error):
-        await_recovery(f"another rank is gone ({_lost_peer_message(error).splitlines()[0][:200]})")
+        first_line = _lost_peer_message(error).splitlines()[0]
+        await_recovery(f"another rank is gone ({first_line[:200]})")

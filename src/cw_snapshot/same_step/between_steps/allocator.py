@@ -43,8 +43,10 @@ def free_blocks(segments: list[dict[str, Any]]) -> dict[int, list[tuple[int, int
     for segment in segments:
         if tuple(segment["segment_pool_id"]) != _DEFAULT_POOL:
             continue
-        for size in (block["size"] for block in segment["blocks"] if block["state"] == "inactive"):
+        free_sizes = (block["size"] for block in segment["blocks"] if block["state"] == "inactive")
+        for size in free_sizes:
             if segment["segment_type"] == "small":
+                # A larger request would go to the pool of large blocks, so ask in pieces.
                 sizes = [min(_LARGEST_SMALL, size - offset) for offset in range(0, size, _LARGEST_SMALL)]
             else:
                 sizes = [size] if size > _LARGEST_SMALL else []  # the other pool would serve it
@@ -53,8 +55,10 @@ def free_blocks(segments: list[dict[str, Any]]) -> dict[int, list[tuple[int, int
 
 
 def _zero(cuda: Any, device: int, requests: list[tuple[int, int]]) -> None:
-    """Allocate each block before writing to it: another thread of the job may have got it since the list was
-    made. The driver writes the zeros, because the job's dispatch modes and profilers would see an operator.
+    """Fill a GPU's free blocks with zeros.
+
+    Each block is allocated first: another thread of the job may have got it since the list was made. The
+    driver writes the zeros, because the job's dispatch modes and profilers would see an operator.
     """
     memset = ctypes.CDLL("libcuda.so.1").cuMemsetD8Async
     memset.argtypes = [ctypes.c_uint64, ctypes.c_ubyte, ctypes.c_size_t, ctypes.c_void_p]

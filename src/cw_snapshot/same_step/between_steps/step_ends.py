@@ -26,7 +26,7 @@ class OptimizerTurns:
         self._last_of_turn = 0
 
     def ends_step(self, optimizer: int) -> bool:
-        """:param optimizer: the id of the optimizer that has just stepped."""
+        """Note that the optimizer with this id has stepped. Return whether that ends a training step."""
         if optimizer in self._turn:
             self._last_of_turn = self._turn[-1]
             self._turn.clear()
@@ -36,7 +36,10 @@ class OptimizerTurns:
 
 
 class _StepEnds(threading.local):
-    """Each thread has its own state, since a framework may train in any thread."""
+    """Reports the end of each training step to the library.
+
+    Each thread has its own state, since a framework may train in any thread.
+    """
 
     def __init__(self, torch: Any, library: ctypes.CDLL) -> None:
         self._torch = torch
@@ -56,12 +59,18 @@ class _StepEnds(threading.local):
             loss = original(optimizer, *args, **kwargs)
         finally:
             self._in_step = False
-        if self._may_stop() and self._turns.ends_step(id(optimizer)) and self._step_ended():
+
+        is_between_steps = self._may_stop() and self._turns.ends_step(id(optimizer))
+        # The library holds the thread in this call if a take asks, and answers whether to trim.
+        if is_between_steps and self._step_ended():
             self._trim()
         return loss
 
     def _may_stop(self) -> bool:
-        """A backward pass still needs its activations, and freeing memory would break a graph's capture."""
+        """Return whether a take may hold this thread here, and free its GPU memory.
+
+        A backward pass still needs its activations, and freeing memory would break a graph's capture.
+        """
         torch = self._torch
         if not torch.cuda.is_initialized() or torch._C._current_graph_task_id() >= 0:
             return False
@@ -72,7 +81,8 @@ class _StepEnds(threading.local):
             sizes = allocator.trim(self._torch)
             failure = ""
         except Exception as error:  # the take goes on with all bytes, and the job must not get our error
-            sizes, failure = (0, 0, 0), repr(error)[:200]
+            sizes = (0, 0, 0)
+            failure = repr(error)[:200]
         self._trimmed(*sizes, failure.encode(errors="replace"))
 
 

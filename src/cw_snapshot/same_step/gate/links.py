@@ -30,7 +30,10 @@ from .. import waiting
 _HEADER = struct.Struct("<BQ")
 """A message's kind, and the length of what follows."""
 _DATA, _BUSY, _WAITING, _OFF = range(4)
-"""`_BUSY` and `_WAITING` are signs of life. A rank is waiting at the gate, or for a recovery."""
+"""The kinds of messages. `_BUSY` and `_WAITING` are signs of life: `_WAITING` if the sender waits at the gate
+or for a recovery, and otherwise `_BUSY`.
+"""
+_RECEIVE_BYTES = 1 << 18
 _SIGN_SECONDS = 1.0
 _SILENT_SECONDS = 5.0
 _POLL_SECONDS = 0.25
@@ -42,7 +45,7 @@ class GateOffError(Exception):
 
 
 class PeerLinks:
-    """Only the rank's main thread sends and receives."""
+    """The sockets to and from a rank's peers. Only its main thread calls `send` and `receive`."""
 
     def __init__(self, outgoing: Mapping[int, socket.socket], incoming: Mapping[int, socket.socket]) -> None:
         self._outgoing = dict(outgoing)
@@ -54,6 +57,7 @@ class PeerLinks:
         self._receiving = False
         self._is_off = False
         self.dying = False
+        """Set when a signal ends the rank at the gate. Its peers must see a death, not an orderly end."""
         for link in (*outgoing.values(), *incoming.values()):
             link.setblocking(False)
         threading.Thread(target=self._send_signs_of_life, name="cw-same-step-gate", daemon=True).start()
@@ -142,7 +146,7 @@ class PeerLinks:
         with self._send_lock:
             self._flush_all()
         try:
-            chunk = link.recv(1 << 18)
+            chunk = link.recv(_RECEIVE_BYTES)
         except BlockingIOError:
             return waited, False
         except OSError:
@@ -166,10 +170,11 @@ class PeerLinks:
     def _flush(self, rank: int) -> None:
         unsent = self._unsent[rank]
         try:
-            del unsent[: self._outgoing[rank].send(unsent, socket.MSG_NOSIGNAL)]
+            sent_bytes = self._outgoing[rank].send(unsent, socket.MSG_NOSIGNAL)
+            del unsent[:sent_bytes]
         except BlockingIOError:
             pass
-        except OSError:  # it has turned its gate off, or is dead; whoever waits for it finds out which
+        except OSError:  # the peer has turned its gate off, or is dead; whoever waits for it finds out which
             self._outgoing.pop(rank).close()
 
     def _send_signs_of_life(self) -> None:
@@ -179,19 +184,24 @@ class PeerLinks:
                 self._flush_all()
                 is_due = time.monotonic() - self._sent_at > _SIGN_SECONDS / 2
                 kind = _WAITING if self._receiving or waiting.is_waiting() else _BUSY
-                for rank in [rank for rank in self._outgoing if not self._unsent[rank]]:
+                idle_ranks = [rank for rank in self._outgoing if not self._unsent[rank]]
+                for rank in idle_ranks:
                     if self._is_off:
                         self._outgoing.pop(rank).close()
                     elif is_due:
                         self._queue(rank, kind, b"")
 
     def _at_exit(self) -> None:
-        """After a crash the connections just end, so that the other ranks wait for a recovery."""
-        if not self.dying and not hasattr(sys, "last_value"):
+        """Turn the gate off at an orderly exit.
+
+        After a crash the connections just end, so that the other ranks wait for a recovery.
+        """
+        has_crashed = hasattr(sys, "last_value")  # Python sets it for an uncaught exception
+        if not self.dying and not has_crashed:
             self.turn_off("a rank has ended before the others")
 
     def _close_in_child(self) -> None:
-        """In a child, such as a loader's worker, whose copies would hide the rank's death."""
+        """Close the sockets in a child, such as a loader's worker. They would hide the rank's death."""
         self._is_off = True
         for link in (*self._outgoing.values(), *self._incoming.values()):
             with suppress(OSError):

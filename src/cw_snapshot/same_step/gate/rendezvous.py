@@ -25,7 +25,10 @@ from .links import GateOffError, PeerLinks
 
 ZONE_VARIABLE = "CWSNAP_ZONE"
 _REVISION = 1
-"""Of what all ranks' hooks must do alike. A job that starts during an upgrade has hooks of two releases."""
+"""The revision of what all ranks' hooks must do alike.
+
+A job that starts during an upgrade has hooks of two releases.
+"""
 _TOKEN_BYTES = 16
 _HELLO = struct.Struct(f"<{_TOKEN_BYTES}sI")
 """A rank's first message: the token of the rank that it has dialled, and its own rank."""
@@ -34,6 +37,9 @@ _SECONDS_FOR_A_RANK = 0.01
 _HELLO_SECONDS = 2.0
 _LONGEST_POLL = 0.25
 _SIOCGIFADDR = 0x8915
+_IFREQ_ADDRESS = slice(20, 24)
+"""Where that ioctl puts the interface's IPv4 address in a `struct ifreq`."""
+_DISCARD_PORT = 9
 
 
 class Peers(NamedTuple):
@@ -52,7 +58,7 @@ def distances(world: int) -> list[int]:
 
 
 class Rendezvous:
-    """One rank's part. All ranks must make theirs at about the same time."""
+    """One rank's side of the rendezvous. All ranks must create theirs at about the same time."""
 
     def __init__(self, rank: int, world: int) -> None:
         self._rank = rank
@@ -87,7 +93,7 @@ class Rendezvous:
             self._store.set(f"{self._prefix}rank/{rank}", json.dumps({**registration, "revision": _REVISION}))
             if rank == 0:
                 self._assign_peers()
-            assignment = self._read(f"peers/{rank}", "rank 0 has not called the optimizer")
+            assignment = self._await_key(f"peers/{rank}", "rank 0 has not called the optimizer")
             outgoing = {}
             for peer_rank, (peer_host, port, peer_token) in assignment["dial"]:
                 link = socket.create_connection(
@@ -106,9 +112,11 @@ class Rendezvous:
         )
 
     def _assign_peers(self) -> None:
+        """On rank 0: wait for all ranks' addresses, and publish whom each rank must dial."""
         world = self._world
         registrations = [
-            self._read(f"rank/{rank}", f"rank {rank} has not called the optimizer") for rank in range(world)
+            self._await_key(f"rank/{rank}", f"rank {rank} has not called the optimizer")
+            for rank in range(world)
         ]
         nodes = nodes_of([peer["place"] for peer in registrations])
         domains = failure_domains(nodes, [peer.get("zone", "") for peer in registrations])
@@ -119,7 +127,7 @@ class Rendezvous:
             assignment = {"next": following, "previous": previous, "dial": dial, "revision": revision}
             self._store.set(f"{self._prefix}peers/{rank}", json.dumps(assignment))
 
-    def _read(self, key: str, why_missing: str) -> Any:
+    def _await_key(self, key: str, why_missing: str) -> Any:
         pause = 0.001
         while not self._store.check([self._prefix + key]):
             self._count_wait(pause, why_missing)
@@ -132,7 +140,8 @@ class Rendezvous:
     ) -> dict[int, socket.socket]:
         incoming: dict[int, socket.socket] = {}
         listener.settimeout(_LONGEST_POLL)
-        while missing := expected - incoming.keys():
+        while expected - incoming.keys():
+            missing = expected - incoming.keys()
             try:
                 link, _ = listener.accept()
             except socket.timeout:
@@ -147,7 +156,10 @@ class Rendezvous:
         return incoming
 
     def _count_wait(self, seconds: float, why_late: str) -> None:
-        """Count time by its pauses, so that it stands still while the process is stopped."""
+        """Count a wait against the deadline. Raise `GateOffError` if it is over, or a peer has given up.
+
+        No clock is read, so that the time stands still while the process is stopped.
+        """
         if self._store.check([self._prefix + "off"]):
             raise GateOffError(self._store.get(self._prefix + "off").decode(errors="replace"))
         self._seconds_left -= seconds
@@ -156,12 +168,18 @@ class Rendezvous:
 
 
 def _authenticated_rank(link: socket.socket, token: bytes) -> int:
-    """Return the rank that has dialled us, or -1 for anybody else: records are pickles."""
+    """Return the rank that has dialled us, or -1 if the caller lacks our token.
+
+    Peers send pickles, so a stranger on this connection could run code in the rank.
+    """
     hello = b""
     link.settimeout(_HELLO_SECONDS)
     with suppress(OSError, struct.error):
-        while len(hello) < _HELLO.size and (more := link.recv(_HELLO.size - len(hello))):
-            hello += more
+        while len(hello) < _HELLO.size:
+            chunk = link.recv(_HELLO.size - len(hello))
+            if not chunk:
+                break
+            hello += chunk
         peer_token, rank = _HELLO.unpack(hello)
         if hmac.compare_digest(peer_token, token):
             return int(rank)
@@ -169,14 +187,19 @@ def _authenticated_rank(link: socket.socket, token: bytes) -> int:
 
 
 def _listen(store: Any, world: int) -> tuple[str, socket.socket]:
-    """Return the host under which other ranks reach this one, and a listener. "" stands for the store's."""
+    """Return the host under which other ranks reach this rank, and a listener.
+
+    An empty host tells the peers to dial the host of the store.
+    """
     for interface in filter(None, os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")):
         with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
             ifreq = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("256s", interface.encode()))
-            address = socket.inet_ntoa(ifreq[20:24])
+            address = socket.inet_ntoa(ifreq[_IFREQ_ADDRESS])
             return address, socket.create_server((address, 0))
+
+    # Without a chosen interface, use the address from which this machine reaches the store.
     store_host = _store_host(store)
-    family, _, _, _, target = socket.getaddrinfo(store_host, 9, type=socket.SOCK_DGRAM)[0]
+    family, _, _, _, target = socket.getaddrinfo(store_host, _DISCARD_PORT, type=socket.SOCK_DGRAM)[0]
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect(target)  # this sends nothing, and only chooses the route
         address = probe.getsockname()[0]
@@ -184,7 +207,8 @@ def _listen(store: Any, world: int) -> tuple[str, socket.socket]:
         # Debian gives a machine's own name a loopback address. Other machines find it by that name.
         if store_host not in (address, "localhost"):
             return store_host, socket.create_server(("", 0), family=family)
-        if os.environ.get("LOCAL_WORLD_SIZE", str(world)) != str(world):  # the others have its real name
+        has_other_machines = os.environ.get("LOCAL_WORLD_SIZE", str(world)) != str(world)
+        if has_other_machines:  # they know the store's machine, which is this one, by its real name
             return "", socket.create_server(("", 0), family=family)
     return address, socket.create_server((address, 0), family=family)
 

@@ -1,4 +1,8 @@
-"""The gate, at which a rank on another node gets a copy of each step's record."""
+"""The gate: a barrier of all ranks before each optimizer step.
+
+There each rank sends its record of the step to a rank on another node, so that the record survives its death.
+The barrier's messages also carry votes: on a request such as a replay, and on a new version of the mirror.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +22,10 @@ from .links import GateOffError
 from .rendezvous import Peers, Rendezvous, distances
 
 PATIENCE_VARIABLE = "CWSNAP_SAME_STEP_GATE_S"
-_LEAST_PATIENCE, _MOST_PATIENCE, _PATIENCE_IN_STEPS = 10.0, 120.0, 10
-"""A job whose ranks don't all step stands still for that long, once. So it stays far below NCCL's timeout."""
+_PATIENCE_IN_STEPS = 10
+_LEAST_PATIENCE = 10.0
+_MOST_PATIENCE = 120.0
+"""Seconds. A job whose ranks don't all step stands still so long, once. This is far below NCCL's timeout."""
 _VOTE = struct.Struct("<qqqqq")
 """The step, the position of its optimizer, the number that the sender has heard from all so far, the
 lowest vote on the mirror that it has heard, and the digest of skippable collectives that all have so far.
@@ -33,10 +39,10 @@ _PRIME = (1 << 53) - 111
 
 
 class StepGate:
-    """Invariant: no rank changes its weights for a step before every rank's record of it is on a second node,
-    unless its gate is off. A gate is off for good once the ranks have failed to meet.
+    """One rank's side of the gate, with its own journal and its copy of another rank's.
 
-    Each rank sends its record to a rank on the next node.
+    Invariant: no rank changes its weights for a step before every rank's record of it is on a second node,
+    unless its gate is off. A gate is off for good once the ranks have failed to meet.
     """
 
     def __init__(self) -> None:
@@ -66,8 +72,10 @@ class StepGate:
     def pass_through(self, step: int, record: StepRecord, number: int, optimizer: int = 0) -> int:
         """Mirror the record and wait for all ranks. Return `number` if all have passed the same, or 0.
 
+        :param number: identifies the replay or comparison that this rank is ready for; 0 for none.
         :param optimizer: the position of the optimizer that steps, which must be the same on all ranks.
         """
+        # Fold in the previous step's fingerprints, so that a difference between ranks stays once it was seen.
         earlier = self.own.records[step - 1].fingerprints if step - 1 in self.own.records else ()
         pairs = zip(chain(earlier, repeat(0)), record.fingerprints)
         record = record._replace(fingerprints=array("q", [(31 * old + new) % _PRIME for old, new in pairs]))
@@ -114,7 +122,10 @@ class StepGate:
             self._peers.links.turn_off(why)
 
     def _vote(self, step: int, optimizer: int, number: int, mirror_vote: int, patience: float) -> int:
-        """A dissemination barrier, of log2(ranks) rounds."""
+        """Wait for all ranks, and combine their votes. Return `number` if all have sent the same, or 0.
+
+        This is a dissemination barrier: in each of log2(ranks) rounds, a rank passes on all it has heard.
+        """
         assert self._peers
         links = self._peers.links
         rank = self.own.rank
@@ -122,9 +133,8 @@ class StepGate:
         self.collectives = 0
         for distance in distances(self.world):
             sender = (rank - distance) % self.world
-            links.send(
-                (rank + distance) % self.world, _VOTE.pack(step, optimizer, number, mirror_vote, digest)
-            )
+            receiver = (rank + distance) % self.world
+            links.send(receiver, _VOTE.pack(step, optimizer, number, mirror_vote, digest))
             peer_step, peer_optimizer, peer_number, peer_vote, peer_digest = _VOTE.unpack(
                 links.receive(sender, patience)
             )
@@ -133,8 +143,10 @@ class StepGate:
             number = number if peer_number == number else 0
             mirror_vote = min(mirror_vote, peer_vote)
             digest = digest if peer_digest == digest else _UNEQUAL
+
         if digest == _UNEQUAL:
-            # The records are sent by now. But a plan's target is a step whose gate a survivor has passed.
+            # The records are sent by now, so only the rank's own journal gets this stop. That is enough: a
+            # plan's target is a step whose gate a survivor has passed.
             mirror_vote = NOT_READY
             if all(stop_step != step for stop_step, _ in self.own.stops):
                 self.own.stops.append((step, _UNEVEN))
@@ -145,6 +157,7 @@ class StepGate:
         return number
 
     def _patience(self) -> float:
+        """Return how many seconds to wait for a rank that is alive, but does not come to the gate."""
         setting = os.environ.get(PATIENCE_VARIABLE, "")
         if setting.isdecimal():
             return float(setting)

@@ -1,4 +1,7 @@
-"""A slot in a rank's address space, and copying the rank's state into it."""
+"""Maps a slot into a rank's address space, and copies the rank's state into it.
+
+A slot is a file in memory that holds one version of that state. `slot.py` has its format.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +21,18 @@ from ..state.training_state import SavedEntry, offsets_trailer
 # Python's `mmap` would keep a descriptor open, which a loader's workers would inherit.
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _LIBC.mmap.restype = ctypes.c_ssize_t
-_LIBC.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long]
+_LIBC.mmap.argtypes = [
+    ctypes.c_void_p,
+    ctypes.c_size_t,
+    ctypes.c_int,
+    ctypes.c_int,
+    ctypes.c_int,
+    ctypes.c_long,
+]
 _LIBC.munmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
 _LIBC.madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
 _MAP_POPULATE = 0x8000
+_MAP_FAILED = -1
 _OFFSET_BYTES = 24
 """Room for one entry's offset as JSON."""
 _MOST_THREADS = 4
@@ -36,7 +47,10 @@ def bytes_needed(entries: Sequence[SavedEntry]) -> int:
 
 
 class MappedSlot:
-    """:param gpu: the device for which the memory is pinned, or None."""
+    """A shared, writable mapping of one slot.
+
+    :param gpu: the device for which the memory is pinned, or None.
+    """
 
     def __init__(self, descriptor: int, gpu: Any) -> None:
         self.size = os.fstat(descriptor).st_size
@@ -44,7 +58,7 @@ class MappedSlot:
         self._address = _LIBC.mmap(
             None, self.size, protection, mmap.MAP_SHARED | _MAP_POPULATE, descriptor, 0
         )
-        if self._address == -1:
+        if self._address == _MAP_FAILED:
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
         # A child must not have the slot: a take would find it there after the rank has detached.
         _LIBC.madvise(self._address, self.size, mmap.MADV_DONTFORK)
@@ -88,15 +102,18 @@ class MappedSlot:
 
     def _copy_from_host(self, sources_at_offsets: Sequence[tuple[int, Any]]) -> None:
         """Copy tensors to their offsets. The rank waits for this, so a large state gets several threads."""
+        # Each move holds its tensor, which keeps the address valid.
         moves = [(len(source), offset, source.data_ptr(), source) for offset, source in sources_at_offsets]
-        remaining = iter(sorted(moves, key=lambda move: -move[0]))  # so that the threads end together
+        # All threads draw from this iterator. The largest come first, so that the threads end together.
+        remaining = iter(sorted(moves, key=lambda move: -move[0]))
 
         def copy() -> None:
             for size, offset, address, _ in remaining:
                 ctypes.memmove(self._address + offset, address, size)
 
-        worthwhile = sum(move[0] for move in moves) // _BYTES_FOR_A_THREAD
-        for _ in range(1, min(worthwhile, _MOST_THREADS, len(os.sched_getaffinity(0)))):
+        total_bytes = sum(size for size, _, _, _ in moves)
+        thread_count = min(total_bytes // _BYTES_FOR_A_THREAD, _MOST_THREADS, len(os.sched_getaffinity(0)))
+        for _ in range(thread_count - 1):  # this thread copies too
             helper = threading.Thread(target=copy, name="cw-mirror", daemon=True)
             helper.start()
             self._helpers.append(helper)
@@ -104,7 +121,7 @@ class MappedSlot:
         self._await_helpers()
 
     def _await_helpers(self) -> None:
-        """Also for those that a signal handler's exception has left running."""
+        """Wait for the copying threads, also for those that a signal handler's exception has left running."""
         for helper in self._helpers:
             helper.join()
         self._helpers = []

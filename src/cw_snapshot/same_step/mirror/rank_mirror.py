@@ -1,5 +1,9 @@
 """Makes the versions of a rank's state, which the node's agent sends on (docs/internals/mirror.md).
 
+A version is the rank's whole state after one step. The rank writes it into one of two slots in shared memory,
+and sends the slot's number on a socket, the channel. The agent answers with the version's stamp once a second
+node has a copy.
+
 Invariant: a slot is overwritten only after all ranks have voted that a version in their other slot is on a
 second node. So one version is always whole everywhere. Nothing here waits for an agent, and no error here
 reaches the script.
@@ -70,9 +74,8 @@ class RankMirror:
             for descriptor in slots:
                 mapped_slots.append(MappedSlot(descriptor, devices.gpu_of(self._state.parameters)))
                 on_failure.callback(mapped_slots[-1].close)
-            if len(mapped_slots) != len(self._stamps) or not 0 < self._slot_bytes <= min(
-                one.size for one in mapped_slots
-            ):
+            has_both_slots = len(mapped_slots) == len(self._stamps)
+            if not (has_both_slots and 0 < self._slot_bytes <= min(slot.size for slot in mapped_slots)):
                 raise ValueError(f"the mirror needs two slots of {self._slot_bytes} bytes")
             self.detach()
             with self._lock:
@@ -90,9 +93,8 @@ class RankMirror:
                 self._stamps[slot_number] = None
         if not any(stamp and stamp.step == self._safe_step for stamp in self._stamps):
             self._safe_step = 0
-        for _, slot_number in sorted(
-            (stamp.step, slot_number) for slot_number, stamp in enumerate(self._stamps) if stamp
-        ):
+        oldest_first = sorted((stamp.step, index) for index, stamp in enumerate(self._stamps) if stamp)
+        for _, slot_number in oldest_first:
             self._announce(slot_number)
 
     def detach(self) -> None:
@@ -114,7 +116,7 @@ class RankMirror:
         A GPU's copy may be queued behind a collective with the dead rank. Its slot then never gets a stamp.
         """
         self._stopped = True
-        if self._lock.acquire(timeout=_STOP_SECONDS):
+        if self._lock.acquire(timeout=_STOP_SECONDS):  # only to wait for a `_save` under way
             self._lock.release()
             self._await_copy(_STOP_SECONDS)
 
@@ -129,9 +131,11 @@ class RankMirror:
         with self._lock:
             self._read_channel()
             newest = max(filter(None, self._stamps), key=lambda stamp: stamp.step, default=None)
-            if self._stopped or not self._slots or (newest and newest not in self._acknowledged):
+            if self._stopped or not self._slots:
                 return NOT_READY
-            return newest.step if newest else 0
+            if not newest:
+                return 0
+            return newest.step if newest in self._acknowledged else NOT_READY
 
     def end_step(self, stamp: VersionStamp, vote: int, *, overlap: bool) -> None:
         """Make the version with this stamp, unless a rank was not ready. Call this right after the update.
@@ -151,13 +155,14 @@ class RankMirror:
     def status(self, step: int, last_stop: tuple[int, str]) -> dict[str, Any]:
         """Return what `ps` says of the mirror after `step`."""
         steps = list(self._saved_steps)
-        # A version is the only one that counts until the next is safe, which the one after that proves.
+        stop_step, why_stop = last_stop
+        # A death goes back to a version until the next version is safe. That is certain when a third is made.
         recomputed_steps = [later - 1 - earlier for earlier, later in zip(steps, steps[2:])]
         problem = self._error
         if not problem and not self._safe_step:
             problem = "no version of its state is on a second node yet"
-        elif not problem and self._safe_step <= last_stop[0]:
-            problem = f"no version is newer than step {last_stop[0]}, which can't be skipped: {last_stop[1]}"
+        elif not problem and self._safe_step <= stop_step:
+            problem = f"no version is newer than step {stop_step}, which can't be skipped: {why_stop}"
         return {
             "attached": bool(self._slots),
             "slot_bytes": self._slot_bytes,
@@ -181,8 +186,11 @@ class RankMirror:
                 self._request_slot_size(needed_bytes)
                 self.detach()
                 return
+
+            # Keep the version that is safe on all ranks, or else the newest. Overwrite the other slot.
             steps = [version.step if version else -1 for version in self._stamps]
-            slot_number = 1 - steps.index(safe_step if safe_step in steps else max(steps))
+            slot_to_keep = steps.index(safe_step if safe_step in steps else max(steps))
+            slot_number = 1 - slot_to_keep
             self._stamps[slot_number] = None
             tensors = [tensor for entry in entries for tensor in entry.tensors]
             with devices.copying(tensors) as copy_events:
@@ -206,7 +214,10 @@ class RankMirror:
     def _finish(
         self, slot_number: int, stamp: VersionStamp, copy_events: Sequence[Any], _tensors: Sequence[Any]
     ) -> None:
-        """:param _tensors: are kept until the copy ends, or the script's stream could reuse their memory."""
+        """Wait for the copies from the GPUs, then stamp the slot and tell the agent.
+
+        :param _tensors: are kept until the copy ends, or the script's stream could reuse their memory.
+        """
         for event in copy_events:
             event.synchronize()
         self._slots[slot_number].set_stamp(stamp)
@@ -217,7 +228,9 @@ class RankMirror:
             self._copy_thread.join(seconds)
 
     def _request_slot_size(self, needed_bytes: int) -> None:
-        self._slot_bytes = -(-(needed_bytes + _SPARE_BYTES) // mmap.PAGESIZE) * mmap.PAGESIZE
+        """Set the size of the slots that `status` asks the agent for."""
+        pages = (needed_bytes + _SPARE_BYTES + mmap.PAGESIZE - 1) // mmap.PAGESIZE
+        self._slot_bytes = pages * mmap.PAGESIZE
 
     def _announce(self, slot_number: int) -> None:
         if self._channel:
@@ -225,6 +238,7 @@ class RankMirror:
                 self._channel.send(bytes([slot_number]), socket.MSG_NOSIGNAL)
 
     def _read_channel(self) -> None:
+        """Collect the agent's acknowledgements without waiting. Detach if the agent is gone."""
         while self._channel:
             try:
                 message = self._channel.recv(STAMP_BYTES)
@@ -238,7 +252,10 @@ class RankMirror:
                 self.detach()
 
     def _close_in_child(self) -> None:
-        """In a child, which has no slots, and whose copy of the channel would hide that the rank detaches."""
+        """Close a forked child's copy of the channel, which would hide that the rank detaches.
+
+        The slots are not mapped in a child.
+        """
         if self._channel:
             self._channel.close()
         self._channel = None

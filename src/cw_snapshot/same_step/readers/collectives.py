@@ -26,8 +26,11 @@ def is_collective(operator: Any) -> bool:
 
 
 def _group_argument(operator: Any) -> tuple[int, str] | None:
-    named = enumerate(one.name for one in operator._schema.arguments)
-    return next((one for one in named if one[1] in ("process_group", "group_name")), None)
+    """Return the position and name of the argument that gives an operator its process group, if any."""
+    for position, argument in enumerate(operator._schema.arguments):
+        if argument.name in ("process_group", "group_name"):
+            return position, argument.name
+    return None
 
 
 def _group_of(operator: Any, args: Any, keywords: Any) -> Any:
@@ -56,7 +59,7 @@ class SkippedCollectives:
         self._skipped: list[object] = []
 
     def count(self, operator: Any, args: Any, keywords: Any) -> bool:
-        """Call this for every collective. Tell whether all ranks send in it."""
+        """Count a collective if all ranks send in it, and return whether they do. Call this for every one."""
         name = operator._schema.name.replace("_", "")
         if not any(kind in name for kind in _ALL_SEND):
             return False
@@ -77,4 +80,6 @@ class SkippedCollectives:
         """Return a number that is the same on all ranks if they would skip the same collectives."""
         if self._step != self._log.step or not self._skipped:
             return 0
-        return int.from_bytes(hashlib.blake2b(repr(self._skipped).encode(), digest_size=7).digest(), "little")
+        # Seven bytes are never negative in the signed 64-bit field of the gate's vote.
+        digest = hashlib.blake2b(repr(self._skipped).encode(), digest_size=7).digest()
+        return int.from_bytes(digest, "little")

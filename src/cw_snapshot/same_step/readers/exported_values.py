@@ -26,7 +26,7 @@ NOT_COMPUTED = "reads a tensor that was not computed, because its step was skipp
 
 
 class _Loan(NamedTuple):
-    """An array on memory that stays tainted."""
+    """A NumPy array of the script's that shares the memory of a tensor which stays tainted."""
 
     array: weakref.ref[Any]
     reader: str
@@ -58,9 +58,11 @@ class ExportedValues:
         for index, tensor in enumerate(tensors):
             if log.skipping or marks.level_of(tensor) == marks.HOLLOW:
                 # Outside of skipped steps, hollow state is installed state that is ahead of the script.
-                if note is None or (not log.skipping and marks.role_of(tensor) == "state"):
+                is_ahead = not log.skipping and marks.role_of(tensor) == "state"
+                if note is None or is_ahead:
                     log.refuse(f"{reader} {NOT_COMPUTED}")
                 marks.overwrite(tensor, note[index])
+
         values = None
         if log.skipping:
             values = note
@@ -68,9 +70,8 @@ class ExportedValues:
             log.cannot_skip(
                 f"{reader} reads weights, gradients or activations, over {MOST_BYTES >> 20} MiB in one step"
             )
-        elif any(
-            0 in tensor.stride() and tensor.numel() > 1 for tensor in tensors
-        ):  # it can't be overwritten
+        elif any(0 in tensor.stride() and tensor.numel() > 1 for tensor in tensors):
+            # Its elements share memory, so a replay could not overwrite it.
             log.cannot_skip(f"{reader} reads an expanded tensor of weights, gradients or activations")
         else:
             values = list(map(devices.values_of, tensors))
@@ -88,13 +89,17 @@ class ExportedValues:
             with log.guard:
                 journaled = self.supply([tensor], reader, compare=True)
             exported = call()
-            if journaled and hasattr(exported, "dtype") and tensor.is_cpu:
+            shares_memory = journaled and hasattr(exported, "dtype") and tensor.is_cpu
+            if shares_memory:
                 with log.guard:
                     self._lend(tensor, exported, reader)
         return exported
 
     def check_loans(self) -> None:
-        """Call this at the gate. The optimizer's step would change what such an array shows."""
+        """At the gate, make the step a stop if the script still has an array on tainted memory.
+
+        The optimizer's step would change what such an array shows.
+        """
         for key, loan in self._loans.copy().items():
             self._log.cannot_skip(
                 f"the script keeps an array of weights, gradients or activations: {loan.reader}"
@@ -107,6 +112,7 @@ class ExportedValues:
         return any(loan.of_weights for loan in self._loans.copy().values())
 
     def _lend(self, tensor: Any, array: Any, reader: str) -> None:
+        """Follow an array that shares a tensor's memory: make the tensor clean, or watch the array."""
         log = self._log
         storage = marks.storage_of(tensor)
         # A replay's storage may be smaller than the first run's, so the first run decides.
@@ -132,6 +138,7 @@ class ExportedValues:
     def _on_array_freed(
         self, key: int, tensor: Any, version_before: tuple[int, int], reader: str, _: Any
     ) -> None:
+        """Make the step a stop if the tensor has changed while its array lived."""
         log = self._log
         with log.guard, torch._C._DisableTorchDispatch():
             if self._loans.pop(key, None) and _version(tensor) != version_before:

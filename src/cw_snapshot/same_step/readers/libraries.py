@@ -32,9 +32,10 @@ def compares_addresses(frame: FrameType | None) -> bool:
     """Tell whether the caller of `data_ptr` or `untyped_storage` is known not to read the values."""
     while frame and frame.f_globals.get("__name__") == "torch._tensor":  # `Tensor.storage`
         frame = frame.f_back
-    return bool(
-        frame and frame.f_code.co_name in _ADDRESS_READERS.get(frame.f_globals.get("__name__", ""), ())
-    )
+    if not frame:
+        return False
+    module_name = frame.f_globals.get("__name__", "")
+    return frame.f_code.co_name in _ADDRESS_READERS.get(module_name, ())
 
 
 def has_callbacks(args: Any, keywords: Any) -> bool:
@@ -55,25 +56,39 @@ class LibraryPatches:
         self._as_generate = as_generate
         self._as_schedule = as_schedule
         self._has_patched_schedules = False
-        self._saves = False
+        self._has_patched_save = False
         self._has_patched_generate = False
 
     def renew(self) -> None:
-        plain = getattr(sys.modules.get("safetensors.torch"), "save_file", None)
-        if plain and not self._saves:
-            self._saves = True
-            patched = self._as_save("safetensors' save_file", plain, "tensors", "filename")
-            for holder in gc.get_referrers(plain):  # modules have imported it by name
-                if type(holder) is dict and "__spec__" in holder:
-                    holder.update({name: patched for name, one in list(holder.items()) if one is plain})
-        module = None if self._has_patched_generate else sys.modules.get("transformers.generation.utils")
+        """Patch each library that has been imported since the last call."""
+        self._patch_safetensors()
+        self._patch_generate()
+        self._patch_schedules()
+
+    def _patch_safetensors(self) -> None:
+        original = getattr(sys.modules.get("safetensors.torch"), "save_file", None)
+        if not original or self._has_patched_save:
+            return
+        self._has_patched_save = True
+        patched = self._as_save("safetensors' save_file", original, "tensors", "filename")
+        # Other modules have imported the function by name, so replace it in the globals of each.
+        for holder in gc.get_referrers(original):
+            if type(holder) is dict and "__spec__" in holder:
+                holder.update({name: patched for name, member in list(holder.items()) if member is original})
+
+    def _patch_generate(self) -> None:
+        if self._has_patched_generate:
+            return
+        module = sys.modules.get("transformers.generation.utils")
         mixin = getattr(module, "GenerationMixin", None)
         if mixin:
             self._has_patched_generate = True
             mixin.generate = self._as_generate(mixin.generate)
-        module = (
-            None if self._has_patched_schedules else sys.modules.get("torch.distributed.pipelining.schedules")
-        )
+
+    def _patch_schedules(self) -> None:
+        if self._has_patched_schedules:
+            return
+        module = sys.modules.get("torch.distributed.pipelining.schedules")
         if module:
             self._has_patched_schedules = True
             # Many jobs only import the module, so a class that is gone is no reason for a ban.

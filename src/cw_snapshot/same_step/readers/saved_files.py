@@ -53,9 +53,24 @@ class SavedFile(NamedTuple):
     """A checksum of the script's line and of the tensors' shapes."""
 
 
+class _SavedVersion(NamedTuple):
+    """Changes whenever a file is written or replaced."""
+
+    inode: int
+    size: int
+    mtime_ns: int
+
+
+class _ChecksumProgress(NamedTuple):
+    """How far a file has been read."""
+
+    version: _SavedVersion | None
+    remaining: Iterator[int]
+    checksum: int
+
+
 class _FileTimes(NamedTuple):
-    written: tuple[int, int, int]
-    """The inode, the size and the time of the last write."""
+    written: _SavedVersion
     used: tuple[int, int] | None
     """The times of the last read and of the last link or rename; None if they prove nothing."""
 
@@ -67,18 +82,17 @@ def _times_of(path: str) -> _FileTimes | None:
         return None
     if not stat.S_ISREG(status.st_mode):
         return None
-    return _FileTimes(
-        (status.st_ino, status.st_size, status.st_mtime_ns), (status.st_atime_ns, status.st_ctime_ns)
-    )
+    version = _SavedVersion(status.st_ino, status.st_size, status.st_mtime_ns)
+    return _FileTimes(version, (status.st_atime_ns, status.st_ctime_ns))
 
 
-def _version_of(path: str) -> tuple[int, int, int] | None:
+def _version_of(path: str) -> _SavedVersion | None:
     times = _times_of(path)
     return times.written if times else None
 
 
 def _running_checksums(path: str) -> Iterator[int]:
-    """Yield the checksum of ever more of a file, and last that of all."""
+    """Yield the running checksum after each chunk of a file. The last value covers the whole file."""
     checksum = 0
     yield checksum
     with Path(path).open("rb") as file:
@@ -88,8 +102,9 @@ def _running_checksums(path: str) -> Iterator[int]:
 
 
 def _is_local(path: str) -> bool:
-    found = (ctypes.c_long * 32)()  # `struct statfs` begins with the type
-    return not ctypes.CDLL(None).statfs(os.fsencode(path), found) and found[0] in _LOCAL_FILE_SYSTEMS
+    statfs = (ctypes.c_long * 32)()  # `struct statfs` begins with the type
+    has_failed = ctypes.CDLL(None).statfs(os.fsencode(path), statfs)
+    return not has_failed and statfs[0] in _LOCAL_FILE_SYSTEMS
 
 
 def _backdate_access(path: str, written_ns: int) -> int:
@@ -113,14 +128,17 @@ class SavedFiles:
         self._after_last_save: dict[str, _FileTimes] = {}
         """Each file as this rank's last save has left it."""
         self._savers_in_step: dict[str, str] = {}
-        self._intact: dict[str, tuple[int, int, int] | None] = {}
+        """The function that has saved each path in this step."""
+        self._intact: dict[str, _SavedVersion | None] = {}
         """Each file as it was when its checksum was found right for a replay."""
         self._copies: dict[str, str] = {}
+        """For each path of the first run, the path that the replay has saved to in its place."""
 
     def note_read(self, tensors: Sequence[Any]) -> None:
-        """Note that the save under way reads these."""
+        """Note that the save under way reads these tensors."""
         level = max(map(marks.level_of, tensors), default=marks.CLEAN)
-        if level == marks.HOLLOW or (level and self._log.skipping):
+        lacks_values = level == marks.HOLLOW or (level == marks.TAINTED and self._log.skipping)
+        if lacks_values:
             self._log.refuse(f"{self.saver} {NOT_COMPUTED}")
         self._late_reads.note(tensors, self.saver)
         self._is_tainted |= level == marks.TAINTED
@@ -136,7 +154,8 @@ class SavedFiles:
             key = (saver, self._count)
             path = os.path.realpath(os.fsdecode(name))
             tensors = marks.tensors_in(value)
-            origin = zlib.crc32(repr((users_line(sys._getframe()), [one.shape for one in tensors])).encode())
+            shapes = [tensor.shape for tensor in tensors]
+            origin = zlib.crc32(repr((users_line(sys._getframe()), shapes)).encode())
             if log.skipping and log.is_next(key):
                 note = log.expect(key, saver)
                 log.notes.append((key, note))
@@ -160,7 +179,7 @@ class SavedFiles:
         return result
 
     def check_step(self) -> None:
-        """Call this at the gate."""
+        """At the gate, make the step a stop if one of its files is no longer as its save has left it."""
         savers = self._savers_in_step
         self._savers_in_step = {}
         for path, saver in savers.items():
@@ -168,14 +187,17 @@ class SavedFiles:
                 self._log.cannot_skip(f"the script moves or changes {path}, which {saver} has written")
 
     def _describe(self, saver: str, path: str, before: _FileTimes | None, origin: int) -> SavedFile | None:
+        """Return the note of a save that has just ended; None if its file can't be checked.
+
+        :param before: the file's times before this save.
+        """
         log = self._log
         after_last_save = self._after_last_save.pop(path, None)
         now = _times_of(path)
-        if after_last_save and (
-            not before or before.written != after_last_save.written
-        ):  # so would a replay, before it skips
+        was_changed = after_last_save and (not before or before.written != after_last_save.written)
+        if was_changed:  # a replay would remove or change the file too, and then skip the save
             log.cannot_skip(f"{saver} writes {path} again, which was removed or changed")
-        if now is None or now.written[1] > MOST_BYTES:
+        if now is None or now.written.size > MOST_BYTES:
             log.cannot_skip(
                 f"{saver} writes {path}, which is no regular file of up to {MOST_BYTES >> 30} GiB"
             )
@@ -195,22 +217,24 @@ class SavedFiles:
         self._savers_in_step[path] = saver
         if len(self._after_last_save) > _MOST_PATHS:
             del self._after_last_save[next(iter(self._after_last_save))]
-        return SavedFile(
-            path, size, checksum, after_last_save is not None and after_last_save == before, origin
-        )
+        replaces_unread = after_last_save is not None and after_last_save == before
+        return SavedFile(path, size, checksum, replaces_unread, origin)
 
     def _skip(self, note: SavedFile, path: str, origin: int) -> None:
+        """Let the first run's file stand for a save to `path`, or refuse the replay."""
         version = _version_of(note.path)
         if version is None or version != self._intact.get(note.path):
             self._log.refuse(f"{note.path} was removed or changed, and its save was to be skipped")
         is_new_name = path != note.path and note.path not in self._copies
-        if is_new_name and (origin != note.origin or os.path.lexists(path)):  # it would get another's values
+        may_be_other_save = is_new_name and (origin != note.origin or os.path.lexists(path))
+        if may_be_other_save:  # a copy would give this file the values of another
             self._log.refuse(f"{path} is saved, where the first run has made another save, to {note.path}")
         if self._copies.setdefault(note.path, path) != path:
             self._log.refuse(f"{path} is saved, where the first run has overwritten {note.path}")
         if path != note.path:  # its name has the time in it, say
             shutil.copyfile(note.path, path)
-        for touched_path in (path, Path(path).parent):  # scripts find their newest checkpoint by these times
+        # Scripts find their newest checkpoint by these times.
+        for touched_path in (path, Path(path).parent):
             with suppress(OSError):
                 os.utime(touched_path)
         self._intact[note.path] = _version_of(note.path)
@@ -227,40 +251,48 @@ class _FileCheck:
     """Compares files with the journal. A large file is read in parts, at several gates."""
 
     def __init__(self, records: Mapping[int, StepRecord], target: int, intact: dict[str, Any]) -> None:
-        self._saves = [
-            (step, note)
-            for step, record in sorted(records.items())
-            if step <= target and SavedFile.__name__.encode() in record.notes
-            for _, note in pickle.loads(record.notes)  # noqa: S301 - from this job
-            if isinstance(note, SavedFile)
-        ]
+        self._saves: list[tuple[int, SavedFile]] = []
+        for step, record in sorted(records.items()):
+            # A pickle names its classes, so records without a save need not be loaded.
+            if step <= target and SavedFile.__name__.encode() in record.notes:
+                notes = pickle.loads(record.notes)  # noqa: S301 - from this job
+                self._saves += [(step, note) for _, note in notes if isinstance(note, SavedFile)]
         self._intact = intact
-        self._reading: dict[str, tuple[Any, Iterator[int], int]] = {}
+        self._progress: dict[str, _ChecksumProgress] = {}
 
     def all_there_after(self, step: int) -> bool:
+        """Return whether the files of all saves after `step` are known to be intact by now."""
         newest: dict[str, SavedFile] = {}
-        for saved in (saved for at, saved in self._saves if at > step):
+        for save_step, saved in self._saves:
+            if save_step <= step:
+                continue
+            # Something may have read the overwritten file, and would get the later one in a replay.
             if saved.path in newest and not saved.replaces_unread:
                 return False
             newest[saved.path] = saved
-        if any((_version_of(path) or (0, -1))[1] != saved.size for path, saved in newest.items()):
-            return False
+
+        for path, saved in newest.items():
+            version = _version_of(path)
+            if version is None or version.size != saved.size:
+                return False
+
         deadline = time.monotonic() + _SECONDS_AT_A_GATE
         return all(self._is_intact(saved, deadline) for saved in newest.values())
 
     def _is_intact(self, saved: SavedFile, deadline: float) -> bool:
+        """Compare a file's checksum. Return False at the deadline; the next call reads on from there."""
         path = saved.path
-        now = _version_of(saved.path)
-        if path not in self._reading or self._reading[path][0] != now:
-            self._reading[path] = now, _running_checksums(path), -1
-        _, rest, checksum = self._reading[path]
+        version = _version_of(path)
+        if path not in self._progress or self._progress[path].version != version:
+            self._progress[path] = _ChecksumProgress(version, _running_checksums(path), checksum=-1)
+        _, remaining, checksum = self._progress[path]
         try:
-            for checksum in rest:
-                self._reading[path] = now, rest, checksum
+            for checksum in remaining:
+                self._progress[path] = _ChecksumProgress(version, remaining, checksum)
                 if time.monotonic() > deadline:
                     return False
         except OSError:
-            del self._reading[path]
+            del self._progress[path]
             return False
-        self._intact[path] = now
+        self._intact[path] = version
         return checksum == saved.checksum

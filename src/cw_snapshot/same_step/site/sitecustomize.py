@@ -15,6 +15,7 @@ _CHOSEN = os.environ.get("CWSNAP_HOOKS", "same-step").split(",")  # older agents
 
 
 def _install() -> None:
+    """Import the folder above as a package of its own, and start the chosen hooks."""
     import importlib.util
 
     folder = os.path.dirname(_HERE)  # noqa: PTH120
@@ -37,6 +38,7 @@ class _AfterTorch:
             return None
         import importlib.util
 
+        # The search below asks this finder again.
         self._searching = True
         try:
             spec = importlib.util.find_spec(name)
@@ -55,6 +57,7 @@ class _AfterTorch:
 
 
 def _run_hidden_module() -> None:
+    """Run the job's own `sitecustomize`, if it has one further down the path."""
     this_module = sys.modules.pop("sitecustomize")
     sys.path[:] = [entry for entry in sys.path if entry != _HERE]
     try:

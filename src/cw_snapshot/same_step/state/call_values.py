@@ -21,7 +21,8 @@ _MOST_DEPTH = 8
 
 def flatten(value: Any, leaves: list[Any], depth: int = 0) -> list[Any]:
     """Add all that a region's arguments hold to `leaves`: keys, lengths, and what has no parts."""
-    if type(value) in SCALARS or isinstance(value, (torch.Tensor, torch.nn.Module)) or depth > _MOST_DEPTH:
+    is_leaf = type(value) in SCALARS or isinstance(value, (torch.Tensor, torch.nn.Module))
+    if is_leaf or depth > _MOST_DEPTH:
         leaves.append(value)
     elif isinstance(value, (list, tuple)):
         leaves.append(len(value))
@@ -42,7 +43,8 @@ def plain_value(leaf: Any) -> Any:
     """Return what is compared of a leaf that is no tensor: its value if it is plain, or else its class."""
     if type(leaf) in SCALARS:
         return repr(leaf)
-    if type(leaf).__module__ == "numpy" and hasattr(leaf, "tobytes") and not leaf.dtype.hasobject:
+    is_numpy_value = type(leaf).__module__ == "numpy" and hasattr(leaf, "tobytes")
+    if is_numpy_value and not leaf.dtype.hasobject:  # the bytes of objects are addresses, which differ by run
         return zlib.crc32(leaf.tobytes())
     return type(leaf).__name__
 
@@ -52,6 +54,7 @@ def _is_dtensor(value: Any) -> bool:
 
 
 def _from_local(dtensor_class: Any, tensor: Any, mesh: Any, layout: Any, requires_grad: bool) -> Any:
+    """Rebuild a pickled DTensor from its local part. Journals name this function."""
     placements, shape, stride = layout
     # Whether the local part requires a gradient says nothing about the DTensor.
     part = results.with_skipped_graph(tensor.detach()) if requires_grad else tensor.detach()
@@ -63,18 +66,21 @@ def _from_local(dtensor_class: Any, tensor: Any, mesh: Any, layout: Any, require
 class _MeshPosition:
     """Stands for a device mesh, whose process groups can't be pickled."""
 
-    at: int
+    position: int
 
 
 class ResultPickler(pickle.Pickler):
-    """Puts tensors into `made`, and only their positions into the pickle, as it does for modules."""
+    """Pickles a region's result. Modules, parameters and tensors go into the pickle only as positions.
+
+    The tensors themselves are collected in `tensors`.
+    """
 
     def __init__(self, file: io.BytesIO, state: TrainingState, meshes: list[Any]) -> None:
         """:param meshes: those of earlier results. A new one is appended."""
         super().__init__(file)
         self._meshes = meshes
         self._state = state
-        self.made: list[Any] = []
+        self.tensors: list[Any] = []
 
     def persistent_id(self, value: Any) -> Any:
         if type(value) in SCALARS:
@@ -82,26 +88,29 @@ class ResultPickler(pickle.Pickler):
         if value is ABSENT:
             return ("absent", 0)
         if type(value) is _MeshPosition:
-            return ("mesh", value.at)
+            return ("mesh", value.position)
         if id(value) in self._state.positions:
             return ("module", self._state.positions[id(value)])
         if isinstance(value, torch.nn.Parameter):
-            at = next((at for at, one in enumerate(self._state.parameters) if one is value), None)
-            if at is not None:
-                return ("parameter", at)
+            for position, parameter in enumerate(self._state.parameters):
+                if parameter is value:
+                    return ("parameter", position)
         if not torch.is_tensor(value) or _is_dtensor(value):
             return None
         if type(value) is not torch.Tensor or not marks.is_plain(value):
             raise TypeError(f"the value contains a {type(value).__name__} with layout {value.layout}")
-        if all(one is not value for one in self.made):
-            self.made.append(value)
-        return ("tensor", next(at for at, one in enumerate(self.made) if one is value))
+        for position, tensor in enumerate(self.tensors):
+            if tensor is value:
+                return ("tensor", position)
+        self.tensors.append(value)
+        return ("tensor", len(self.tensors) - 1)
 
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, types.MethodType) and id(value.__self__) in self._state.positions:
             return _method, (value.__self__, value.__name__)
         if not torch.is_tensor(value):
             return NotImplemented
+        # This is a DTensor: `persistent_id` has taken all other tensors.
         if value.device_mesh not in self._meshes:
             self._meshes.append(value.device_mesh)
         mesh = _MeshPosition(self._meshes.index(value.device_mesh))
@@ -114,15 +123,18 @@ def _method(module: Any, name: str) -> Any:
 
 
 class ResultUnpickler(pickle.Unpickler):
-    def __init__(self, pickled: bytes, state: TrainingState, meshes: list[Any], made: list[Any]) -> None:
+    """Loads a pickle of `ResultPickler`, with this run's objects in place of the positions."""
+
+    def __init__(self, pickled: bytes, state: TrainingState, meshes: list[Any], tensors: list[Any]) -> None:
         super().__init__(io.BytesIO(pickled))
         self._places = {
             "absent": [ABSENT],
             "mesh": meshes,
             "module": state.modules,
             "parameter": state.parameters,
-            "tensor": made,
+            "tensor": tensors,
         }
 
     def persistent_load(self, place: Any) -> Any:
-        return self._places[place[0]][place[1]]
+        kind, position = place
+        return self._places[kind][position]

@@ -21,14 +21,17 @@ def take_census(modules: Sequence[Any], module_ids: Container[int]) -> dict[str,
     Floats, private attributes and the values of globals don't count: clocks, rates and ids are among them.
     """
     census: dict[str, Any] = {}
-    own = find_state([(f"{type(one).__name__}#{at}", one) for at, one in enumerate(modules)], module_ids)
-    for key, (path, value) in {**find_state(users_globals(), module_ids, own), **own}.items():
-        if type(value) in (list, set, deque):
-            census[f"len({path})"] = len(value)
-        if key in own and type(value) in (dict, list):
-            items = list(value.items() if isinstance(value, dict) else enumerate(value))
-            plain = ((k, item) for k, item in items if type(item) in (bool, int, str))
-            census.update((f"{path}.{k}", item) for k, item in plain if not str(k).startswith("_"))
+    roots = [(f"{type(module).__name__}#{position}", module) for position, module in enumerate(modules)]
+    in_models = find_state(roots, module_ids)
+    in_globals = find_state(users_globals(), module_ids, in_models)
+    for object_id, (path, holder) in {**in_globals, **in_models}.items():
+        if type(holder) in (list, set, deque):
+            census[f"len({path})"] = len(holder)
+        if object_id in in_models and type(holder) in (dict, list):
+            members = list(holder.items() if isinstance(holder, dict) else enumerate(holder))
+            for key, member in members:
+                if type(member) in (bool, int, str) and not str(key).startswith("_"):
+                    census[f"{path}.{key}"] = member
     return census
 
 

@@ -26,8 +26,9 @@ class ChangingLineTracer:
 
     def __init__(self, has_changed: Callable[[], bool]) -> None:
         self._has_changed = has_changed
-        self._running = ""
+        self._previous_line = ""
         self.line = ""
+        """The line that has made the change, once it is found."""
 
     def run(self, call: Callable[[], Any]) -> Any:
         if sys.gettrace():  # a debugger, or coverage
@@ -42,9 +43,10 @@ class ChangingLineTracer:
     def _trace(self, frame: FrameType, event: str, _argument: Any) -> Any:
         if self.line or is_library(frame.f_code.co_filename):
             return None
+        # Python reports a line before it runs, so a change is the work of the previous line.
         try:
-            self.line = self._running if self._has_changed() else ""
+            self.line = self._previous_line if self._has_changed() else ""
         except Exception:  # it would be raised in the script
             return None
-        self._running = users_line(frame.f_back if event == "return" else frame)
+        self._previous_line = users_line(frame.f_back if event == "return" else frame)
         return self._trace

@@ -12,8 +12,10 @@ import torch
 
 from . import marks
 
+_WORD_BYTES = 8
 _ROW_WORDS = 1021
 _WHOLE_BYTES = 1 << 16
+"""Up to this size a checksum reads a tensor's bytes. Above it, it reads the sums of rows of words."""
 _PINNED_FOR_ALL_GPUS = 1
 """cudaHostRegisterPortable."""
 
@@ -50,19 +52,20 @@ def has_arrived(note: Any) -> bool:
 
 
 def values_of(tensor: Any) -> Any:
-    """Return a tensor's present bytes, or something that is pickled and compared as they are."""
+    """Return a tensor's present bytes. On a GPU, return a `_QueuedCopy`, which pickles and compares alike."""
     return bytes(marks.bytes_of(tensor)) if on_host(tensor) else _QueuedCopy(tensor, summed=False)
 
 
 def checksum_of(tensor: Any) -> Any:
-    """Return a checksum, in the same way. A large tensor is first summed in rows, where it is."""
+    """Return a checksum, on a GPU as a `_QueuedCopy`. A large tensor is first summed on its device."""
     tensor = marks.local(tensor)
     if tensor.nbytes > _WHOLE_BYTES:
-        data = tensor.detach().resolve_conj().resolve_neg().contiguous().view(-1).view(torch.uint8)
-        data = data.clone() if data.storage_offset() % 8 else data
-        end = len(data) - len(data) % (8 * _ROW_WORDS)
-        sums = data[:end].view(torch.int64).view(-1, _ROW_WORDS).sum(1)
-        tensor = torch.cat([sums.view(torch.uint8), data[end:]])
+        raw = tensor.detach().resolve_conj().resolve_neg().contiguous().view(-1).view(torch.uint8)
+        if raw.storage_offset() % _WORD_BYTES:  # a view as int64 must be aligned
+            raw = raw.clone()
+        rows_end = len(raw) - len(raw) % (_WORD_BYTES * _ROW_WORDS)
+        sums = raw[:rows_end].view(torch.int64).view(-1, _ROW_WORDS).sum(1)
+        tensor = torch.cat([sums.view(torch.uint8), raw[rows_end:]])
     return zlib.crc32(marks.bytes_of(tensor)) if on_host(tensor) else _QueuedCopy(tensor, summed=True)
 
 
@@ -77,7 +80,8 @@ def gather(rows: Sequence[Any]) -> list[memoryview]:
         begin = 0
         for index in indexes:
             end = begin + rows[index].nbytes
-            row_bytes[index], begin = joined[begin:end], end
+            row_bytes[index] = joined[begin:end]
+            begin = end
     return row_bytes
 
 
@@ -86,8 +90,9 @@ def samples(tensors: Sequence[Any], most: int) -> list[memoryview]:
     rows = []
     for tensor in tensors:
         span = 1 + sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride()))
-        distance = -(-span // most)
-        rows.append(tensor.detach().as_strided((-(-span // distance),), (distance,)))
+        distance = (span + most - 1) // most
+        count = (span + distance - 1) // distance
+        rows.append(tensor.detach().as_strided((count,), (distance,)))
     return gather(rows)
 
 

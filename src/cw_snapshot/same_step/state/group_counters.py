@@ -20,32 +20,35 @@ _SCALARS = (type(None), bool, int, float, str)
 
 
 class GroupsBeforeStep:
-    """The `param_groups` at the gate. Those of all optimizers, since one may step another."""
+    """A copy of the `param_groups` at the gate. It covers all optimizers, since one may step another."""
 
     def __init__(self, optimizers: Sequence[Any] = ()) -> None:
         self._groups = [(group, dict(group)) for group in _groups(optimizers)]
+        """Each living dict, with its copy."""
 
     def _assigned(self) -> Counters:
         """Return the scalars that have been assigned since, in place of scalars or under new keys."""
-        return {
-            (position, key): value
-            for position, (group, old) in enumerate(self._groups)
-            for key, value in group.items()
-            if isinstance(value, _SCALARS) and isinstance(old.get(key), _SCALARS)
-            if key not in old or old[key] is not value
-        }
+        assigned: Counters = {}
+        for position, (group, old) in enumerate(self._groups):
+            for key, value in group.items():
+                if not (isinstance(value, _SCALARS) and isinstance(old.get(key), _SCALARS)):
+                    continue
+                if key not in old or old[key] is not value:
+                    assigned[position, key] = value
+        return assigned
 
     def changed(self) -> Counters:
-        """Return those that have a new value. Whether an equal one is the same object differs by run."""
-        return {
-            (position, key): value
-            for (position, key), value in self._assigned().items()
-            if repr(value) != repr(self._groups[position][1].get(key, ...))
-        }
+        """Return the scalars with a new value. Whether an equal value is the same object differs by run."""
+        changed: Counters = {}
+        for (position, key), value in self._assigned().items():
+            _, old = self._groups[position]
+            if key not in old or repr(value) != repr(old[key]):
+                changed[position, key] = value
+        return changed
 
     @contextmanager
     def restored(self) -> Iterator[None]:
-        """Take those assignments back for the body, which looks for any other change."""
+        """Undo the assignments of scalars during the body, which looks for any other change."""
         counters = self._assigned()
         for position, key in counters:
             group, old = self._groups[position]
@@ -57,7 +60,8 @@ class GroupsBeforeStep:
             yield
         finally:
             for (position, key), value in counters.items():
-                self._groups[position][0][key] = value
+                group, _ = self._groups[position]
+                group[key] = value
 
 
 def assign_counters(optimizers: Sequence[Any], counters: Counters) -> None:
@@ -67,6 +71,7 @@ def assign_counters(optimizers: Sequence[Any], counters: Counters) -> None:
 
 
 def _groups(optimizers: Sequence[Any]) -> list[dict[str, Any]]:
+    """Return the dicts that may hold counters: all `param_groups`, then the state of no parameter."""
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     for optimizer in optimizers:
         shared_state = [value for key, value in optimizer.state.items() if not isinstance(key, torch.Tensor)]

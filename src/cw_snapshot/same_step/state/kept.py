@@ -50,13 +50,14 @@ _LASTING_STEPS = 16
 """A loader's thread makes tensors too, but its batches don't live so long."""
 _PLAIN_CLASSES = frozenset((torch.Tensor, torch.nn.Parameter))
 _REPEATED_CALL_SECONDS = 1
-"""How long a rescue waits for the end of such a call, which may hang in a collective."""
+"""How long a rescue waits for the end of a call in `repeated_in_replay`, which may hang in a collective."""
 _UNSEEN_WRITE = "something writes a kept tensor of shape {} without an operator of torch"
 _Sample = tuple[int, int]
+"""The number of writes that the hook has seen of a tensor, and a checksum of some of its elements."""
 
 
 class KeptTensor(weakref.ref):  # type: ignore[type-arg]
-    """A reference to one tensor."""
+    """A weak reference to a kept tensor, with what the hook knows of it. `key` is the tensor's id."""
 
     __slots__ = ("has_version", "is_result", "key", "may_be_torchs", "reported", "sample", "since")
     key: int
@@ -67,7 +68,7 @@ class KeptTensor(weakref.ref):  # type: ignore[type-arg]
     """Whether every run knows it from the same point on: not so if a later search has found it."""
     is_result: bool
     may_be_torchs: bool
-    """Whether a search has found it, and nobody has looked yet at who holds it."""
+    """Whether it may be torch's own scratch memory: a search has found it, and its holders are unchecked."""
     sample: _Sample | None
     """How often the glue had written its storage at the last gate that sampled it, and the checksum."""
 
@@ -79,7 +80,7 @@ class KeptTensor(weakref.ref):  # type: ignore[type-arg]
 
 
 class KeptReading(NamedTuple):
-    """The kept tensors before a region."""
+    """The kept tensors before a region: three lists of tensors, each followed by what was read of them."""
 
     versioned: list[KeptTensor]
     versions: list[int | None]
@@ -101,9 +102,9 @@ class KeptTensors:
         self.step = 1
         self._references: dict[int, KeptTensor] = {}
         self._active: dict[int, KeptTensor] = {}
-        """Those whose versions are compared around each region. Of the others only samples are."""
+        """The tensors whose versions are compared around each region. The others are only sampled."""
         self._suspects: dict[int, KeptTensor] = {}
-        """Those that something has written without a version."""
+        """The tensors that something has written without a new version. Their checksums are compared."""
         self._to_sample: deque[KeptTensor] = deque()
         self._found_late: dict[int, int] = {}
         """For each tensor that only a later search has found, the step from which it counts as kept."""
@@ -133,11 +134,9 @@ class KeptTensors:
         """Follow these tensors, and return the references to those that are new."""
         added = []
         for tensor in tensors:
-            if (
-                id(tensor) in self._references
-                or type(tensor) not in _PLAIN_CLASSES
-                or not marks.is_plain(tensor)
-            ):
+            if id(tensor) in self._references:
+                continue
+            if type(tensor) not in _PLAIN_CLASSES or not marks.is_plain(tensor):
                 continue
             kept = KeptTensor(tensor, self._note_freed)
             kept.may_be_torchs = False
@@ -181,7 +180,9 @@ class KeptTensors:
         is_first = not self._searched
         self._searched = True
         self.search_due = False
-        # Frozen objects are hidden. Only the first search looks at them, since it freezes the others too.
+
+        # `gc.freeze` hides objects. Only the first search unfreezes them, since freezing them again also
+        # freezes all newer objects.
         must_unfreeze = is_first and gc.get_freeze_count() > 0
         if must_unfreeze:
             gc.unfreeze()
@@ -191,6 +192,7 @@ class KeptTensors:
         self.too_many = len(tensors) > MOST_TENSORS + len(own)
         if self.too_many:
             return
+
         for key in map(id, own):
             self._references.pop(key, None)
             self._active.pop(key, None)
@@ -210,6 +212,7 @@ class KeptTensors:
     def begin_region(
         self, inputs: Sequence[Any] = (), *, optimizer: bool = False, backward: bool = False
     ) -> None:
+        """Read the kept tensors' versions, checksums and reference counts, for `end_region` to compare."""
         active = list(self._active.values())
         # A backward pass frees its graph, which counts as a holder in newer versions of torch.
         counted = [] if backward else [kept for kept in active if kept.may_be_torchs]
@@ -245,6 +248,7 @@ class KeptTensors:
         for kept, old, new in zip(reading.counted, reading.holders, _holders(reading.counted)):
             if 0 < new < old:
                 self._note_replaced(kept)
+
         changed: list[KeptTensor] = []
         for references, before, after in (
             (reading.versioned, reading.versions, _versions(reading.versioned)),
@@ -255,13 +259,15 @@ class KeptTensors:
                 changed += [kept for kept, old, new in rows if _differ(old, new)]
         for kept in changed:
             tensor = kept.tensor()
-            if tensor is not None and kept.may_be_torchs and not _is_held_by_python(tensor):
+            if tensor is None:
+                continue
+            if kept.may_be_torchs and not _is_held_by_python(tensor):
                 self.forget([tensor])
-            elif tensor is not None:
+            else:
                 kept.may_be_torchs = False
                 self._note_written(tensor)
         for alias in aliases:
-            if alias._version:
+            if alias._version:  # an alias from `.data` begins at version 0
                 self._note_written(alias)
         return self._change
 
@@ -275,6 +281,7 @@ class KeptTensors:
         in_optimizer = self._in_optimizer
         change = None
         paused_reading = None
+        # Split the region in three. Only the changes before and after the body count.
         if in_region:
             with guard:
                 change = self.end_region()
@@ -297,7 +304,9 @@ class KeptTensors:
         if self._reading is not None and not alias.is_inference():
             storage = marks.storage_of(tensor)
             is_state = getattr(storage, "cw_role", "") == "state"
-            if not self._in_optimizer if is_state else hasattr(storage, "cw_kept"):
+            # The optimizer's step is meant to write the state.
+            is_watched = not self._in_optimizer if is_state else hasattr(storage, "cw_kept")
+            if is_watched:
                 self._aliases.append(alias)
 
     def note_new_data(self, tensor: Any) -> None:
@@ -305,7 +314,9 @@ class KeptTensors:
         kept = self._references.get(id(tensor))
         if kept:
             kept.sample = None
-        if self._reading is not None and (kept or marks.role_of(tensor) == "state"):
+        if self._reading is None:  # no region runs
+            return
+        if kept or marks.role_of(tensor) == "state":
             self._note_written(tensor)
 
     def weights_written_so_far(self) -> list[Any]:
@@ -327,17 +338,20 @@ class KeptTensors:
         # The journal has the buffers from before the optimizer's step.
         is_journaled = role == "gradient" or (role == "buffer" and not self._in_optimizer)
         if role == "state":
-            self._written_weights += [] if self._in_optimizer else [tensor]
+            if not self._in_optimizer:
+                self._written_weights.append(tensor)
         elif not is_journaled and self._change is None:
             self._change = Change(f"changes a kept tensor of shape {list(tensor.shape)}")
 
     def _note_freed(self, kept: KeptTensor) -> None:
+        """The callback of the weak references. A tensor that a region frees counts as replaced."""
         if self._references.get(kept.key) is not kept:
             return
         del self._references[kept.key]
         self._active.pop(kept.key, None)
         self._suspects.pop(kept.key, None)
         self._found_late.pop(kept.key, None)
+        # What the garbage collector or another thread frees is not the region's doing.
         in_region = (
             self._reading is not None
             and not self._in_garbage_collection
@@ -362,11 +376,9 @@ class KeptTensors:
         """Return why the kept tensors can't be followed, or ""."""
         if self.too_many or len(self._references) > MOST_TENSORS:
             return f"the script keeps more than {MOST_TENSORS} tensors"
-        return (
-            "calls of the model replace tensors that the script keeps, again and again"
-            if len(self._replaced_in) >= _MOST_REPLACEMENTS
-            else ""
-        )
+        if len(self._replaced_in) >= _MOST_REPLACEMENTS:
+            return "calls of the model replace tensors that the script keeps, again and again"
+        return ""
 
     def unexplained(self) -> str:
         """Compare some samples. Return what has happened unseen in an earlier step, or ""."""
@@ -405,6 +417,7 @@ class KeptTensors:
         return finding if step == self.step else ""
 
     def _made_unseen(self) -> str:
+        """Describe a lasting tensor that only a search has found; "" if there is none."""
         due_keys = [key for key, step in list(self._found_late.items()) if step <= self.step]
         tensors = [kept.tensor() for kept in map(self._references.get, due_keys) if kept]
         for tensor in filter(_is_comparable, tensors):
@@ -412,7 +425,7 @@ class KeptTensors:
         return ""
 
     def renew_samples(self) -> None:
-        """Call this after skipped steps, in which nothing was sampled."""
+        """Sample all tensors anew. Call this after skipped steps, in which nothing was sampled."""
         for kept in list(self._references.values()):
             kept.sample = None
             self._active[kept.key] = kept
@@ -426,7 +439,7 @@ class KeptTensors:
         return list(filter(_is_comparable, map(KeptTensor.tensor, references)))
 
     def _next_to_sample(self) -> list[KeptTensor]:
-        """Return those that have just outlived a step, and a few others in turn."""
+        """Return the tensors that have just outlived a step, and a few others in turn."""
         active = list(self._active.values())
         new = [kept for kept in active if kept.since == self.step - 1]
         if len(active) > _MOST_ACTIVE:
@@ -435,12 +448,16 @@ class KeptTensors:
             self._to_sample.extend(
                 kept for kept in list(self._references.values()) if kept.since < self.step - 1
             )
-        return new + [self._to_sample.popleft() for _ in range(min(len(self._to_sample), _SAMPLED_AT_A_GATE))]
+        count = min(len(self._to_sample), _SAMPLED_AT_A_GATE)
+        return new + [self._to_sample.popleft() for _ in range(count)]
 
     def _set_aside(self, active: Sequence[KeptTensor]) -> None:
         """Leave tensors that were never written to their samples: a data set must not slow every region."""
         for kept in active:
-            if kept.sample is not None and not kept.sample[0]:
+            if kept.sample is None:
+                continue
+            writes, _ = kept.sample
+            if not writes:
                 self._active.pop(kept.key, None)
 
     def _take_samples(self, references: Sequence[KeptTensor]) -> None:
@@ -458,9 +475,9 @@ class KeptTensors:
         """Yield each tensor that is no suspect, with its present sample and its shape."""
         for start in range(0, len(references), _SAMPLED_AT_ONCE):
             pairs = []
-            for kept in (
-                one for one in references[start : start + _SAMPLED_AT_ONCE] if one.key not in self._suspects
-            ):
+            for kept in references[start : start + _SAMPLED_AT_ONCE]:
+                if kept.key in self._suspects:
+                    continue
                 tensor = kept.tensor()
                 if _is_comparable(tensor):
                     pairs.append((kept, tensor))
@@ -474,7 +491,12 @@ class KeptTensors:
 
 
 def _differs_unseen(old: _Sample | None, new: _Sample | None) -> bool:
-    return old is not None and new is not None and old[0] == new[0] and old != new
+    """Tell whether a tensor's values have changed between two samples, though the hook saw no write."""
+    if old is None or new is None:
+        return False
+    old_writes, old_checksum = old
+    new_writes, new_checksum = new
+    return old_writes == new_writes and old_checksum != new_checksum
 
 
 def note_write(tensor: Any) -> None:
@@ -490,6 +512,10 @@ def _tensors_of_heap() -> list[Any]:
     break a tuple which the thread is still building (https://bugs.python.org/issue15108).
     """
     objects: list[Any] = []
+    # Each stage is a lazy iterator of C functions, and the last line runs them all. They stand for:
+    #     objects.extend(gc.get_objects())
+    #     tensors = [candidate for candidate in objects if type(candidate) in _PLAIN_CLASSES]
+    #     objects.clear()
     collect: Iterator[Any] = filter(None, map(objects.extend, map(gc.get_objects, [None])))
     select = compress(objects, map(_PLAIN_CLASSES.__contains__, map(type, objects)))
     # The list holds itself, and would keep every object alive until the next collection.
@@ -498,22 +524,30 @@ def _tensors_of_heap() -> list[Any]:
 
 
 def _is_held_by_python(tensor: Any) -> bool:
-    """torch's own scratch memory, such as DDP's buckets, has a Python object once a hook has seen it."""
+    """Tell whether a Python object other than a frame refers to a tensor.
+
+    torch's own scratch memory, such as DDP's buckets, has no such holder. It is on Python's heap only because
+    a hook has once seen it.
+    """
     return any(not isinstance(holder, FrameType) for holder in gc.get_referrers(tensor))
 
 
 def _has_memory(tensor: Any) -> bool:
-    """FSDP frees the storages of its gathered parameters between steps, and fills them in regions."""
+    """Tell whether a tensor has bytes now. FSDP frees those of its gathered parameters between steps."""
     return marks.is_plain(tensor) and marks.storage_of(tensor).nbytes() > 0
 
 
 def _is_comparable(tensor: Any) -> bool:
     """Tell whether a tensor's bytes can be read, are this process's own, and are known to a replay."""
-    if tensor is None or not tensor.numel() or marks.level_of(tensor) or not _has_memory(tensor):
+    if tensor is None or not tensor.numel():
+        return False
+    if marks.level_of(tensor) != marks.CLEAN or not _has_memory(tensor):
         return False
     storage = marks.storage_of(tensor)
     if tensor.is_cpu:
-        return not (storage.is_shared() or (torch.cuda.is_initialized() and tensor.is_pinned()))
+        if storage.is_shared():  # another process may write it
+            return False
+        return not (torch.cuda.is_initialized() and tensor.is_pinned())  # a GPU may write pinned memory
     return bool(storage.resizable())  # other memory of a GPU is a library's, which may have unmapped it
 
 

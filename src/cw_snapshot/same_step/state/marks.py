@@ -1,4 +1,21 @@
-"""Marks on a tensor's storage that say whether a replay has its values, and access to its bytes."""
+"""Marks on a tensor's storage that say whether a replay has its values, and access to its bytes.
+
+The marks are attributes of the storage, so all views of a tensor share them. Several modules set them:
+
+    cw_level        `CLEAN`, `TAINTED` or `HOLLOW`
+    cw_role         `state` (weights, their averages, optimizer state), `buffer` or `gradient`
+    cw_step         the step that has made this large result or gradient
+    cw_places       where that step's results lie in the storage
+    cw_recorded     that step's record has the values
+    cw_cleared      the last step in which the glue has zeroed it
+    cw_of_weights   it comes from the weights, and not from gradients or activations
+    cw_is_average   it is a moving average
+    cw_kept         `KeptTensors` follows it
+    cw_writes       the number of writes that the hook has seen
+    cw_lent         a NumPy array shares its memory
+    cw_was_written  it is state that the glue has written
+    cw_is_swapped   the glue has written it both before and after a region in one step
+"""
 
 from __future__ import annotations
 
@@ -15,8 +32,10 @@ hollow one is what a replay has in its place.
 """
 hollow_storages: weakref.WeakSet[Any] = weakref.WeakSet()
 _UNPATCHED = torch._C.TensorBase
+"""Has the methods of a tensor without the hook's own wrappers."""
 _NO_DISPATCH = torch.Tensor.__torch_dispatch__
 _NAN = 0xFF
+"""A float whose bytes all have this value is NaN."""
 _MEMORY = ctypes.c_ubyte * (1 << 46)
 """Longer than any tensor: ctypes would make a class for each length."""
 
@@ -28,9 +47,11 @@ def local(tensor: Any) -> Any:
 
 def is_plain(tensor: Any) -> bool:
     """Tell whether a tensor's values are simply the bytes of its storage."""
-    return type(tensor).__torch_dispatch__ is _NO_DISPATCH and not (
-        tensor.layout is not torch.strided or tensor.is_meta or tensor.is_nested or tensor.is_quantized
-    )
+    if type(tensor).__torch_dispatch__ is not _NO_DISPATCH:  # a subclass with its own operators
+        return False
+    if tensor.layout is not torch.strided:
+        return False
+    return not (tensor.is_meta or tensor.is_nested or tensor.is_quantized)
 
 
 def storage_of(tensor: Any) -> Any:
@@ -68,10 +89,14 @@ def make_hollow(tensor: Any, role: str = "") -> Any:
 
 
 def tensors_in(value: Any) -> list[Any]:
+    """Return the tensors in nested dicts, lists and tuples."""
     if isinstance(value, torch.Tensor):
         return [value]
-    inner = value.values() if isinstance(value, dict) else value if isinstance(value, (list, tuple)) else ()
-    return [tensor for item in inner for tensor in tensors_in(item)]
+    if isinstance(value, dict):
+        return [tensor for child in value.values() for tensor in tensors_in(child)]
+    if isinstance(value, (list, tuple)):
+        return [tensor for child in value for tensor in tensors_in(child)]
+    return []
 
 
 def bytes_of(tensor: Any) -> memoryview:
@@ -84,7 +109,10 @@ def bytes_of(tensor: Any) -> memoryview:
     dense = local(tensor)
     if not is_plain(dense):  # reading its address could crash the rank
         raise TypeError(f"a {type(dense).__name__} with layout {dense.layout} has no plain bytes")
-    if not (dense.is_cpu and dense.is_contiguous()) or dense.is_conj() or dense.is_neg():
+    is_readable_in_place = (
+        dense.is_cpu and dense.is_contiguous() and not dense.is_conj() and not dense.is_neg()
+    )
+    if not is_readable_in_place:
         dense = dense.detach().resolve_conj().resolve_neg().contiguous().cpu()
     if not dense.nbytes:
         return memoryview(b"")
@@ -92,7 +120,7 @@ def bytes_of(tensor: Any) -> memoryview:
     if not address:
         raise TypeError("a tensor's memory has been freed")
     array: Any = _MEMORY.from_address(address)
-    array.owner = dense
+    array.owner = dense  # the view keeps the array alive, and so the tensor's memory
     return memoryview(array).cast("B")[: dense.nbytes]
 
 
@@ -102,7 +130,8 @@ def as_bytes(tensor: Any) -> Any:
     :raises TypeError: it has no plain bytes, or its memory has been freed.
     """
     dense = local(tensor).detach()
-    if not is_plain(dense) or (dense.nbytes and not _UNPATCHED.data_ptr(dense)):
+    has_bytes = is_plain(dense) and (not dense.nbytes or _UNPATCHED.data_ptr(dense))
+    if not has_bytes:
         raise TypeError(f"a {type(dense).__name__} with layout {dense.layout} has no plain bytes")
     dense = dense.resolve_conj().resolve_neg().contiguous()
     return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
@@ -114,7 +143,10 @@ def memory_at(address: int, size: int) -> memoryview:
 
 def part_of(tensor: Any, begin: int, count: int) -> memoryview | None:
     """Return the bytes of some elements of a host tensor, which must outlive them. None if it has gaps."""
-    if not (tensor.is_contiguous() and (address := _UNPATCHED.data_ptr(tensor))):
+    if not tensor.is_contiguous():
+        return None
+    address = _UNPATCHED.data_ptr(tensor)
+    if not address:
         return None
     width = tensor.element_size()
     return memoryview(_MEMORY.from_address(address))[begin * width : (begin + count) * width]

@@ -29,6 +29,8 @@ _WHY_CHANGED = "gradients from before one optimizer's step are used again before
 
 
 class _Turn(NamedTuple):
+    """One step of one optimizer."""
+
     step: int
     optimizer: int
     """Its position."""
@@ -49,6 +51,7 @@ class _LeftoverGradient:
         self.touched = False
 
     def remains(self) -> bool:
+        """Tell whether the parameter still has this gradient, and the script has not zeroed it."""
         gradient = self.parameter.grad
         if gradient is None or gradient is not self._gradient():
             return False
@@ -69,7 +72,9 @@ class OptimizerOrder:
         self._needed: dict[int, set[int]] = {}
         """For each optimizer, the parameters whose gradients a later step takes as they are, by id."""
         self._blocked: dict[int, str] = {}
+        """For each optimizer after whose step no replay can end, the reason."""
         self._walks: Counter[int] = Counter()
+        """The number of backward passes that have followed each optimizer's steps."""
         self.held: dict[int, Any] = {}
         """The gradients that belong to the state after the last step, by the id of their parameter."""
 
@@ -84,15 +89,21 @@ class OptimizerOrder:
 
     @property
     def doubt(self) -> str:
-        why = next(filter(None, (self._blocked.get(one.optimizer) for one in self._turns.copy())), "")
-        return why and f"{why}, so a death between the two optimizers' steps is a rollback"
+        """Why a death after the step of some optimizer in use would be a rollback, or ""."""
+        for turn in self._turns.copy():
+            why = self._blocked.get(turn.optimizer)
+            if why:
+                return f"{why}, so a death between the two optimizers' steps is a rollback"
+        return ""
 
     def all_stepped_after(self, step: int) -> bool:
         """Tell whether each optimizer in use has stepped since, and so has dropped its old gradients."""
-        return {one.optimizer for one in self._turns} == {t.optimizer for t in self._turns if t.step > step}
+        in_use = {turn.optimizer for turn in self._turns}
+        stepped_since = {turn.optimizer for turn in self._turns if turn.step > step}
+        return in_use == stepped_since
 
     def note_inputs(self, tensors: Sequence[Any]) -> None:
-        """Call this before the glue or a region uses these."""
+        """Note the gradients among these tensors. Call this before the glue or a region uses them."""
         if self._leftovers:
             used_storages = {
                 id(marks.storage_of(tensor)) for tensor in tensors if marks.role_of(tensor) == "gradient"
@@ -111,6 +122,7 @@ class OptimizerOrder:
             leftover.touched = True
 
     def note_backward(self, roots: Sequence[Any]) -> None:
+        """Check whether a backward pass from these tensors uses a graph from before an optimizer's step."""
         if not self._has_several_optimizers or self.why_no_target:
             return
         last_optimizer = self._turns[-1].optimizer
@@ -123,7 +135,9 @@ class OptimizerOrder:
 
     def note_gate(self, optimizer: Any) -> None:
         """Learn which gradients from earlier steps an optimizer is about to use."""
-        for parameter in _parameters(optimizer) if self._leftovers else ():
+        if not self._leftovers:
+            return
+        for parameter in _parameters(optimizer):
             leftover = self._leftovers.pop(id(parameter), None)
             if leftover and leftover.remains():
                 for earlier in leftover.outlived:
@@ -133,7 +147,7 @@ class OptimizerOrder:
                         self._needed.setdefault(earlier, set()).add(id(parameter))
 
     def end_step(self, step: int, optimizer: int, parameters: Sequence[Any]) -> None:
-        """The caller holds the lock.
+        """Note the gradients that outlive this step, and hold those that are needed. The caller has the lock.
 
         :param parameters: none after a skipped step, whose gradients say nothing.
         """
@@ -141,7 +155,8 @@ class OptimizerOrder:
         self._has_several_optimizers = any(turn.optimizer != optimizer for turn in self._turns)
         earlier_leftovers = self._leftovers
         self._leftovers = {}
-        for parameter in parameters if self._has_several_optimizers else ():
+        followed_parameters = parameters if self._has_several_optimizers else ()
+        for parameter in followed_parameters:
             # The hook does not follow those of the first step, and would not see them cleared.
             if parameter.grad is not None and marks.role_of(parameter.grad):
                 leftover = earlier_leftovers.get(id(parameter))
@@ -156,6 +171,7 @@ class OptimizerOrder:
         self.held = {key: self._leftovers[key].parameter.grad for key in needed if key in self._leftovers}
 
     def _release(self) -> None:
+        """Give up the held gradients, which may change now. No replay can then end at the last step."""
         if self.held:
             with self._lock:
                 self._blocked[self._turns[-1].optimizer] = _WHY_CHANGED

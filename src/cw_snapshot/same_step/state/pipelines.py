@@ -70,12 +70,14 @@ class PipelineSchedules:
     def scratch_tensors(self) -> list[Any]:
         """Return the tensors whose values no later call reads."""
         caches_and_buffers: list[Any] = []
-        for stage in (stage for schedule in self._trains for stage in _stages(schedule)):
+        stages = (stage for schedule in self._trains for stage in _stages(schedule))
+        for stage in stages:
             caches_and_buffers += (getattr(stage, name) for name in _CACHES)
             for name in _RECEIVED:
                 for microbatch in getattr(stage, name).values():
                     caches_and_buffers += (getattr(received, "buffer", None) for received in microbatch)
         tensors = marks.tensors_in(caches_and_buffers)
+        # Their gradients, local parts and bases are separate objects, which a search of the heap finds too.
         tensors += marks.tensors_in([tensor.grad for tensor in tensors if tensor.is_leaf])
         tensors += [marks.local(tensor) for tensor in tensors]
         return tensors + marks.tensors_in([tensor._base for tensor in tensors])

@@ -42,7 +42,8 @@ def describe(tensor: Any, step: int, key: Any, *, whole: bool = False) -> Tensor
     :param key: names the result within its step, in every run alike.
     """
     data = None
-    if (whole or tensor.numel() <= SMALL) and marks.level_of(tensor) == marks.CLEAN:
+    fits_journal = whole or tensor.numel() <= SMALL
+    if fits_journal and marks.level_of(tensor) == marks.CLEAN:
         data = devices.values_of(tensor)
     else:
         taint(tensor, step)
@@ -54,7 +55,9 @@ def describe(tensor: Any, step: int, key: Any, *, whole: bool = False) -> Tensor
 def note_place(tensor: Any, step: int, key: Any) -> None:
     """Note where in its storage a large result of this step is, without keeping the tensor alive."""
     storage = marks.storage_of(tensor)
-    if storage.cw_step != step or hasattr(storage, "cw_role") or tensor.is_conj() or tensor.is_neg():
+    if storage.cw_step != step or hasattr(storage, "cw_role"):
+        return
+    if tensor.is_conj() or tensor.is_neg():  # a view that is rebuilt from the place would lack these flags
         return
     place = tensor.dtype, tensor.storage_offset(), tuple(tensor.shape), tensor.stride()
     vars(storage).setdefault("cw_places", {}).setdefault(place, key)
@@ -107,6 +110,7 @@ class SkippedGraphError(Exception):
 
 
 def rebuild(entry: TensorEntry, step: int, key: Any, *, with_graph: bool) -> Any:
+    """Make a tensor from its entry: with the journaled values, or else hollow. This reverses `describe`."""
     tensor = torch.empty_strided(entry.shape, entry.stride, dtype=entry.dtype, device=entry.device)
     if entry.data is None:
         marks.storage_of(marks.make_hollow(tensor)).cw_step = step
@@ -131,10 +135,11 @@ def _memory_of(instance: Any, kind: type) -> bytes:
 def random_states() -> dict[str, Any]:
     """Return values that change with the process's global generators."""
     python_generator: Any = random.random.__self__  # type: ignore[attr-defined]
+    native_class = random.Random.__mro__[1]  # `_random.Random`, which holds the state
     states = {
         "torch": bytes(marks.bytes_of(torch.get_rng_state())),
         "cuda": devices.random_states(),
-        "python": (_memory_of(python_generator, random.Random.__mro__[1]), python_generator.gauss_next),
+        "python": (_memory_of(python_generator, native_class), python_generator.gauss_next),
     }
     numpy = sys.modules.get("numpy.random.mtrand")
     if numpy:

@@ -1,4 +1,8 @@
-"""The hollow gradients that a replay's real steps still meet, such as those of a GAN's other model."""
+"""The hollow gradients that a replay's real steps still meet, such as those of a GAN's other model.
+
+A skipped backward pass leaves hollow gradients: placeholders without values. They stay until the script
+clears them, and whatever is added to them is just as meaningless.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,10 @@ class StaleGradients:
         self._versions = [gradient._version for gradient in self.tensors]
 
     def written(self) -> list[Any]:
-        """Return those that the region may have written. A DTensor's version does not always tell."""
+        """Return the gradients that the region may have written.
+
+        All DTensors count, since their versions do not always tell.
+        """
         pairs = zip(self.tensors, self._versions)
         return [
             gradient
@@ -30,7 +37,7 @@ class StaleGradients:
         ]
 
     def keep_hollow(self, *, accumulated: bool) -> None:
-        """Mark them again after the region.
+        """Mark the gradients as hollow again after the region.
 
         :param accumulated: the region may have put the sum with an old gradient into a new tensor.
         """

@@ -45,7 +45,10 @@ class SwappedWeights:
         self._written_before_region.update(written)
 
     def before_write(self, tensors: Sequence[Any], written: Collection[int]) -> None:
-        """:param written: the storages that the glue has written in this step so far."""
+        """Copy the tensors whose write may begin a swap, and notice a write that ends a swap.
+
+        :param written: the storages that the glue has written in this step so far.
+        """
         for storage in map(marks.storage_of, tensors):
             key = id(storage)
             if key in self._written_before_region:
@@ -58,6 +61,7 @@ class SwappedWeights:
         storage.cw_is_swapped = True
         if id(storage) not in self._copies:
             self.why_no_target = "the script has since changed the weights for a call, and back"
+            # The next swap gets a copy, unless one of the limits of `_copy` prevents it.
             if self._bytes_left < storage.nbytes() or id(storage) in self._written_in_last_step:
                 self.doubt = _NO_COPY
 

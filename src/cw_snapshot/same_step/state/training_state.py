@@ -1,4 +1,8 @@
-"""The weights, optimizer states and buffers of a rank: what a replay does not compute, but is given."""
+"""The weights, optimizer states and buffers of a rank: what a replay does not compute, but is given.
+
+An entry is a dict with one parameter, under the key "", and the parts of its optimizer state. A file of
+tensors has for each entry a pickled header and the tensors' bytes. It ends with the entries' offsets.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +26,16 @@ from .optimizer_order import OptimizerOrder
 from .swapped_weights import SwappedWeights
 from .weight_copies import WeightCopies
 
-_LEAST_SLICE, _SLICES = 256, 4096
+_LEAST_SLICE = 256
+_SLICES = 4096
 """A fingerprint covers a slice of each tensor, and the next one another slice. The least is in elements."""
 _GOLDEN_SECTION = (math.sqrt(5) - 1) / 2
 _VERSION = operator.attrgetter("_version")
 _TURNS = 8
-"""Weights and optimizer states take turns: equal gradients, which each step compares, keep them equal."""
+"""A fingerprint covers a weight and its optimizer state only once in so many steps.
+
+Each step covers the gradients, and equal gradients keep the rest equal.
+"""
 _SMALL_BUFFER_BYTES = 1 << 16
 _HEADER_MAGIC = b"cw-head1"
 """Follows a donor's entry, with its header's checksum. The hook of a357bd17 writes and reads none."""
@@ -80,6 +88,7 @@ class TrainingState:
         self.counters: Counters = {}
         """What the last step has changed in the optimizers' `param_groups`."""
         self._turn: tuple[int, int, Sequence[Any]] | None = None
+        """The arguments for `OptimizerOrder.end_step`, as noted before the update."""
         self._copies = WeightCopies()
         self._swapped = SwappedWeights()
         self._averages: list[Any] = []
@@ -87,17 +96,21 @@ class TrainingState:
         self._weights: list[Any] = []
         """The parameters, and then those of the models that are averages."""
         self._former_storages: list[Any] = []
-        """Weak references to those that regions have taken from parameters in this step."""
+        """Weak references to the storages that regions have taken from parameters in this step."""
         self._leaves: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self._storages: list[Any] = []
+        """The storage of each of `_weights`."""
         self._sizes: tuple[Any, ...] = ()
+        """At the last `retaint`: how many optimizer values, parameters of each group, and modules."""
         self._ids: list[int] = []
+        """At the last `retaint`: the ids of the optimizers' values and of the buffers."""
         self._large_buffers: dict[int, Any] = {}
-        """The checksum of each that has never changed, by position; None for the others."""
+        """The checksum of each large buffer that has never changed, by position; None for the others."""
 
     def add_model(self, model: Any) -> None:
         for module in model.modules():
-            if self.positions.setdefault(id(module), len(self.modules)) == len(self.modules):
+            if id(module) not in self.positions:
+                self.positions[id(module)] = len(self.modules)
                 self.modules.append(module)
 
     def let_go(self) -> None:
@@ -115,24 +128,28 @@ class TrainingState:
         self.order = OptimizerOrder(self.lock)
 
     def add_average(self, storage: Any) -> None:
+        """Follow a moving average: as a buffer if it has the size of a small one, and otherwise as state."""
         # The operators don't tell what it is an average of: a `mul_` comes first, or one call serves all.
-        sizes = {
-            size for one in self.buffers() for size in (one.nbytes, one.numel() * torch.float32.itemsize)
-        }
-        is_own = storage.nbytes() <= _SMALL_BUFFER_BYTES and storage.nbytes() in sizes
-        storage.cw_role = "buffer" if is_own else "state"
+        buffer_sizes = set()
+        for buffer in self.buffers():
+            buffer_sizes.add(buffer.nbytes)
+            buffer_sizes.add(buffer.numel() * torch.float32.itemsize)
+        is_of_buffer = storage.nbytes() <= _SMALL_BUFFER_BYTES and storage.nbytes() in buffer_sizes
+        storage.cw_role = "buffer" if is_of_buffer else "state"
         storage.cw_is_average = True
-        (self._averaged_buffers if is_own else self._averages).append(weakref.ref(storage))
+        averages = self._averaged_buffers if is_of_buffer else self._averages
+        averages.append(weakref.ref(storage))
 
     def note_leaves(self, tensors: Sequence[Any]) -> None:
-        """Remember those that get a gradient without being parameters, such as an adversarial input."""
+        """Remember the tensors that get a gradient without being parameters, such as an adversarial input."""
         self.order.note_inputs(tensors)
         for tensor in tensors:
-            if tensor.requires_grad and tensor.is_leaf and not marks.role_of(tensor):
+            gets_gradient = tensor.requires_grad and tensor.is_leaf
+            if gets_gradient and not marks.role_of(tensor):
                 self._leaves[id(tensor)] = tensor
 
     def note_writes(self, tensors: Sequence[Any]) -> None:
-        """Call this with the lock, before the glue writes these."""
+        """Count a write of these tensors by the glue. Call this before the write, with the lock."""
         self._swapped.before_write(tensors, self.writes)
         self.writes.update(id(marks.storage_of(tensor)) for tensor in tensors)
 
@@ -150,6 +167,7 @@ class TrainingState:
         return self.order.doubt or self._swapped.doubt
 
     def has_other_gradients(self) -> bool:
+        """Tell whether a tensor that is no parameter has a gradient."""
         leaves = list(self._leaves.values())
         return self._average_has_gradient() or any(
             leaf.is_leaf and leaf.grad is not None and not marks.role_of(leaf) for leaf in leaves
@@ -178,9 +196,8 @@ class TrainingState:
         for number, optimizer in enumerate(self.optimizers):
             parameter_state = optimizer.state.get(parameter, {})
             yield from ((f"{number}.{key}", parameter_state, key) for key in parameter_state)
-            if parameter is not next(
-                (one for group in optimizer.param_groups for one in group["params"]), None
-            ):
+            first_parameter = next(_parameters_of(optimizer), None)
+            if parameter is not first_parameter:
                 continue
             for key, value in optimizer.state.items():
                 if torch.is_tensor(key):
@@ -202,21 +219,24 @@ class TrainingState:
             entry = {**self._entry(parameter), "": self._copies.of(parameter)}
             if id(parameter) in self.order.held:
                 entry[_GRADIENT] = self.order.held[id(parameter)]
-            if self.counters and not position:
+            if self.counters and position == 0:
                 entry[_COUNTERS] = self.counters
             yield self._swapped.unswapped(entry)
         yield from (self._swapped.unswapped({"": average}) for average in self._whole_averages())
 
     def own_tensors(self) -> list[Any]:
         """Return the parameters with their gradients and optimizer states, and the buffers."""
-        found = marks.tensors_in([*map(self._entry, self.parameters), [one.grad for one in self.parameters]])
-        return [*found, *map(marks.local, found), *self.buffers(), *self._copies.tensors()]
+        entries = [self._entry(parameter) for parameter in self.parameters]
+        gradients = [parameter.grad for parameter in self.parameters]
+        tensors = marks.tensors_in([entries, gradients])
+        return [*tensors, *map(marks.local, tensors), *self.buffers(), *self._copies.tensors()]
 
     def names(self) -> list[str]:
         """Return a name for each fingerprint."""
         names_by_id: dict[int, str] = {}
         submodule_ids = {id(part) for module in self.modules for part in module.children()}
-        for model in (module for module in self.modules if id(module) not in submodule_ids):
+        models = (module for module in self.modules if id(module) not in submodule_ids)
+        for model in models:
             for name, parameter in model.named_parameters():
                 names_by_id.setdefault(id(parameter), name)
         names = [
@@ -229,29 +249,44 @@ class TrainingState:
         """Return the checksum of each whole tensor, with a name."""
         entries = list(zip(self.names(), self._entries()))
         entries += [("a buffer", {"": buffer}) for buffer in self._journaled_tensors()]
-        return [
-            (f"the optimizer's {key.split('.', 1)[-1]} of {name}" if key else name, marks.checksum(value))
-            for name, entry in entries
-            for key, value in entry.items()
-            if torch.is_tensor(value)
-        ]
+        checksums = []
+        for name, entry in entries:
+            for key, part in entry.items():
+                if torch.is_tensor(part):
+                    label = f"the optimizer's {key.split('.', 1)[-1]} of {name}" if key else name
+                    checksums.append((label, marks.checksum(part)))
+        return checksums
 
     def _find_weights(self) -> None:
-        found = [one for module in self.modules for one in module._parameters.values() if one is not None]
-        trained = [one for each in self.optimizers for group in each.param_groups for one in group["params"]]
-        weights = {id(one): one for one in (*found, *trained)}
-        known = set(map(id, (*self.parameters, *trained)))
-        averages = {key: one for key, one in weights.items() if key not in known and _is_average(one)}
-        self.parameters = [one for key, one in weights.items() if key not in averages]
+        """List the weights of all models and optimizers, and tell the parameters from the averages."""
+        in_models = []
+        for module in self.modules:
+            in_models += [weight for weight in module._parameters.values() if weight is not None]
+        trained = [weight for optimizer in self.optimizers for weight in _parameters_of(optimizer)]
+        weights = {id(weight): weight for weight in (*in_models, *trained)}
+
+        parameter_ids = set(map(id, (*self.parameters, *trained)))
+        averages = {
+            key: weight for key, weight in weights.items() if key not in parameter_ids and _is_average(weight)
+        }
+        self.parameters = [weight for key, weight in weights.items() if key not in averages]
         self._weights = [*self.parameters, *averages.values()]
         self._storages = list(map(marks.storage_of, self._weights))
+
+    def _optimizer_values(self) -> list[Any]:
+        """Return the tensors and scalars in the `state` of all optimizers."""
+        values: list[Any] = []
+        for optimizer in self.optimizers:
+            for entry in optimizer.state.values():
+                values.extend(_values(entry))
+        return values
 
     def taint(self) -> None:
         """Find all parameters, and mark them, their optimizer states and the buffers."""
         self._find_weights()
-        inner = [one for each in self.optimizers for entry in each.state.values() for one in _values(entry)]
-        inner = [one for one in inner if isinstance(one, torch.Tensor)]
-        for role, tensors in (("state", self.parameters + inner), ("buffer", self._journaled_tensors())):
+        optimizer_tensors = [part for part in self._optimizer_values() if isinstance(part, torch.Tensor)]
+        tensors_by_role = {"state": self.parameters + optimizer_tensors, "buffer": self._journaled_tensors()}
+        for role, tensors in tensors_by_role.items():
             for tensor in tensors:
                 if not marks.is_plain(marks.local(tensor)):
                     raise TypeError(
@@ -264,17 +299,24 @@ class TrainingState:
 
         Return whether the optimizers' states have new entries.
         """
-        inner = [one for each in self.optimizers for entry in each.state.values() for one in _values(entry)]
-        groups = [len(group["params"]) for each in self.optimizers for group in each.param_groups]
-        before = self._sizes
-        self._sizes = (len(inner), groups, len(self.modules))
+        values = self._optimizer_values()
+        group_sizes = [
+            len(group["params"]) for optimizer in self.optimizers for group in optimizer.param_groups
+        ]
+        old_sizes = self._sizes
+        self._sizes = (len(values), group_sizes, len(self.modules))
         # By id, so that tensors which the optimizer has replaced are freed.
-        ids = self._ids
-        self._ids = list(map(id, inner + self.buffers()))
-        has_new_tensors = before != self._sizes or ids != self._ids or not self._all_marked(inner[-2:])
-        if has_new_tensors or self.replaced() or self._average_has_gradient():
+        old_ids = self._ids
+        self._ids = list(map(id, values + self.buffers()))
+
+        # A new tensor may have got the id of a freed one, so the marks of the last two are checked as well.
+        has_new_tensors = (
+            old_sizes != self._sizes or old_ids != self._ids or not self._all_marked(values[-2:])
+        )
+        marks_are_stale = has_new_tensors or self.replaced() or self._average_has_gradient()
+        if marks_are_stale:
             self.taint()
-        return before[:2] != self._sizes[:2]
+        return old_sizes[:2] != (len(values), group_sizes)
 
     def _all_marked(self, values: list[Any]) -> bool:
         return all(marks.role_of(part) for part in values if torch.is_tensor(part))
@@ -286,11 +328,15 @@ class TrainingState:
         """
         if only_saved:
             pairs = zip(self._weights, self._storages)
-            return any(marks.storage_of(one) is not old and one not in self._copies for one, old in pairs)
+            return any(
+                marks.storage_of(weight) is not storage and weight not in self._copies
+                for weight, storage in pairs
+            )
         # A replay does not replace a storage, so whoever still holds the former one would get new values.
-        return any(one() is not None for one in self._former_storages) or not all(
-            map(operator.is_, map(marks.storage_of, self._weights), self._storages)
-        )
+        if any(reference() is not None for reference in self._former_storages):
+            return True
+        current_storages = map(marks.storage_of, self._weights)
+        return not all(map(operator.is_, current_storages, self._storages))
 
     def weight_versions(self) -> list[int]:
         return list(map(_VERSION, self._weights))
@@ -315,15 +361,15 @@ class TrainingState:
         versions = self.weight_versions()
         if before == versions and not written:
             return [], True
-        tensors = set(map(id, written))
-        storages = {id(marks.storage_of(tensor)) for tensor in written}
-        positions = [
-            position
-            for position, (one, old, new) in enumerate(zip(self._weights, before, versions))
-            if old != new or id(one) in tensors or id(self._storages[position]) in storages
-        ]
+        tensor_ids = set(map(id, written))
+        storage_ids = {id(marks.storage_of(tensor)) for tensor in written}
+        positions = []
+        for position, (weight, old_version, new_version) in enumerate(zip(self._weights, before, versions)):
+            is_reported = id(weight) in tensor_ids or id(self._storages[position]) in storage_ids
+            if old_version != new_version or is_reported:
+                positions.append(position)
         weights = [self._weights[position] for position in positions]
-        only_weights = storages <= {id(marks.storage_of(weight)) for weight in weights}
+        only_weights = storage_ids <= {id(marks.storage_of(weight)) for weight in weights}
         return positions, only_weights and all(map(self._copies.fits, weights))
 
     def _follow_new_data(self, position: int) -> bool:
@@ -351,6 +397,7 @@ class TrainingState:
         self._turn = step, position, () if skipping else self.parameters
 
     def begin_step(self) -> None:
+        """Take the state after an update as the state that a rescue saves."""
         self._swapped.begin_step(self.writes)
         self.writes.clear()
         self._former_storages.clear()
@@ -366,19 +413,23 @@ class TrainingState:
         :param spread: whether the slices of successive steps lie far apart. All ranks must choose alike.
         """
         parameters = self.parameters + self._whole_averages()
-        sampled = [
-            (position, gradient)
-            for position, one in enumerate(parameters)
-            if (gradient := one.grad) is not None
-        ]
-        for position in range(len(parameters)) if of_all else range(-step % _TURNS, len(parameters), _TURNS):
-            entry = self._entry(parameters[position]).values()
-            sampled += [(position, one) for one in entry if isinstance(one, torch.Tensor)]
+        sampled = []
+        for position, parameter in enumerate(parameters):
+            gradient = parameter.grad
+            if gradient is not None:
+                sampled.append((position, gradient))
+        due_positions = range(len(parameters)) if of_all else range(-step % _TURNS, len(parameters), _TURNS)
+        for position in due_positions:
+            parts = self._entry(parameters[position]).values()
+            sampled += [(position, part) for part in parts if isinstance(part, torch.Tensor)]
+
+        # Without the second term, a weight with a multiple of `_TURNS` slices would miss most of them.
+        slice_number = step + step // _TURNS
+        slices = _slices([marks.local(tensor) for _, tensor in sampled], slice_number, spread=spread)
         fingerprints = [0] * len(parameters)
-        # The second term moves on where the number of slices is a multiple of the turns.
-        slices = _slices([marks.local(one) for _, one in sampled], step + step // _TURNS, spread=spread)
-        for (position, _), data in zip(sampled, slices):
-            fingerprints[position] = zlib.crc32(data, fingerprints[position])
+        for (position, _), slice_bytes in zip(sampled, slices):
+            fingerprints[position] = zlib.crc32(slice_bytes, fingerprints[position])
+
         # A region may write any element from the rank's own data, so these are compared whole.
         whole_checksums = [
             (position, devices.checksum_of(parameter))
@@ -393,7 +444,7 @@ class TrainingState:
 
     def buffer_values(self) -> list[bytes]:
         """Return the bytes of each buffer; none for a large one that has never changed, such as a mask."""
-        buffers = [marks.local(one).detach() for one in self._journaled_tensors()]
+        buffers = [marks.local(buffer).detach() for buffer in self._journaled_tensors()]
         for position, buffer in enumerate(buffers):
             if buffer.nbytes > _SMALL_BUFFER_BYTES and self._large_buffers.get(position, 0) is not None:
                 checksum = devices.checksum_of(buffer)
@@ -431,6 +482,7 @@ class TrainingState:
         ]
 
     def _header(self, entry: Mapping[str, Any], checksums: Mapping[str, int]) -> bytes:
+        """Pickle an entry's plain values, and for each tensor its form, checksum and writes in this step."""
         headers = {name: ("value", value) for name, value in entry.items()}
         for name, value in entry.items():
             if torch.is_tensor(value):
@@ -468,9 +520,10 @@ class TrainingState:
                     holder[key] = header
                     continue
                 tensor = entry[name]
-                (form, checksum, writes) = header
+                form, checksum, writes = header
                 contents = file.read(marks.local(tensor).nbytes)
-                if (form, checksum) != (_form(tensor), zlib.crc32(contents) if checksums else None):
+                actual_checksum = zlib.crc32(contents) if checksums else None
+                if form != _form(tensor) or checksum != actual_checksum:
                     raise ValueError(f"the rescued state of parameter {position} is damaged")
                 marks.overwrite(tensor, contents)
                 if ahead.setdefault(id(marks.storage_of(tensor)), writes) != writes:
@@ -482,8 +535,10 @@ class TrainingState:
                 _check_header(file, offset, header_bytes)
         for buffer, contents in zip(journaled, buffers):
             marks.overwrite(buffer, contents)
+
         self.taint()
         self._copies.renew()
+        # A tensor that already holds writes of the next step must not be read until the script has caught up.
         self.ahead = {key: writes for key, writes in ahead.items() if writes}
         for tensor in marks.tensors_in(entries):
             marks.mark(tensor, marks.HOLLOW if id(marks.storage_of(tensor)) in self.ahead else marks.TAINTED)
@@ -491,7 +546,7 @@ class TrainingState:
     def _load_occasional_parts(self, entry: dict[str, Any], headers: dict[str, Any]) -> None:
         """Assign the counters among `headers`, and add to `entry` the gradient whose values they have."""
         if _COUNTERS in headers:
-            self.counters = headers.pop(_COUNTERS)[1]
+            _, self.counters = headers.pop(_COUNTERS)
             assign_counters(self.optimizers, self.counters)
         gradient = entry[""].grad
         if _GRADIENT in headers and gradient is not None:
@@ -528,6 +583,11 @@ def _whole_tensors(references: Sequence[Any]) -> list[Any]:
     ]
 
 
+def _parameters_of(optimizer: Any) -> Iterator[Any]:
+    for group in optimizer.param_groups:
+        yield from group["params"]
+
+
 def _values(entry: Any) -> Any:
     return entry.values() if isinstance(entry, dict) else (entry,)
 
@@ -538,13 +598,13 @@ def _form(tensor: Any) -> tuple[Any, ...]:
 
 @functools.cache
 def _slicing(count: int) -> tuple[int, int, int]:
-    """Return the size and number of the slices of `count` elements, and how many lie between two steps'.
+    """Divide `count` elements into slices. Return their size, their number, and the stride from step to step.
 
-    By the golden section, a few steps sample all parts of a tensor, such as each of its experts. Without a
-    common divisor, each slice has its turn.
+    The stride is the golden section of the number, so a few steps sample all parts of a tensor, such as each
+    of its experts. Stride and number have no common divisor, so each slice has its turn.
     """
     size = max(_LEAST_SLICE, count // _SLICES)
-    slices = -(-count // size)
+    slices = (count + size - 1) // size
     stride = round(slices * _GOLDEN_SECTION)
     while math.gcd(stride, slices) > 1:
         stride += 1
@@ -553,26 +613,34 @@ def _slicing(count: int) -> tuple[int, int, int]:
 
 def _slices(tensors: list[Any], number: int, *, spread: bool) -> list[Any]:
     """Return the bytes of each tensor's slice of this number. On the host, that needs no operator."""
-    found: list[Any] = []
-    views = {}
+    slices: list[Any] = []
+    to_gather = {}
     for tensor in tensors:
         if tensor.is_sparse:
             raise TypeError("a gradient is sparse")
-        begin, size = 0, (count := tensor.numel())
+        count = tensor.numel()
+        begin = 0
+        size = count
         if count > _LEAST_SLICE:
-            size, slices, stride = _slicing(count)
-            begin = min((number * stride if spread else number) % slices * size, count - size)
-        data = marks.part_of(tensor, begin, size) if devices.on_host(tensor) else None
-        if data is None:
-            views[len(found)] = tensor, begin, size
-        found.append(data)
+            size, slice_count, stride = _slicing(count)
+            slice_index = (number * stride if spread else number) % slice_count
+            begin = min(slice_index * size, count - size)
+        slice_bytes = marks.part_of(tensor, begin, size) if devices.on_host(tensor) else None
+        if slice_bytes is None:
+            to_gather[len(slices)] = tensor, begin, size
+        slices.append(slice_bytes)
+
+    # The slices that can't be read in place are copied together.
     with torch.no_grad():
-        for position, data in zip(views, devices.gather([_view(*one) for one in views.values()])):
-            found[position] = data
-    return found
+        views = [_view(tensor, begin, size) for tensor, begin, size in to_gather.values()]
+        for position, slice_bytes in zip(to_gather, devices.gather(views)):
+            slices[position] = slice_bytes
+    return slices
 
 
 def _view(tensor: Any, begin: int, size: int) -> Any:
-    if tensor.is_contiguous() or (size < tensor.numel() and 0 not in tensor.stride()):
+    """Return a slice of a tensor's memory, or its first elements if its layout does not allow that."""
+    can_slice_memory = tensor.is_contiguous() or (size < tensor.numel() and 0 not in tensor.stride())
+    if can_slice_memory:
         return tensor.as_strided((size,), (1,), tensor.storage_offset() + begin)
     return tensor.reshape(-1)[:_LEAST_SLICE]

@@ -1,4 +1,9 @@
-"""Notices when a region changes Python state, which a replay that skips the region would not do."""
+"""Notices when a region changes Python state, which a replay that skips the region would not do.
+
+`find_state` searches the objects that the models and the user's globals lead to. `StateWatch` reads them
+before a region, such as a forward pass, and compares them afterwards. That happens in every step, so the
+comparisons use `gc.get_referents`, `map` and `itertools`, which loop in C.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,7 @@ from . import marks
 
 SCALARS = frozenset((type(None), bool, int, float, str))
 ABSENT = object()
+"""Stands for the value of an attribute that does not exist."""
 _CONTAINERS = (dict, list, set, deque, types.CellType)
 _MOST_ITEMS = 1000
 _MOST_ARRAY_ITEMS = 4096
@@ -31,6 +37,7 @@ _LIBRARIES = (
     f"{Path(__file__).parents[1]}/",
 )
 _SEPARATOR = (object(),)
+"""Follows each container in a `_Group`. Its only element marks where that container's contents end."""
 _OF_EVERY_MODULE = frozenset(vars(torch.nn.Module()))
 
 Found = dict[int, tuple[str, Any]]
@@ -43,13 +50,19 @@ def is_library(path: str) -> bool:
 
 def _is_users_module(module: Any) -> bool:
     path = vars(module).get("__file__") if issubclass(type(module), types.ModuleType) else None
-    if not isinstance(path, str):
-        return module is sys.modules["__main__"]
-    return module is sys.modules["__main__"] or (path.startswith("/") and not is_library(path))
+    if module is sys.modules["__main__"]:
+        return True
+    return isinstance(path, str) and path.startswith("/") and not is_library(path)
 
 
 def _find_category(kind: type) -> str:
-    """Return how objects of a class are searched; "" if they are not."""
+    """Return how objects of a class are watched; "" if they are not.
+
+    value      compared by `_version`
+    container  compared by the identity of its contents, and searched
+    holder     only searched for what it leads to
+    object     searched through its attributes
+    """
     package = str(kind.__module__).partition(".")[0]
     if issubclass(kind, (torch.Tensor, torch.Generator, random.Random, itertools.count)):
         return "" if issubclass(kind, random.SystemRandom) else "value"
@@ -59,12 +72,11 @@ def _find_category(kind: type) -> str:
         return "container"
     if issubclass(kind, (tuple, type, types.FunctionType, types.MethodType, functools.partial)):
         return "holder"
-    plain = issubclass(kind, (torch.nn.Module, torch.optim.Optimizer, types.SimpleNamespace))
-    return (
-        "object"
-        if plain or package == "argparse" or _is_users_module(sys.modules.get(kind.__module__))
-        else ""
-    )
+    if issubclass(kind, (torch.nn.Module, torch.optim.Optimizer, types.SimpleNamespace)):
+        return "object"
+    if package == "argparse" or _is_users_module(sys.modules.get(kind.__module__)):
+        return "object"
+    return ""
 
 
 _category: Callable[[type], str] = functools.lru_cache(4096)(_find_category)
@@ -75,7 +87,8 @@ def _attributes(value: Any, module_ids: Container[int]) -> Iterator[tuple[Any, A
     yield from ((None, getattr(value, "__dict__", None)), (None, kind))
     if _has_slots(kind):
         yield from ((None, referent) for referent in gc.get_referents(value))
-    if issubclass(kind, torch.nn.Module) and id(value) not in module_ids:  # so its buffers are not journaled
+    # The buffers of a module that the hook does not know are not journaled, and so must be watched.
+    if issubclass(kind, torch.nn.Module) and id(value) not in module_ids:
         yield from list(vars(value).get("_buffers", {}).items())
 
 
@@ -85,8 +98,9 @@ def _children(value: Any, module_ids: Container[int]) -> Iterator[tuple[Any, Any
     if _category(kind) == "container" and _is_users_module(sys.modules.get(kind.__module__)):
         yield from ((None, getattr(value, "__dict__", None)), (None, kind))
     if issubclass(kind, dict):
-        items = ((key, member) for key, member in list(dict.items(value)) if not _is_hidden(key, member))
-        yield from (("<tensor>" if isinstance(key, torch.Tensor) else key, member) for key, member in items)
+        for key, member in list(dict.items(value)):
+            if not _is_hidden(key, member):
+                yield ("<tensor>" if isinstance(key, torch.Tensor) else key), member
     elif issubclass(kind, (list, tuple, deque)):
         yield from enumerate(list(value))
     elif kind is types.CellType:
@@ -101,6 +115,7 @@ def _children(value: Any, module_ids: Container[int]) -> Iterator[tuple[Any, Any
             yield from (("defaults", value.__defaults__), (None, vars(value)))
     elif issubclass(kind, type):
         if _is_users_module(sys.modules.get(value.__module__)):
+            # `vars` of a class is a proxy, whose referent is the real dict.
             yield from ((None, part) for part in (*gc.get_referents(vars(value)), *value.__bases__))
     elif _category(kind) == "object":
         yield from _attributes(value, module_ids)
@@ -112,24 +127,31 @@ def _has_slots(kind: type) -> bool:
 
 def _is_hidden(key: Any, member: Any) -> bool:
     """Tell whether an entry is Python's own, is journaled in another way, or is a module's unused part."""
-    return type(key) is str and (
-        key.startswith("__") or key in ("_buffers", "_parameters") or (key in _OF_EVERY_MODULE and not member)
-    )
+    if type(key) is not str:
+        return False
+    if key.startswith("__") or key in ("_buffers", "_parameters"):
+        return True
+    return key in _OF_EVERY_MODULE and not member
 
 
 def find_state(roots: Iterable[tuple[str, Any]], modules: Container[int], seen: Container[int] = ()) -> Found:
     """Return the objects that the roots lead to, except those in `seen`. `modules` are the journaled ones."""
     todo = deque(roots)
-    found: Found = {}
+    objects: Found = {}
     while todo:
         path, value = todo.popleft()
-        if not _category(type(value)) or id(value) in found or id(value) in seen:
+        if not _category(type(value)):
             continue
-        found[id(value)] = path, value
-        if not _is_large(value):
-            children = (one for one in _children(value, modules) if type(one[1]) not in SCALARS)
-            todo += ((path if key is None else f"{path}.{key}", member) for key, member in children)
-    return found
+        if id(value) in objects or id(value) in seen:
+            continue
+        objects[id(value)] = path, value
+        if _is_large(value):  # only its length is watched
+            continue
+        for key, child in _children(value, modules):
+            if type(child) not in SCALARS:
+                child_path = path if key is None else f"{path}.{key}"
+                todo.append((child_path, child))
+    return objects
 
 
 def users_globals() -> list[tuple[str, Any]]:
@@ -162,10 +184,11 @@ def _version(value: Any) -> Any:
         return value.getstate()
     if isinstance(value, (dict, list, set, deque)):
         return len(value)
-    if hasattr(value, "tobytes"):
+    if hasattr(value, "tobytes"):  # a NumPy array
         return value.flat[:_MOST_ARRAY_ITEMS].tobytes()
-    if hasattr(value, "get_state"):
+    if hasattr(value, "get_state"):  # NumPy's RandomState
         return [part.tobytes() if hasattr(part, "tobytes") else part for part in value.get_state()]
+    # NumPy's Generator, or an `itertools.count`.
     return str(value.bit_generator.state if hasattr(value, "bit_generator") else value)
 
 
@@ -174,7 +197,8 @@ class _WithAttribute:
         self.value = _SEPARATOR
 
 
-_HIDES_ATTRIBUTES = not gc.get_referents(vars(_probe := _WithAttribute()))
+_probe = _WithAttribute()
+_HIDES_ATTRIBUTES = not gc.get_referents(vars(_probe))
 """Early releases of Python 3.13 report no contents of an object's `__dict__`, but do of a copy."""
 
 
@@ -191,41 +215,55 @@ def _identical(old: Collection[Any], new: Collection[Any]) -> bool:
 class _Group:
     """Objects that are read together. One call of `gc.get_referents` reads all containers."""
 
-    def __init__(self, found: Iterable[tuple[str, Any]]) -> None:
+    def __init__(self, objects: Iterable[tuple[str, Any]]) -> None:
         self._paths: list[str] = []
         self._containers: list[Any] = []
+        """For each of `_paths`, the container and then `_SEPARATOR`."""
         self._others: list[tuple[str, Any]] = []
-        for path, value in found:
-            sort = _category(type(value))
-            if (sort == "container" and not _is_large(value)) or (
-                sort == "object" and _has_slots(type(value))
-            ):
+        """The objects that are compared by `_version`, with their paths."""
+        for path, value in objects:
+            category = _category(type(value))
+            is_small_container = category == "container" and not _is_large(value)
+            has_slots = category == "object" and _has_slots(type(value))
+            if is_small_container or has_slots:
                 self._paths.append(path)
                 self._containers += value, _SEPARATOR
-            elif sort in ("container", "value") and not (torch.is_tensor(value) and marks.role_of(value)):
-                self._others.append((path, value))
+            elif category in ("container", "value"):
+                is_training_state = torch.is_tensor(value) and marks.role_of(value)
+                if not is_training_state:
+                    self._others.append((path, value))
 
     def read(self) -> tuple[list[Any], list[Any]]:
+        """Return the contents of all containers as one flat list, and the versions of the other objects."""
         return _contents(self._containers), [_version(value) for _, value in self._others]
 
     def leading_to(self, path: str) -> list[tuple[str, Any]]:
         """Return the objects whose change would be reported by this path."""
         members = (*zip(self._paths, self._containers[::2]), *self._others)
-        return [one for one in members if f"{path}.".startswith(f"{one[0]}.")]
+        return [(prefix, member) for prefix, member in members if f"{path}.".startswith(f"{prefix}.")]
 
     def changed_since(self, before: tuple[list[Any], list[Any]]) -> str:
-        items, versions = self.read()
-        if versions != before[1]:
-            return next(one[0] for one, old, new in zip(self._others, before[1], versions) if old != new)
-        if _identical(items, before[0]):
+        """Return the path of the first object that has changed since an earlier `read`, or ""."""
+        old_contents, old_versions = before
+        contents, versions = self.read()
+        if versions != old_versions:
+            rows = zip(self._others, old_versions, versions)
+            return next(path for (path, _), old, new in rows if old != new)
+        if _identical(contents, old_contents):
             return ""
-        first = next(position for position, (old, new) in enumerate(zip(before[0], items)) if old is not new)
-        position = sum(member is _SEPARATOR[0] for member in items[:first])
+
+        # The number of separators before the first difference tells which container has it.
+        difference = next(
+            index for index, (old, new) in enumerate(zip(old_contents, contents)) if old is not new
+        )
+        position = sum(member is _SEPARATOR[0] for member in contents[:difference])
         container = self._containers[2 * position]
+        path = self._paths[position]
+
         pairs = list(container.items()) if isinstance(container, dict) else []
-        keys = [key for key, member in pairs if member is items[first]]
-        named = len(keys) == 1 and type(keys[0]) in SCALARS
-        return f"{self._paths[position]}.{keys[0]}" if named else self._paths[position]
+        keys = [key for key, member in pairs if member is contents[difference]]
+        has_clear_key = len(keys) == 1 and type(keys[0]) in SCALARS
+        return f"{path}.{keys[0]}" if has_clear_key else path
 
 
 class WatchReading(NamedTuple):
@@ -242,35 +280,46 @@ class StateWatch:
     searched before each region: to hold them would keep activations alive.
     """
 
-    def __init__(self, modules: Sequence[Any] = (), found: Found | None = None) -> None:
-        self.found = found or {}
+    def __init__(self, modules: Sequence[Any] = (), objects: Found | None = None) -> None:
+        self.objects = objects or {}
         self._modules = {id(module) for module in modules}
         self._attributes = [vars(module) for module in modules]
-        apart = set(map(id, self._attributes))
-        self._group = _Group(one for key, one in self.found.items() if key not in apart)
-        self._values = _Group(one for one in self.found.values() if _category(type(one[1])) == "value")
-        owners = [(path, vars(value)) for path, value in self.found.values() if is_users_object(value)]
-        self._owners = owners + users_globals() if found else []
+        # The modules' own attributes are compared apart, since a replay can repeat assignments to them.
+        module_dict_ids = set(map(id, self._attributes))
+        self._group = _Group(entry for key, entry in self.objects.items() if key not in module_dict_ids)
+        self._values = _Group(
+            (path, value) for path, value in self.objects.values() if _category(type(value)) == "value"
+        )
+
+        owners = [(path, vars(value)) for path, value in self.objects.values() if is_users_object(value)]
+        self._owners = (owners + users_globals()) if objects else []
+        """The dicts of attributes and globals in which newer objects are searched, with their paths."""
         self._owned = {id(attributes) for _, attributes in self._owners}
-        self._paths = [(self.found.get(id(one)) or (type(one).__name__,))[0] for one in modules]
+        self._paths: list[str] = []
+        for module in modules:
+            path, _ = self.objects.get(id(module), (type(module).__name__, module))
+            self._paths.append(path)
         self._last_ids: list[int] = []
 
     def read(self, *, users_code: bool = True, callbacks: Sequence[tuple[str, Any]] = ()) -> WatchReading:
-        """Without `users_code` only values are read: an array may share memory with the weights.
+        """Read the watched state before a region.
 
+        :param users_code: whether the region runs code of the user's. If not, only the category `value` is
+            read: an array may share memory with the weights.
         :param callbacks: further code of the user's that the region calls, with names.
         """
         if not users_code:
             return WatchReading([(self._values, self._values.read())], [])
-        found = self.found
+        objects = self.objects
         self._add_changed_modules()
-        roots = [
-            (f"{path}.{key}", member)
-            for path, owner in self._owners
-            for key, member in list(owner.items())
-            if id(member) not in found and _category(type(member)) and not _is_hidden(key, member)
-        ]
-        newer_objects = _Group(find_state([*roots, *callbacks], self._modules, found).values())
+        roots = []
+        for path, owner in self._owners:
+            for key, member in list(owner.items()):
+                if id(member) in objects:
+                    continue
+                if _category(type(member)) and not _is_hidden(key, member):
+                    roots.append((f"{path}.{key}", member))
+        newer_objects = _Group(find_state([*roots, *callbacks], self._modules, objects).values())
         groups = [(group, group.read()) for group in (self._group, newer_objects)]
         return WatchReading(groups, list(map(dict.copy, self._attributes)))
 
@@ -281,49 +330,55 @@ class StateWatch:
         ids = list(map(id, itertools.chain.from_iterable(map(dict.values, self._attributes))))
         last_ids = self._last_ids
         self._last_ids = ids
-        if ids == last_ids or not self.found:
+        if ids == last_ids or not self.objects:
             return
         old_ids = set(last_ids)
         for path, attributes in zip(self._paths, self._attributes):
-            if id(attributes) not in self._owned and any(
+            if id(attributes) in self._owned:
+                continue
+            has_new_container = any(
                 type(member) in _CONTAINERS
                 and id(member) not in old_ids
-                and id(member) not in self.found
+                and id(member) not in self.objects
                 and not _is_hidden(key, member)
                 for key, member in attributes.items()
-            ):
+            )
+            if has_new_container:
                 self._owned.add(id(attributes))
                 self._owners.append((path, attributes))
 
     def changed_since(self, before: WatchReading) -> str:
         """Return the path of an object that has changed, or "". The modules' attributes don't count."""
-        return next(filter(None, (group.changed_since(reading) for group, reading in before.groups)), "")
+        for group, reading in before.groups:
+            path = group.changed_since(reading)
+            if path:
+                return path
+        return ""
 
     def test_for(self, before: WatchReading, what: str | tuple[int, str]) -> Callable[[], bool]:
         """Return a quick test whether one path, or one attribute of a module, has changed from now on."""
         if isinstance(what, str):
-            members = (one for group, _ in before.groups for one in group.leading_to(what))
-            alone = [(group := _Group([one]), group.read()) for one in members]
-            return lambda: any(group.changed_since(reading) == what for group, reading in alone)
-        attributes = self._attributes[what[0]]
-        name = what[1]
+            members = (member for group, _ in before.groups for member in group.leading_to(what))
+            single_groups = (_Group([member]) for member in members)
+            readings = [(group, group.read()) for group in single_groups]
+            return lambda: any(group.changed_since(reading) == what for group, reading in readings)
+        position, name = what
+        attributes = self._attributes[position]
         old = attributes.get(name, ABSENT)
         return lambda: attributes.get(name, ABSENT) is not old
 
     def assigned_since(self, before: WatchReading) -> dict[tuple[int, str], Any]:
         """Return the modules' attributes that have changed, by position and name. `ABSENT` if deleted."""
         assigned: dict[tuple[int, str], Any] = {}
-        for position in _differing(before.attributes, self._attributes) if before.attributes else ():
+        if not before.attributes:
+            return assigned
+        for position in _differing(before.attributes, self._attributes):
             old = before.attributes[position]
             new = self._attributes[position]
-            values = ((name, new.get(name, ABSENT)) for name in {**old, **new})
-            assigned.update(
-                {
-                    (position, name): attribute
-                    for name, attribute in values
-                    if old.get(name, ABSENT) is not attribute
-                }
-            )
+            for name in {**old, **new}:
+                attribute = new.get(name, ABSENT)
+                if attribute is not old.get(name, ABSENT):
+                    assigned[position, name] = attribute
         return assigned
 
 
@@ -333,10 +388,13 @@ def _differing(old: list[dict[str, Any]], new: list[dict[str, Any]]) -> list[int
     if lengths != list(map(len, new)):
         return [
             position
-            for position, (a, b) in enumerate(zip(old, new))
-            if not _identical(a.values(), b.values())
+            for position, (old_dict, new_dict) in enumerate(zip(old, new))
+            if not _identical(old_dict.values(), new_dict.values())
         ]
-    values = (itertools.chain.from_iterable(map(dict.values, one)) for one in (old, new))
-    ends = list(itertools.accumulate(lengths))
-    places = itertools.compress(itertools.count(), map(operator.is_not, *values))
-    return sorted({bisect.bisect(ends, place) for place in places})
+
+    # Compare all values as one flat sequence, then find the dict that each differing index lies in.
+    old_values = itertools.chain.from_iterable(map(dict.values, old))
+    new_values = itertools.chain.from_iterable(map(dict.values, new))
+    dict_ends = list(itertools.accumulate(lengths))
+    differing_indexes = itertools.compress(itertools.count(), map(operator.is_not, old_values, new_values))
+    return sorted({bisect.bisect(dict_ends, index) for index in differing_indexes})

@@ -21,6 +21,7 @@ class WeightCopies:
 
     def __init__(self) -> None:
         self._pairs: dict[int, tuple[Any, Any]] = {}
+        """Each parameter with its copy, by the parameter's id."""
 
     def __contains__(self, parameter: Any) -> bool:
         return id(parameter) in self._pairs
@@ -30,6 +31,7 @@ class WeightCopies:
         new_parameters = [parameter for parameter in parameters if parameter not in self]
         if sum(marks.local(tensor).nbytes for tensor in (*new_parameters, *self.tensors())) > MOST_BYTES:
             return
+        # A tensor that is made in inference mode could not be written outside of it.
         with torch.inference_mode(mode=False):
             for parameter in new_parameters:
                 part = marks.local(parameter)
