@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from datetime import timedelta
 
 import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, settings_options
+from cw_snapshot.cli.base.streams import nobody_reads
 from cw_snapshot.cli.status_page_cmd import parse_timeout
 from cw_snapshot.errors import UsageError
 
@@ -37,6 +39,9 @@ def status_command(context: CommandContext, watch: bool, timeout: str | None) ->
         overview = read_overview(context.settings, limit)
         click.clear()
         print_overview(overview)
+        sys.stdout.flush()
+        if nobody_reads():
+            return
         time.sleep(_WATCH_PERIOD.total_seconds())
     overview = read_overview(context.settings, limit)
     context.answer("cluster-status", to_json(overview), lambda: print_overview(overview))
