@@ -62,7 +62,7 @@ class _Guard:
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
         if not isinstance(error, Exception):
             return False
-        self._log.forbid(f"the hook can't follow the script: {error or type(error).__name__}")
+        self._log.forbid(f"the hook can't follow the script: {str(error) or type(error).__name__}")
         return not _is_from_signal_handler(error)
 
 

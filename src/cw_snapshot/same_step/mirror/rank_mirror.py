@@ -149,7 +149,7 @@ class RankMirror:
             elif not self._slot_bytes and stamp.step >= UNWATCHED_STEPS:
                 self._request_slot_size(bytes_needed(self._state.saved_entries()))
         except Exception as error:
-            self._error = f"its state can't be mirrored: {error or type(error).__name__}"
+            self._error = f"its state can't be mirrored: {str(error) or type(error).__name__}"
             self.detach()
 
     def status(self, step: int, last_stop: tuple[int, str]) -> dict[str, Any]:
