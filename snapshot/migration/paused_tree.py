@@ -121,7 +121,7 @@ class PausedTree:
     """On a migration's target, the real paths of the tree's unix sockets. They are bound in temporary
     folders, and renamed to these paths after the commit.
     """
-    made: tuple[CreatedPath, ...] = ()
+    made: tuple[CreatedPath, ...] = ()  # released name
     """On a migration's target, the files and folders that were created for the tree."""
     owner: Credentials | None = None
     """The user as whom the tree's unix sockets are bound and renamed on a migration's target; None

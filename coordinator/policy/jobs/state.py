@@ -73,7 +73,7 @@ class JobStats:
     """The last error message of each policy task (take, verify, drill, ...) that has not succeeded since it
     failed.
     """
-    told: list[str] = field(default_factory=list)
+    told: list[str] = field(default_factory=list)  # released name
     """The policy tasks (take, verify, drill, ...) whose current failure was already sent to the policy's
     webhook.
     """

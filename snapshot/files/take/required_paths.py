@@ -74,7 +74,7 @@ class RequiredPath:
     """Its permission bits; 0 if they are not known."""
     uid: int = 0
     gid: int = 0
-    made: bool = False
+    made: bool = False  # released name
     """Whether a restore may recreate this folder or FIFO if it is missing: the job created it, or a folder
     has no contents that would be lost.
     """

@@ -187,7 +187,14 @@ class LimitError(CwError):
     exit_code = ExitCode.REFUSED
     blames = Blame.CALLER
 
-    def __init__(self, name: str, allowed: str, found: str, fix: str, retry: Retry = Retry.AFTER_FIX) -> None:
+    def __init__(
+        self,
+        name: str,
+        allowed: str,
+        found: str,  # released name
+        fix: str,
+        retry: Retry = Retry.AFTER_FIX,
+    ) -> None:
         """:param retry: `LATER` for a quota, which others use too and give back."""
         super().__init__(name=name, allowed=allowed, found=found, fix=fix)
         self.retry = retry
