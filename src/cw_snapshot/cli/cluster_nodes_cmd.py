@@ -75,7 +75,8 @@ def _row(status: NodeStatus, overview: NodeOverview | None, *, any_spare: bool) 
 def nodes_command(context: CommandContext) -> None:
     """List the cluster's nodes: which answer, their jobs, and which are free spares, drained or off.
 
-    Slurm's own node states are not shown. `cluster status` also shows the jobs' risks and outages.
+    Each node has a row, with its address. `cluster status` groups the nodes, and adds the jobs' risks and
+    outages. Slurm's own node states are not shown.
     """
     listing = open_membership(context).listing()
     for problem in listing.problems:

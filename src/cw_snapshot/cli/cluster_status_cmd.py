@@ -23,10 +23,13 @@ _WATCH_PERIOD = timedelta(seconds=5)
     "--timeout", metavar="DURATION", help="Wait this long for the nodes, and for the repository (30s)."
 )
 def status_command(context: CommandContext, watch: bool, timeout: str | None) -> None:
-    """Show the nodes, the free spares, each job's work at risk, and what is down.
+    """Show a cluster's state: the nodes, the free spares, each job's work at risk, and what is down.
 
     For a job that is down, it says what the job waits for, and the command that helps. The output names
-    whatever could not be read; the exit status is still 0. `status-page` writes the same as a web page.
+    whatever could not be read; the exit status is still 0.
+
+    `status-page` writes the same as a web page, with each job's history. `ps` lists only jobs,
+    `cluster nodes` only nodes, and `status` operations such as takes.
     """
     from cw_snapshot.cli.status_page.terminal import print_overview, to_json
     from cw_snapshot.coordinator.admin.status.overview import read_overview

@@ -60,7 +60,7 @@ SECTIONS = {
         "status": "list takes, restores and migrations",
         "abort": "abort a running take, restore or migration",
         "gpu-back": "give a job its GPUs back after a killed take",
-        "status-page": "write the status page of all jobs",
+        "status-page": "write `cluster status` as a web page, with history",
         "report": "bundle an operation's diagnostics for a bug report",
     },
     "Setup": {
@@ -122,13 +122,19 @@ def _print_version(ctx: click.Context, _: click.Parameter, requested: bool) -> N
 def main() -> None:
     """Transparent snapshots of running training jobs.
 
+    Most users need these ten commands:
+
     \b
-    cw-snapshot repo init                               # once
-    cw-snapshot run --job-id demo -- python3 train.py
-    cw-snapshot take demo --stop                        # save the job, and end it
-    cw-snapshot restore demo                            # go on at the same step
-    cw-snapshot policy run policy.yaml                  # heal jobs when nodes fail
-    cw-snapshot network probe                           # name faulty links
+    cw-snapshot repo init                       # create a repository, once
+    cw-snapshot doctor                          # check the set-up
+    cw-snapshot run --job-id demo -- python3 train.py            # start a job
+    cw-snapshot resume-or-run --job-id demo -- python3 train.py  # or resume it
+    cw-snapshot ps                              # list jobs
+    cw-snapshot logs demo                       # show a job's output
+    cw-snapshot take demo --stop                # save the job, and end it
+    cw-snapshot restore demo                    # go on at the same step
+    cw-snapshot policy run policy.yaml          # take on a schedule, and heal
+    cw-snapshot cluster status                  # show what is down or at risk
 
     The job needs no changes. A take pauses the job for milliseconds, or for seconds if the job uses GPUs.
     """

@@ -247,6 +247,8 @@ def _read_jobs(store: JobRecords, *, everything: bool) -> tuple[list[JobView], l
 def ps_command(context: CommandContext, everything: bool) -> None:
     """List the jobs of this node, and those that were started on nodes of a cluster.
 
+    It shows only jobs. `cluster status` adds the nodes, the spares, and each job's work at risk.
+
     Warnings follow the table, on stderr. They come from the checks at each job's start and since. Another
     warning says if a job's lease would end with the death of one more witness. A line for each GPU job says
     what `--gpu` has chosen, and why.

@@ -124,8 +124,8 @@ def _print(result: PruneResult, options: PruneOptions, *, versioned: bool) -> No
     default="10%",
     help=(
         "Rewrite packs in which more than this share is unused (10%). A restore from rewritten packs "
-        "must search the whole index. So without this option or --alone, only the packs of older "
-        "releases' snapshots are rewritten."
+        "must search the whole index. So without this option or --alone, packs are rewritten only "
+        "if their snapshots need that search anyway."
     ),
 )
 @click.option(

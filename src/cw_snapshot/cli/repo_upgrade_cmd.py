@@ -14,9 +14,8 @@ from cw_snapshot.errors import ExitCode
 def upgrade_command(context: CommandContext) -> None:
     """Make the repository large, as `repo init --large` would have. This copies no data, and can't be undone.
 
-    Upgrade cw-snapshot on all machines first: older releases can no longer prune the repository, and some
-    can't use it. Each job's next take stores all its data once more. Safe to interrupt, to repeat, and to run
-    during takes and prunes.
+    Upgrade cw-snapshot on all machines first (docs/reference/releases.md). Each job's next take stores all
+    its data once more. Safe to interrupt, to repeat, and to run during takes and prunes.
 
     \b
     cw-snapshot repo upgrade

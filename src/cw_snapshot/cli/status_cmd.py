@@ -111,6 +111,8 @@ def _node_progress_line(operation: OperationRow) -> str:
 def status_command(context: CommandContext, job: str | None, everything: bool) -> None:
     """List all takes, restores, migrations and recoveries, or only those of JOB.
 
+    It shows operations. For the state of nodes and jobs, use `cluster status`.
+
     Running operations show their phase and progress. Recent operations show their outcome. A recovery shows
     how long the job was down and how much work it lost; only --json lists its restores too.
 

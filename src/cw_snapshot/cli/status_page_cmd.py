@@ -27,6 +27,8 @@ def status_page_command(
 ) -> None:
     """Write the status page of all jobs: cw-snapshot-report.html.
 
+    The page is `cluster status` for a browser, and adds each job's history.
+
     It shows first which jobs are down, what they wait for and the command that helps; then nodes, spares and
     the cluster's store; then which jobs are at risk, what a failure now would cost, running operations, and
     each job's snapshots and failures; last, the newest checkpoint or version of weights under each name.

@@ -47,9 +47,19 @@ def _table(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     )
 
 
+def _description(command: click.Command) -> Iterator[str]:
+    """Yield the paragraphs of a command's help as Markdown."""
+    for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
+        if paragraph.startswith("\b"):  # click's mark for lines that it must not wrap
+            yield "\n".join(["```sh", *paragraph.splitlines()[1:], "```"])
+        else:
+            yield _markdown(paragraph)
+
+
 def _commands_page(main: CommandGroup, root: click.Context) -> Iterator[str]:
     commands = {ctx.info_name: ctx for ctx, _ in subcommands(root)}
     yield "# Commands"
+    yield from _description(main)
     yield (
         "`cw-snapshot COMMAND --help` and the man pages show the same texts. Every command can exit with 0, "
         "1, 2 and 9; see [exit codes](errors.md#exit-codes). SNAP is a snapshot's id, a unique prefix of "
@@ -83,11 +93,7 @@ def _command(ctx: click.Context, settings: dict[str, str]) -> Iterator[str]:
     command = ctx.command
     yield f"### {ctx.command_path.partition(' ')[2]}"
     yield f"    {ctx.command_path} {' '.join(command.collect_usage_pieces(ctx))}"
-    for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
-        if paragraph.startswith("\b"):  # click's mark for lines that it must not wrap
-            yield "\n".join(["```sh", *paragraph.splitlines()[1:], "```"])
-        else:
-            yield _markdown(paragraph)
+    yield from _description(command)
     if isinstance(command, CliCommand):
         sections = command.option_sections(ctx)
         own_options = [(f"`{name}`", text) for name, text in sections["Options"] if "--help" not in name]
