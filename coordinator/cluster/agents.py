@@ -460,7 +460,7 @@ class AgentClient:
 
     def relayed_error(self, end: RelayedEnd, link: RelayLink) -> CwError:
         """As :meth:`error_of`, for a call through a relay. If the relay is lost, the error blames it."""
-        if link.failure and end.details == link.failure:
+        if end.number in link.lost_calls:
             why = f"{_failure_reason(link.failure)}; it relayed the calls to other nodes"
             return NodeUnreachableError(node=link.node, address=link.address, why=why)
         return self._error_of_status(grpc.StatusCode[end.code], end.details)

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
 
 from cw_snapshot.coordinator.cluster import gpu_nodes
 from cw_snapshot.coordinator.cluster.agents import Cluster
@@ -53,6 +54,25 @@ class NoSpareError(CwError):
 
     code = "no-spare"
     exit_code = ExitCode.REFUSED
+
+
+@dataclass(frozen=True, slots=True)
+class _SpareHolder:
+    """Who holds a spare. A hold stores one string, which in every release is `job JOB, PROCESS`."""
+
+    job: str
+    """Empty if the store can't tell, as when a full disk has kept the holder from writing it."""
+    process: str
+
+    def encode(self) -> str:
+        return f"job {self.job}, {self.process}"
+
+    @classmethod
+    def decode(cls, stored: str) -> _SpareHolder:
+        if not stored.startswith("job "):
+            return cls("", stored)
+        job, _, process = stored.removeprefix("job ").partition(", ")  # a job's id has no comma
+        return cls(job, process)
 
 
 def spare_candidates(
@@ -284,23 +304,21 @@ class NodeReplacement:
         :raises BusyError: the rival works on the same job.
         """
         store = self._members.store
-        own_prefix = f"job {self._job.id}, "
+        ours = _SpareHolder(self._job.id, this_process())
         self._holds = []
         for node in sorted(nodes):
             try:
                 if not self._plan_only:
-                    self._holds.append(
-                        holds.enter_context(store.hold(spare_key(node), own_prefix + this_process()))
-                    )
+                    self._holds.append(holds.enter_context(store.hold(spare_key(node), ours.encode())))
                 else:
                     holder = store.holder(spare_key(node))
-                    if holder and not holder.startswith(own_prefix):
+                    if holder and _SpareHolder.decode(holder).job != ours.job:
                         return {node: f"is about to get {holder}"}
             except BusyError as error:
-                holder = error.holder
-                if holder.startswith(own_prefix):
-                    raise BusyError(job=self._job.id, holder=holder.removeprefix(own_prefix)) from error
-                return {node: f"is about to get {holder if holder.startswith('job ') else 'another job'}"}
+                rival = _SpareHolder.decode(error.holder)
+                if rival.job == ours.job:
+                    raise BusyError(job=ours.job, holder=rival.process) from error
+                return {node: f"is about to get {error.holder if rival.job else 'another job'}"}
 
         if not must_be_idle:
             return {}

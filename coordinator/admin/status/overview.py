@@ -269,13 +269,7 @@ class _OverviewReader:
                     job.state = "down"
                     outages.append(outage)
                 job.doubt = doubt_of(job, self._nodes, now)
-                risk = assess_risk(job, now, runner=runner)
-                schedule_note = self._why_schedule_is_unknown(job)
-                if schedule_note:
-                    risk = replace(
-                        risk,
-                        reasons=[reason.replace("no schedule", schedule_note) for reason in risk.reasons],
-                    )
+                risk = assess_risk(job, now, runner=runner, schedule_note=self._why_schedule_is_unknown(job))
             risks.append(risk)
         risks.sort(key=by_urgency)
         outages.sort(key=lambda outage: (outage.since or now, outage.job))

@@ -141,10 +141,11 @@ class Risk:
         return (self.loss or 0.0) * max(1, len(self.job.nodes))
 
 
-def assess_risk(job: JobOverview, now: float, *, runner: bool) -> Risk:
+def assess_risk(job: JobOverview, now: float, *, runner: bool, schedule_note: str = "") -> Risk:
     """Assess how well a job is protected. Whatever is unknown counts as a risk.
 
     :param runner: whether a policy runner is active.
+    :param schedule_note: why the job may have a schedule that this machine can't see.
     """
     if not job.may_run:
         return _risk_of_ended_job(job, now)
@@ -169,7 +170,7 @@ def assess_risk(job: JobOverview, now: float, *, runner: bool) -> Risk:
     risks += _failures(job)
     doubts += [obstacle.headline for obstacle in job.obstacles]
     if not job.stats.schedule:
-        doubts.append("no schedule")
+        doubts.append(schedule_note or "no schedule")
     elif not runner:
         risks.append("the policy runner is not running")
 

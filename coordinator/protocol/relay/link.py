@@ -10,6 +10,7 @@ import logging
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from typing import Any
 
@@ -39,6 +40,8 @@ class RelayLink:
         self.ours = ours
         self.failure = ""
         """Why the relay has refused, or was lost."""
+        self.lost_calls: set[int] = set()
+        """The numbers of the calls that this failure has ended. They say nothing about their own nodes."""
         self.is_closed = False
         self._opened = asyncio.Event()
         self._numbers = count()
@@ -73,8 +76,8 @@ class RelayLink:
         with dropping(TimeoutError):
             limit = longest_timeout + (service.PATIENCE + service.HOLD).total_seconds()
             await asyncio.wait_for(complete.wait(), limit)
-        timed_out = RelayedEnd(code="DEADLINE_EXCEEDED", details="Deadline Exceeded")
-        return [ends.get(number, timed_out) for number in numbers]
+        timed_out = partial(RelayedEnd, code="DEADLINE_EXCEEDED", details="Deadline Exceeded")
+        return [ends.get(number) or timed_out(number=number) for number in numbers]
 
     def operate(
         self,
@@ -151,6 +154,7 @@ class RelayLink:
         self._opened.set()
         if self.failure:
             _log.info("node %s does not relay: %s", self.node, self.failure)
+            self.lost_calls.update(self._on_end)
         for number in list(self._on_end):
             self._end(RelayedEnd(number=number, code="UNAVAILABLE", details=self.failure))
         await channel.close()

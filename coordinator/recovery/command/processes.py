@@ -15,7 +15,7 @@ from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
 from cw_snapshot.coordinator.dataplane.outlines import outlines_of_trees
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
-from cw_snapshot.coordinator.host.signals import raise_if_interrupted
+from cw_snapshot.coordinator.host.signals import InterruptedBySignalError, raise_if_interrupted
 from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.operations import gpu_targets
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
@@ -234,7 +234,9 @@ class ProcessEffects(Effects):
                 error.fix = HoldLostError(key=command.job).fix
             else:
                 error.evidence += [*notes, "the job's surviving trees were ended"]
-                error.fix = advice(error, command.job)
+                # A signal may come at any step, so `Recovery` gives the advice for it.
+                if not isinstance(error, InterruptedBySignalError):
+                    error.fix = advice(error, command.job)
             raise
         assert restored, "the last failure was raised"
         return restored
@@ -309,6 +311,6 @@ def advice(error: CwError, job: str) -> str:
     has_no_other_advice = isinstance(error, RestoreAbortedError) and error.only_needs_another_try
     if error.code == "restore-unsure" or has_no_other_advice:
         return retry_advice
-    if error.exit_code is ExitCode.ABORTED and retry_advice not in error.fix:
+    if error.exit_code is ExitCode.ABORTED:
         return f"{error.fix} {retry_advice}".lstrip()
     return error.fix
