@@ -76,12 +76,10 @@ def settle(
         outcome = MigrationOutcome(
             known or migration.verdict or _learn_outcome(migration, clients, assume_dead)
         )
-        if not jobs.shared:
-            jobs.record_outcome(migration, outcome)
+        finish_recording = jobs.record_outcome_or_defer(migration, outcome)
         settled = _send_outcome(migration, outcome, clients, assume_dead, patience)
     with recording():
-        if jobs.shared:
-            jobs.record_outcome(migration, outcome)
+        finish_recording()
         if not settled.waiting:
             jobs.close_migration(migration.job)
     return settled

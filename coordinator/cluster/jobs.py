@@ -6,7 +6,6 @@ import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from functools import partial
 from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.cluster import leases, mirrors
@@ -105,6 +104,21 @@ def nodes_that_may_run(jobs: ClusterJobStore, job: ClusterJob | None) -> list[st
     if migration and not migration.verdict:
         return [*job.may_run_on, *migration.nodes]
     return list(job.may_run_on)
+
+
+def refuse_second_start(
+    jobs: ClusterJobStore,
+    job: str,
+    record: ClusterJob | None,
+    cluster: Cluster,
+    assume_dead: Sequence[str],
+    *,
+    epoch: int = 0,
+) -> Cluster:
+    """As :func:`refuse_if_running`, where the job's record says which nodes must answer."""
+    nodes = nodes_that_may_run(jobs, record)
+    # Only a shared record knows of other machines' commands. Without one, a slow node may run the job.
+    return refuse_if_running(job, nodes, cluster, assume_dead, patient=not jobs.shared, epoch=epoch)
 
 
 def refuse_if_running(
@@ -494,11 +508,8 @@ def start(
 
     with jobs.lock(request.job):
         old_record = jobs.find(request.job)
-        former_nodes = nodes_that_may_run(jobs, old_record)
         epoch = jobs.epoch(request.job)
-        awake = refuse_if_running(
-            request.job, former_nodes, cluster, assume_dead, patient=not jobs.shared, epoch=epoch
-        )
+        awake = refuse_second_start(jobs, request.job, old_record, cluster, assume_dead, epoch=epoch)
         with cluster.connect(nodes) as clients:
             facts = answers_of(
                 ask_all({node: client.describe_call(request.job) for node, client in clients.items()})
@@ -588,10 +599,9 @@ def _start_trees(
 ) -> None:
     """Record the job, and start a tree on each of its nodes, or else on none."""
     starts = {tree: clients[node].start_call(requests[node]) for tree, node in enumerate(record.nodes)}
-    still_held = partial(jobs.confirm, record.id) if jobs.shared else None
     answers: dict[int, wire.JobFacts | CwError] = {}
     try:
-        with leases.leased_start(record, living, lease, still_held):
+        with leases.leased_start(record, living, lease, jobs.hold_check(record.id)):
             jobs.save(record)
             answers = ask_all(starts)
             answers_of(answers)  # raises the first error

@@ -507,8 +507,7 @@ class ClusterExecutor(Executor):
                             self.job(job), operation_id, request.assume_dead, living_nodes, withdrawals
                         )
                     else:
-                        still_held = partial(jobs.confirm, job) if jobs.shared else None
-                        leases.void_leases(job, answering_cluster.result(), still_held)
+                        leases.void_leases(job, answering_cluster.result(), jobs.hold_check(job))
 
                 predecessors = (commit, old_record, request.replaces)
                 last_incarnation = max(predecessor.incarnation for predecessor in predecessors if predecessor)

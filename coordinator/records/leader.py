@@ -32,7 +32,7 @@ class NotLeaderError(CwError):
 
 def current_leader(store: ClusterStore) -> str | None:
     """Return the machine and pid of the policy runner that leads, or None if none does."""
-    return store.holder(HOLD) if store.shared else None
+    return store.holder(HOLD)
 
 
 def check_term(store: ClusterStore, term: str) -> None:

@@ -190,7 +190,7 @@ class ContainerRollback:
             TreeRecord(node, **entry) for node, answer in answered.items() for entry in answer["trees"]
         ]
         # Only a record in a shared store can't be out of date. Without one, any node may run the job.
-        hosts_known = job_record is not None and self.jobs.shared and not self.jobs.outage(self.job)
+        hosts_known = job_record is not None and self.jobs.is_current(self.job)
         hosts = nodes_that_may_run(self.jobs, job_record) if hosts_known else self.cluster.nodes
         return JobSurvey(
             JobKind.of_containers(self.owner),

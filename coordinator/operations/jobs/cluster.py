@@ -89,8 +89,8 @@ class ClusterJobHandle(JobHandle):
         return self._record().nodes
 
     def refuse_if_running(self, assume_dead: Sequence[str] = ()) -> None:
-        nodes = jobs.nodes_that_may_run(self._records, self._records.find(self.id))
-        jobs.refuse_if_running(self.id, nodes, self._cluster, assume_dead, patient=not self._records.shared)
+        record = self._records.find(self.id)
+        jobs.refuse_second_start(self._records, self.id, record, self._cluster, assume_dead)
 
     def refuse_if_id_in_use(self, assume_dead: Sequence[str] = ()) -> None:
         self.environment.store.refuse_if_running(self.id)

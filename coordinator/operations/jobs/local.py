@@ -51,9 +51,7 @@ class LocalJobHandle(JobHandle):
         if env.settings.cluster is not None:
             from cw_snapshot.coordinator.cluster import jobs
 
-            required_nodes = jobs.nodes_that_may_run(env.store.cluster, cluster_job)
-            patient = not env.store.cluster.shared
-            jobs.refuse_if_running(self.id, required_nodes, env.load_cluster(), assume_dead, patient=patient)
+            jobs.refuse_second_start(env.store.cluster, self.id, cluster_job, env.load_cluster(), assume_dead)
         elif cluster_job and not cluster_job.stopped:
             nodes = nodes_text(cluster_job.nodes)
             env.log(

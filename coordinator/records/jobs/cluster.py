@@ -536,7 +536,19 @@ class ClusterJobStore:
         """
         return self._documents.confirm(job, above)
 
+    def hold_check(self, job: str) -> Callable[[], object] | None:
+        """Return a call of :meth:`confirm` for a job, or None if this object's locks can't expire."""
+        return self._documents.hold_check(job)
+
     # -- outages ------------------------------------------------------------------------
+
+    def is_current(self, job: str) -> bool:
+        """Return whether the job's record, as last read, rules out that it runs on other nodes.
+
+        A record in the state directory does not, since another machine may have moved the job. Nor does this
+        machine's copy while the store is away.
+        """
+        return self._documents.is_current(job)
 
     def outage(self, job: str = "") -> ClusterStoreUnreachableError | None:
         """Return the store's error if this object's last read of a job, or else of a list of jobs, was
@@ -610,6 +622,12 @@ class ClusterJobStore:
             self._change(migration.job, apply_migration)
         self.save_migration(replace(migration, verdict=outcome))
 
+    def record_outcome_or_defer(self, migration: OpenMigration, outcome: str) -> Callable[[], None]:
+        """As :meth:`record_outcome`, while the job may be paused. A shared store is not waited for: call the
+        result once the nodes know the outcome.
+        """
+        return self._documents.write_or_defer(partial(self.record_outcome, migration, outcome))
+
     def close_migration(self, job: str) -> None:
         self._documents.update(_checked_id(job), "migration", lambda _: None)
 
@@ -624,9 +642,11 @@ class JobRecords(JobStore):
     :param cluster: the records of the latter; None for those in the state directory.
     """
 
-    def __init__(self, state_dir: Path, cluster: ClusterJobStore | None = None) -> None:
-        super().__init__(state_dir)
-        self.cluster = cluster or ClusterJobStore(state_dir)
+    def __init__(
+        self, state_dir: Path, cluster: ClusterJobStore | None = None, tree: int | None = None
+    ) -> None:
+        super().__init__(state_dir, tree)
+        self.cluster = cluster or ClusterJobStore(self.state_dir)
 
     @staticmethod
     def of(settings: Settings) -> JobRecords:

@@ -205,10 +205,12 @@ def now_text() -> str:
 class JobStore:
     """The records of this node's jobs in a state directory, one folder for each job."""
 
-    def __init__(self, state_dir: Path) -> None:
-        self.state_dir = state_dir
-        self._jobs = state_dir / "jobs"
-        self.index = NodeJobIndex(state_dir, self._has_ended)
+    def __init__(self, state_dir: Path, tree: int | None = None) -> None:
+        """:param tree: open the records of multi-node jobs' trees with this number; see `tree_store`."""
+        self._holds_trees = tree is not None
+        self.state_dir = state_dir / "trees" / str(tree) if self._holds_trees else state_dir
+        self._jobs = self.state_dir / "jobs"
+        self.index = NodeJobIndex(self.state_dir, self._has_ended, state_dir / "standbys")
 
     def folder(self, job: str) -> Path:
         return self._jobs / check_name("job id", job)
@@ -297,9 +299,8 @@ class JobStore:
             log_unexpected(error, file_only=True)
             return False
 
-        # Only trees of multi-node jobs migrate. Their records are in STATE_DIR/trees/N; see `tree_store`.
-        is_tree_store = self.state_dir.parent.name == "trees"
-        if not is_tree_store:
+        # Only trees of multi-node jobs migrate.
+        if not self._holds_trees:
             return True
         # Check the lock before the migration's files, which the lock's holder may be about to write.
         if lock_is_held(self.lock_path(job)):
@@ -367,7 +368,7 @@ def tree_store(state_dir: Path, tree: int) -> JobStore:
     """Return this node's records of all multi-node jobs' trees that have the number `tree`. Each number has
     its own folder, since a node may hold several trees of one job.
     """
-    return JobStore(state_dir / "trees" / str(tree))
+    return JobStore(state_dir, tree)
 
 
 def tree_stores(state_dir: Path) -> dict[int, JobStore]:

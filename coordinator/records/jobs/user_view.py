@@ -101,10 +101,12 @@ class UserJobRecords(JobRecords):
 
     cluster: _UserClusterJobStore
 
-    def __init__(self, state_dir: Path, uid: int, settings: Settings | None = None) -> None:
-        super().__init__(state_dir)
+    def __init__(
+        self, state_dir: Path, uid: int, settings: Settings | None = None, tree: int | None = None
+    ) -> None:
+        super().__init__(state_dir, tree=tree)
         self._owner = of_uid(uid)
-        self.cluster = _UserClusterJobStore(state_dir, self._owner, settings)
+        self.cluster = _UserClusterJobStore(self.state_dir, self._owner, settings)
 
     def find(self, job: str) -> JobView:
         view = super().find(job)
@@ -152,4 +154,4 @@ def user_tree_store(state_dir: Path, tree: int, uid: int | None) -> JobStore:
     """
     if uid is None:
         return tree_store(state_dir, tree)
-    return UserJobRecords(state_dir / "trees" / str(tree), uid)
+    return UserJobRecords(state_dir, uid, tree=tree)

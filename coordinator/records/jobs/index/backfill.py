@@ -98,19 +98,19 @@ def indexed_change(index: JobIndex, folder: Path) -> Iterator[None]:
             index.mark_complete(new_stamp)
 
 
-def jobs_with_processes(jobs: Path) -> set[str]:
+def jobs_with_processes(jobs: Path, standbys: Path) -> set[str]:
     """Return the ids of the jobs in a folder of job records for which a cw-init process or a container exists
     on this machine.
 
     Any user can start a process that looks like a cw-init, so this proves nothing: it only says which records
     are worth reading.
+
+    :param standbys: the folder of this node's `StandbyRegistry`.
     """
     period = int(runtime.monotonic() / _PROCESSES_SECONDS)
     job_ids = set(_scan_init_processes(period).get(os.path.realpath(jobs), ()))
 
-    # The folder is STATE_DIR/trees/N/jobs for trees of multi-node jobs, and otherwise STATE_DIR/jobs.
-    state_dir = jobs.parents[2] if jobs.parent.parent.name == "trees" else jobs.parent
-    for link in (state_dir / "standbys" / procfs.boot_id()).glob("*.job"):  # see `StandbyRegistry.bind`
+    for link in (standbys / procfs.boot_id()).glob("*.job"):  # see `StandbyRegistry.bind`
         with dropping(OSError):
             job_ids.add(os.readlink(link))
     return job_ids

@@ -25,10 +25,11 @@ class NodeJobIndex(JobIndex):
     :param is_over: returns whether a job has ended, and so may be dropped from the index.
     """
 
-    def __init__(self, state_dir: Path, is_over: Callable[[str], bool]) -> None:
+    def __init__(self, state_dir: Path, is_over: Callable[[str], bool], standbys: Path) -> None:
         super().__init__(state_dir, "jobs")
         self._jobs = state_dir / "jobs"
         self._is_over = is_over
+        self._standbys = standbys
 
     def jobs(self) -> dict[str, list[str]]:
         """Return the jobs that may be running on this node, each with the names of its index files. Includes
@@ -43,7 +44,7 @@ class NodeJobIndex(JobIndex):
             )
         # An older release may have started jobs since that scan. Find them by their processes.
         entries = self.entries()
-        unindexed_jobs = backfill.jobs_with_processes(self._jobs) - entries.keys()
+        unindexed_jobs = backfill.jobs_with_processes(self._jobs, self._standbys) - entries.keys()
         missing = {job for job in unindexed_jobs if not self._is_over(job)}
         if missing:
             self.add_missing(missing)

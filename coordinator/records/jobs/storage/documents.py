@@ -50,6 +50,13 @@ class JobDocuments(ABC):
         """Save a migration while its job is paused. In a shared store, an earlier form of it is there."""
         self.update(job, "migration", lambda _: migration)
 
+    def write_or_defer(self, write: Callable[[], None]) -> Callable[[], None]:
+        """Call `write` now, unless that could keep a paused job waiting. Return what is left to call once the
+        job runs.
+        """
+        write()
+        return lambda: None
+
     @abstractmethod
     def forget(self, job: str) -> None:
         """Delete all that is kept of a job. The caller holds its lock."""
@@ -94,7 +101,15 @@ class JobDocuments(ABC):
         """
         return 0
 
+    def hold_check(self, job: str) -> Callable[[], object] | None:
+        """Return a call of :meth:`confirm` for a job, or None if holds can't expire."""
+        return None
+
     # -- outages ------------------------------------------------------------------------
+
+    def is_current(self, job: str) -> bool:
+        """Return whether our last read of a job has shown what every machine has done to it."""
+        return False
 
     def outage(self, job: str) -> ClusterStoreUnreachableError | None:
         """Return the store's error if our last read of a job was answered from this machine's copies.

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from datetime import timedelta
-from functools import cache
+from functools import cache, partial
 from pathlib import Path, PurePosixPath
 
 from cw_snapshot.coordinator.host import runtime
@@ -133,6 +133,9 @@ class SharedJobDocuments(JobDocuments):
         self._entries.copies.save_migration(job, migration)
         runtime.start_thread(send, name="migration")
 
+    def write_or_defer(self, write: Callable[[], None]) -> Callable[[], None]:
+        return write  # a store that is away would take seconds to fail
+
     def forget(self, job: str) -> None:
         # The entry itself is deleted when the last hold on the job is released.
         self._write(job, lambda entry: replace(entry, documents={}))
@@ -236,6 +239,9 @@ class SharedJobDocuments(JobDocuments):
     def epoch(self, job: str) -> int:
         return self._epochs.get(job, 0)
 
+    def hold_check(self, job: str) -> Callable[[], object]:
+        return partial(self.confirm, job)
+
     def confirm(self, job: str, above: int = 0) -> int:
         if job in self._epochs:
             self._raise_epoch(job, above, lambda entry: entry)
@@ -255,6 +261,9 @@ class SharedJobDocuments(JobDocuments):
         self._epochs[job] = epoch
 
     # -- outages ------------------------------------------------------------------------
+
+    def is_current(self, job: str) -> bool:
+        return not self.outage(job)
 
     def outage(self, job: str) -> ClusterStoreUnreachableError | None:
         return self._outages.get(job)

@@ -5,11 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import timedelta
 from types import SimpleNamespace
-from unittest.mock import MagicMock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
 from cw_snapshot.coordinator.cluster.agents import NodeUnreachableError
+from cw_snapshot.coordinator.records.jobs.storage.directory import DirectoryJobDocuments
+from cw_snapshot.coordinator.records.jobs.storage.shared import SharedJobDocuments
 from cw_snapshot.coordinator.recovery import container_rollback
 from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback
 from cw_snapshot.errors import CwError
@@ -41,7 +43,7 @@ def agents():
 
 @pytest.fixture
 def rollback(agents, off):
-    jobs = SimpleNamespace(shared=True, find={}.get, outage={}.get, open_migration={}.get)
+    jobs = SimpleNamespace(is_current=lambda _: True, find={}.get, open_migration={}.get)
     return ContainerRollback("a", OWNER, 3, None, jobs, agents)
 
 
@@ -90,11 +92,12 @@ def test_only_a_stop_of_this_incarnation_counts(rollback, incarnation, stop_aske
     ("shared", "outage", "suspects"),
     [(True, None, ["n3"]), (False, None, ["n3", "n5"]), (True, "away", ["n3", "n5"])],
 )
-def test_only_a_shared_record_rules_a_silent_node_out(rollback, agents, shared, outage, suspects):
+def test_only_a_shared_record_rules_a_silent_node_out(rollback, agents, tmp_path, shared, outage, suspects):
     del agents.answers["n3"], agents.answers["n5"]
     rollback.jobs.find = lambda _: on_nodes("a", nodes=["n1", "n2", "n3"])
-    rollback.jobs.shared = shared
-    rollback.jobs.outage = lambda _: outage
+    documents = SharedJobDocuments(Mock(), tmp_path) if shared else DirectoryJobDocuments(tmp_path)
+    documents.outage = lambda _: outage
+    rollback.jobs.is_current = documents.is_current
     assert rollback.survey().loss.suspects == suspects
 
 
