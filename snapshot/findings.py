@@ -64,7 +64,9 @@ class Finding:
     pid: int = field(default=0, compare=False)
     """The process that it is about; 0 if the check does not say."""
     target: str = field(default="", compare=False)
-    """The descriptor or mapping that it is about, as /proc names it, such as `socket:[123]`."""
+    """The descriptor or mapping that it is about, as /proc names it, such as `socket:[123]`. For
+    `tcp-outside` it is the local and the remote end, as `ADDRESS:PORT ADDRESS:PORT`.
+    """
     inconclusive: bool = field(default=False, compare=False)
     """Whether it says only that the check could not be made."""
 

@@ -12,11 +12,11 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import snapshot_time
 
 
-def notes_of_job(repository: Repository, job: str) -> list[str]:
-    """Return a warning for each snapshot of a job whose time can't be right."""
+def notes_of_job(repository: Repository, job: str, only: str = "") -> list[str]:
+    """Return a warning for each snapshot of a job whose time can't be right, or `only` for that one."""
     now = datetime.now(UTC)
     commits, _ = repository.read_commits(repository.list_snapshots(job))
-    return clock_notes(in_order(commits, now), now)
+    return clock_notes(in_order(commits, now), now, only)
 
 
 def notes_of_take(repository: Repository, job: str, snapshot: str) -> list[str]:
@@ -29,5 +29,5 @@ def notes_of_take(repository: Repository, job: str, snapshot: str) -> list[str]:
         own_time = snapshot_time(snapshot)
         latest_time = max(snapshot_time(ref.snapshot) for ref in repository.list_snapshots(job))
         if own_time < latest_time:
-            return [note for note in notes_of_job(repository, job) if note.startswith(f"{job}/{snapshot}")]
+            return notes_of_job(repository, job, only=snapshot)
     return []

@@ -22,7 +22,7 @@ from cw_snapshot.coordinator.policy import subprocesses
 from cw_snapshot.coordinator.policy.config.model import HookCommand, RetentionConfig
 from cw_snapshot.coordinator.policy.config.rules import JobRules
 from cw_snapshot.coordinator.policy.event_text import event_text
-from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyTask
+from cw_snapshot.coordinator.policy.jobs.state import HOOK_FAILED, JobStats, PolicyTask
 from cw_snapshot.coordinator.policy.schedule.due import REPEATS_IN_SAVE, URGENT_REASONS, RunOutcome, RunReason
 from cw_snapshot.coordinator.policy.subprocesses import CLI_ARGV, LOW_PRIORITY_CLI_ARGV, CommandResult
 from cw_snapshot.coordinator.protocol import deadlines
@@ -174,7 +174,7 @@ class CommandTaskExecutor(TaskExecutor):
         rules = run.rules
         hook_error = await self._hooks(rules.hooks.before, run, run.event("before"))
         if hook_error:
-            return await self._report_failure(run, "hook-failed", hook_error)
+            return await self._report_failure(run, HOOK_FAILED, hook_error)
         is_urgent = why in URGENT_REASONS
         arguments = ["take", job, "--json"]
         stops_job = rules.stop_on_notice if is_urgent else rules.stop
@@ -320,7 +320,7 @@ class CommandTaskExecutor(TaskExecutor):
             stats.record_failure(PolicyTask.PRUNE.value, completed.error, message)
             self._log(f"repository: not pruned ({completed.error}): {message}")
             return RunOutcome.FAILED
-        stats.failing.clear()
+        stats.record_success(PolicyTask.PRUNE.value)
         if not completed.document.get("skipped"):
             freed = completed.document.get("freed_bytes", 0)
             self._log(f"repository: pruned, {freed / (1 << 30):.1f} GiB freed")
@@ -356,7 +356,7 @@ class CommandTaskExecutor(TaskExecutor):
 
         :param more: extra fields for the webhook's event; only a take has any.
         """
-        run.stats.failing.pop(run.task, None)
+        run.stats.record_success(run.task)
         always = run.rules.notify is not None and run.rules.notify.always
         if run.task in run.stats.told:
             if await self._notify(run, run.event("recovered", **more)):
@@ -373,6 +373,7 @@ class CommandTaskExecutor(TaskExecutor):
             completed = await self.run_hook(hook, run.rules, event)
             if completed.timed_out or completed.code:
                 how = f"took longer than {deadline}" if completed.timed_out else completed.message
+                # Older releases hide this message from users only if it begins with "hook ".
                 return f"hook {hook!r} failed: {how}"
         return ""
 

@@ -65,7 +65,6 @@ _REPORTED_CAUSES = {
 FIRST_FUTURE_PID = 1 << 22
 """From here on, pids stand for processes that a restore has yet to make (cuda_ckpt_c/session.h)."""
 _QUERY_LIMIT = timedelta(seconds=60)
-_DIED = "cw-gpu has died"
 _RESUME_STEPS = ("close", "restore", "back")
 _IN_A_COPY = ("checkpointing", "restoring")
 
@@ -301,7 +300,7 @@ class CudaBackend(GpuBackend):
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
         if not line.endswith(b"\n"):
-            return {"ok": False, "why": _DIED}
+            return {"ok": False, "died": True, "why": "cw-gpu has died"}
         answer: dict[str, Any] = json.loads(line)
         return answer
 
@@ -327,7 +326,7 @@ class CudaBackend(GpuBackend):
             self._only_prepared = False
 
         answer = self._request(name, limit)
-        if answer["why"] == _DIED and name in _RESUME_STEPS:
+        if answer.get("died") and name in _RESUME_STEPS:
             # We have locked nothing. If a process is locked, that is not ours to undo.
             if self._only_prepared:
                 return []

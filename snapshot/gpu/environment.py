@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from cw_snapshot.snapshot import native
+from cw_snapshot.snapshot.reasons import with_advice
 
 NEEDED = {
     # A process that has a multicast object hangs in the checkpoint (NVIDIA/nccl#2340).
@@ -86,9 +87,9 @@ def why_no_preload() -> str:
     """Return why this node can't preload libcwnccl.so, with the fix. Empty if it can."""
     library = native.nccl_library()
     if not library.is_file():
-        return f"{library} is missing; reinstall cw-snapshot"
+        return with_advice(f"{library} is missing", "reinstall cw-snapshot")
     if {" ", ":"} & set(str(library)):  # ld.so(8): they separate entries, and can't be escaped
-        return f"{library} has a space or colon in its path; install cw-snapshot elsewhere"
+        return with_advice(f"{library} has a space or colon in its path", "install cw-snapshot elsewhere")
     return ""
 
 

@@ -420,7 +420,11 @@ class MigrationSource:
             cause = self._first.shadow_loss_cause(error)
             if cause:
                 raise CopyLostError(why="memory ran short", evidence=cause.evidence) from error
+            evidence = error.message
+            if isinstance(error, ShadowDiedError):
+                shadow = f"The shadow (copy-on-write fork) of process {error.fields['pid']}"
+                evidence = f"{shadow} died before all its pages were read"
             raise CopyLostError(
                 why="a process of the job, or its shadow (copy-on-write fork), died",
-                evidence=[error.message.partition(";")[0]],
+                evidence=[evidence],
             ) from error

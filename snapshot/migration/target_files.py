@@ -25,6 +25,7 @@ from cw_snapshot.snapshot.files.sink import write_pieces
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, lstat_path, open_path
+from cw_snapshot.snapshot.reasons import cause_of
 
 
 class FilesNotThereError(CwError):
@@ -59,7 +60,7 @@ def raise_if_refused(decisions: Sequence[FileDecision]) -> None:
     lists each file's cause, without a restore's advice about snapshots.
     """
     lines = {
-        f"{decision.record.path}: {decision.why.partition(';')[0]}"
+        f"{decision.record.path}: {cause_of(decision.why)}"
         for decision in decisions
         if decision.act is FileAction.REFUSE
     }

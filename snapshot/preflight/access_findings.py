@@ -12,6 +12,7 @@ from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
 from cw_snapshot.snapshot.images.metadata.describe import RootProcessInfo
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.reasons import advice_of, cause_of
 
 
 def findings(
@@ -39,6 +40,6 @@ def findings(
     refused = [*access.refusals(access_by_path), *recreated_files.refusals(places, access)]
     warnings = []
     for refusal in refused:
-        why, fix = refusal.why.split("; ", 1)
-        warnings.append(Finding(code, Severity.WARNING, what, f"{refusal.record.path}: {why}", fix))
+        evidence = f"{refusal.record.path}: {cause_of(refusal.why)}"
+        warnings.append(Finding(code, Severity.WARNING, what, evidence, advice_of(refusal.why)))
     return warnings

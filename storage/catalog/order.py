@@ -113,14 +113,18 @@ def timeline(ordered: Iterable[Commit]) -> list[Commit]:
     return [commit for _, commit in merge(*job_timelines, key=lambda row: row[0])]
 
 
-def clock_notes(ordered: Iterable[Commit], now: datetime) -> list[str]:
+def clock_notes(ordered: Iterable[Commit], now: datetime, only: str = "") -> list[str]:
     """Return a warning about wrong clocks for each snapshot that is dated in the future, or dated earlier
     than the job's previous snapshot.
+
+    :param only: warn only about the snapshot with this id.
     """
     commits = list(ordered)
     notes = []
     for previous, commit in pairwise([None, *commits]):
         assert commit is not None
+        if only and commit.snapshot != only:
+            continue
         name = f"{commit.job}/{commit.snapshot}"
         time = f"{commit.created:%Y-%m-%d %H:%M:%S} UTC"
         if commit.created > now + _REPORTED_SKEW:

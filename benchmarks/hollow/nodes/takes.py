@@ -84,7 +84,7 @@ class HollowTake:
     def preflight(self, _: TreeSize) -> list[Finding]:
         holder = f"pid {self.tree.pid} (python3) fd 100"
         return [
-            replace(socket_findings._IDLE, evidence=f"{holder} {TcpConnection(local, remote, 0)}")
+            socket_findings.outside_finding(holder, TcpConnection(local, remote, 0))
             for local, remote in self.tree.state.connections()
         ]
 

@@ -551,6 +551,7 @@ class _OverviewReader:
         texts = set(others)
         for job in jobs:
             texts.update((job.command, job.labels, job.same_step, job.mirror), job.stats.failing.values())
+            texts.update(job.stats.public_failure(task) for task in job.stats.failing)
             texts.update(op.text for op in job.operations)
             texts.update(obstacle.message for obstacle in job.obstacles)
             texts.update(finding.evidence for finding in (*job.findings, *job.running_findings))
@@ -569,11 +570,7 @@ class _OverviewReader:
             job.obstacles = [
                 replace(obstacle, message=redacted[obstacle.message]) for obstacle in job.obstacles
             ]
-            job.stats.failing = {
-                # A hook's command line and output may hold anything.
-                task: "a hook failed; see the runner's log" if why.startswith("hook ") else redacted[why]
-                for task, why in job.stats.failing.items()
-            }
+            job.stats.failing = {task: redacted[job.stats.public_failure(task)] for task in job.stats.failing}
             for operation in job.operations:
                 operation.text = redacted[operation.text]
         return redacted

@@ -12,7 +12,6 @@ from typing import Any
 from cw_snapshot.coordinator.dataplane.outlines import outline_of
 from cw_snapshot.coordinator.protocol.messages.records import SocketJson
 from cw_snapshot.coordinator.protocol.messages.take import TreeOutline
-from cw_snapshot.legacy.finding_texts import connection_ends
 from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding
 from cw_snapshot.snapshot.network.tcp import digests
 
@@ -33,7 +32,7 @@ class TreeConnections:
     def hold_back(self, findings: Sequence[Finding]) -> list[Finding]:
         """Keep preflight's findings about connections that leave this tree, and return the others."""
         self._findings = [finding for finding in findings if finding.code == TCP_OUTSIDE]
-        self._at_preflight = [connection_ends(finding.evidence) for finding in self._findings]
+        self._at_preflight = [_ends_of(finding) for finding in self._findings]
         return [finding for finding in findings if finding.code != TCP_OUTSIDE]
 
     def digest(self, dumped: Iterable[SocketJson]) -> str:
@@ -59,6 +58,11 @@ class TreeConnections:
             if (remote, local) in own_ends or digests.is_matched((local, remote), self.unbalanced)
         }
         return outline_of(metadata, within_job)
+
+
+def _ends_of(finding: Finding) -> digests.ConnectionEnd:
+    local, remote = finding.target.split()
+    return local, remote
 
 
 def _with_real_peers(

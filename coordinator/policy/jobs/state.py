@@ -26,12 +26,15 @@ from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.schedule.due import LastRun
 from cw_snapshot.coordinator.records.directory import StateDamagedError
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.legacy.failure_texts import is_hook_failure
 
 SCHEMA = "cw-snapshot/policy-job/1"
 REPOSITORY = "_repository"
 """A placeholder job id, under which the policy runner saves when it last pruned the repository (deleted
 unused data). No real job can have this id.
 """
+HOOK_FAILED = "hook-failed"
+"""The error code of a take whose `before` hook has failed."""
 _MEDIAN_TAKES = 5
 """Over how many of a job's latest takes the runner computes the median pause, and the median time until the
 snapshot was durable.
@@ -73,6 +76,8 @@ class JobStats:
     """The last error message of each policy task (take, verify, drill, ...) that has not succeeded since it
     failed.
     """
+    failing_codes: dict[str, str] = field(default_factory=dict)
+    """The error code of each of those messages."""
     told: list[str] = field(default_factory=list)  # released name
     """The policy tasks (take, verify, drill, ...) whose current failure was already sent to the policy's
     webhook.
@@ -140,6 +145,20 @@ class JobStats:
         """
         self.failed[code] = self.failed.get(code, 0) + 1
         self.failing[task] = message
+        self.failing_codes[task] = code
+
+    def record_success(self, task: str) -> None:
+        """Stop listing a policy task as failing."""
+        self.failing.pop(task, None)
+        self.failing_codes.pop(task, None)
+
+    def public_failure(self, task: str) -> str:
+        """Return a task's error for readers other than the operator, or "" if the task is not failing."""
+        message = self.failing.get(task, "")
+        code = self.failing_codes.get(task)
+        hook_failed = code == HOOK_FAILED if code else is_hook_failure(message)
+        # A hook's command line and output may hold any secret.
+        return "a hook failed; see the runner's log" if hook_failed else message
 
 
 _STATS_FIELDS = {part.name for part in fields(JobStats)}

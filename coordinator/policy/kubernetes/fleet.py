@@ -85,9 +85,7 @@ class KubernetesFleet:
             if not job.namespace or job.id not in states:
                 continue
             stats = states[job.id].stats
-            failure = stats.failing.get(PolicyTask.TAKE.value, "")[:LONGEST_TEXT]
-            if failure.startswith("hook "):  # its command line and output may hold anything
-                failure = "a hook failed; see the runner's log"
+            failure = stats.public_failure(PolicyTask.TAKE.value)[:LONGEST_TEXT]
             takes = PodJobTakes(
                 job.id, job.namespace, job.labels.get(POD_LABEL, ""), bool(stats.newest), failure
             )

@@ -23,6 +23,7 @@ from cw_snapshot.snapshot.kernel.access import credentials
 from cw_snapshot.snapshot.kernel.access.credentials import Credentials, as_ourselves
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root, has_nodes_files
 from cw_snapshot.snapshot.kernel.access.trusted_paths import PathHandle, open_path
+from cw_snapshot.snapshot.reasons import advice_of, cause_of, with_advice
 
 _T = TypeVar("_T")
 _DENIAL_ERRNOS = (errno.EACCES, errno.EPERM, errno.EROFS)
@@ -31,6 +32,10 @@ _ACCESS_TEXT = {os.W_OK: " for writing", os.R_OK | os.W_OK: " for reading and wr
 
 class DeniedError(Exception):
     """The job's owner may not access a path. The message says which access was denied, and why."""
+
+    def __init__(self, why: str) -> None:
+        super().__init__(why)
+        self.why = why
 
 
 class OwnerAccess:
@@ -124,7 +129,7 @@ class OwnerAccess:
     def _denied(self, action: str, error: OSError) -> DeniedError:
         assert self.who is not None
         fix = "give that user access" + ("" if self.sandbox else ", or have root use `restore --trust`")
-        return DeniedError(f"uid {self.who.uid} may not {action} ({error.strerror}); {fix}")
+        return DeniedError(with_advice(f"uid {self.who.uid} may not {action} ({error.strerror})", fix))
 
     def is_supplied_by_root(self, path: str, wanted: int = os.W_OK) -> bool:
         """Return whether a file is one that root gave to the job, such as its log, its stdin or a copy of a
@@ -205,7 +210,7 @@ class OwnerAccess:
             with suppress(OSError), self.hold(path, wanted, may_run=True):
                 pass
         except DeniedError as denied:
-            return str(denied)
+            return denied.why
         return ""
 
     def why_cannot_create(self, path: str | Path) -> str:
@@ -223,7 +228,7 @@ class OwnerAccess:
                 continue
             except OSError as error:
                 if error.errno in _DENIAL_ERRNOS:
-                    return str(self._denied(f"create anything in {folder}", error))
+                    return self._denied(f"create anything in {folder}", error).why
             break
         return ""
 
@@ -251,8 +256,7 @@ class OwnerAccess:
             # The earlier reason may tell the file's size and owner, so it is kept only if the job's owner can
             # see the file.
             if refused and not self.why_cannot_open(path, os.F_OK):
-                earlier_cause, _, _fix = decision.why.partition(";")
-                why = f"{earlier_cause}, and {why}"
+                why = with_advice(f"{cause_of(decision.why)}, and {cause_of(why)}", advice_of(why))
             return replace(decision, act=FileAction.REFUSE, why=why)
 
         if not self.who:

@@ -26,6 +26,7 @@ from cw_snapshot.snapshot.files.restore.file_changes import ImageEdit, WriteStor
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision, FilePolicy, decide
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
+from cw_snapshot.snapshot.reasons import cause_of, with_advice
 
 _Version = tuple[str, int, str, int, int]
 
@@ -90,7 +91,7 @@ class LibraryCopies:
         record = decision.record
         refused = decision.act is FileAction.REFUSE
         if refused and is_driver(record.path):
-            return replace(decision, why=f"{decision.why}; {DRIVER_FIX}")
+            return replace(decision, why=with_advice(decision.why, DRIVER_FIX))
         version = _version(record)
         if record.writable or version not in self._streams:
             return decision
@@ -106,7 +107,7 @@ class LibraryCopies:
         """Choose between the snapshot's copy and a refusal. The reason says how the node's file differs."""
         original = replace(record, path=original_path(record), carried="")
         current = inspect_file(original)
-        why, _, _fix = decide(original, current, FilePolicy.REFUSE).why.partition(";")
+        why = cause_of(decide(original, current, FilePolicy.REFUSE).why)
         if record.path in self._input_paths:
             already_uses_copy = original.path != record.path
             if already_uses_copy or small_inputs.copy_will_do(record, current, self._job_start):

@@ -27,6 +27,7 @@ from cw_snapshot.snapshot.files.take.mtimes import SECOND
 from cw_snapshot.snapshot.files.take.required_paths import birth_time
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, PathHandle, open_path, stat_path
+from cw_snapshot.snapshot.reasons import with_advice
 from cw_snapshot.snapshot.runtimes.injected_files import is_driver_file
 
 _RUNTIME_FILES = ("/etc/hosts", "/etc/hostname", "/etc/resolv.conf")
@@ -115,9 +116,9 @@ def why_wrong_owner(record: FileRecord, now: os.stat_result) -> str:
     # If the file was root's, a hard link to any other file of root's would pass the rule above.
     links_to_other_root_file = now.st_uid == 0 and now.st_ino != record.ino and now.st_nlink > 1
     if record.writable and links_to_other_root_file:
-        return (
-            "the file is now a hard link to another file of root's; if that is intended, replace the link "
-            "with a copy"
+        return with_advice(
+            "the file is now a hard link to another file of root's",
+            "if that is intended, replace the link with a copy",
         )
     return ""
 
@@ -257,8 +258,8 @@ def _with_other_users(path: str, current: CurrentFile, kind: FileKind, root: Roo
     # LevelDB and RocksDB replace their manifest on opening. `CURRENT` shows that the database still exists.
     replaced = kind is FileKind.DATABASE and not current.exists and databases.is_manifest(path)
     if replaced and _exists(Path(path).with_name("CURRENT"), root):
-        why = "the file is gone; its database has been opened since, and no longer fits the job's memory"
-        return replace(current, obstacle=f"{why}: restart the job")
+        advice = "its database has been opened since, and no longer fits the job's memory: restart the job"
+        return replace(current, obstacle=with_advice("the file is gone", advice))
     return current
 
 
@@ -276,7 +277,7 @@ def _decide_one(
     if decision.act is FileAction.REDIRECT and redirect_to:
         why = _why_unavailable(redirected_path(record, redirect_to), root)
         if why:
-            return FileDecision(record, FileAction.REFUSE, f"{why}; name another DIR")
+            return FileDecision(record, FileAction.REFUSE, with_advice(why, "name another DIR"))
     return replace(decision, inode=current.inode)
 
 
@@ -294,13 +295,13 @@ def _in_container(decision: FileDecision, current: CurrentFile) -> FileDecision:
             "the folder of cw-standby needs this library from the node that ran the job, see "
             "docs/guides/upgrading.md"
         )
-        return replace(decision, why=f"{decision.why}; {fix}")
+        return replace(decision, why=with_advice(decision.why, fix))
     if decision.act is FileAction.REFUSE and is_driver_file(record.path):
         fix = (
             "the runtime mounts this file from the node: give the container GPUs, on a node with the job's "
             "driver"
         )
-        return replace(decision, why=f"{decision.why}; {fix}")
+        return replace(decision, why=with_advice(decision.why, fix))
     return decision
 
 

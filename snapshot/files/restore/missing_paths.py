@@ -23,6 +23,7 @@ from cw_snapshot.snapshot.kernel.access.credentials import set_owner_and_mode
 from cw_snapshot.snapshot.kernel.access.roots import Root, pid_inside
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, open_path, resolve, stat_path
 from cw_snapshot.snapshot.network.socket_peers import unix_listeners
+from cw_snapshot.snapshot.reasons import with_advice
 
 _SUN_PATH = 108
 """The size of a unix socket's path buffer (unix(7))."""
@@ -51,7 +52,7 @@ def decide(place: RequiredPath, mode: int | None, *, busy: bool = False) -> tupl
     if not has_right_type(mode):
         return FileAction.REFUSE, f"the path is not a {kind} now"
     if busy:
-        return FileAction.REFUSE, "a process outside this job listens there; kill that process"
+        return FileAction.REFUSE, with_advice("a process outside this job listens there", "kill that process")
     return FileAction.USE, ""
 
 

@@ -10,9 +10,9 @@ unless the user has chosen what to do with `--files`. There are five exceptions:
 - NCCL's shared memory is put back: it belongs to communicators that the take has kept.
 
 No value of `--files` lets a job continue on a changed database or half-written file, which would not match
+what the job has in memory. :mod:`.suggestions` adds to a refusal the values that would work.
 
 Throughout, `record` is what the snapshot has recorded of a file, and `now` is the file's present state.
-what the job has in memory. :mod:`.suggestions` adds to a refusal the values that would work.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from typing import Any
 
 from cw_snapshot.snapshot.files.kinds import FileKind
 from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.reasons import with_advice
 
 _PERMISSIONS = 0o7777
 _EXECUTABLE = 0o111
@@ -139,6 +140,7 @@ class FileDecision:
     record: FileRecord
     act: FileAction
     why: str = ""
+    """Add advice to it by `with_advice`, so that a migration can leave that out."""
     unproven: bool = False
     """Whether the restore only assumes that the file still starts with the bytes that it had at the snapshot,
     because no full hash proves it. The user then gets a note.
@@ -165,7 +167,7 @@ class FileDecision:
 
     def to_json(self) -> dict[str, Any]:
         record = self.record
-        document: dict[str, Any] = {"path": record.path, "act": self.act.value, "why": self.why}
+        document: dict[str, Any] = {"path": record.path, "act": self.act.value, "why": str(self.why)}
         if self.creates:
             document |= {"uid": record.uid, "gid": record.gid, "mode": f"{record.mode & _PERMISSIONS:04o}"}
         return document
@@ -276,7 +278,7 @@ def _decide_missing(record: FileRecord, now: CurrentFile, policy: FilePolicy, ki
     in_replaced_folder = now.folder_newer and not _fits_any_folder(record, kind)
     refuses_replaced_folder = in_replaced_folder and policy is not FilePolicy.KEEP
     if kind is FileKind.IN_TEMPORARY_FOLDER or refuses_replaced_folder:
-        return FileDecision(record, FileAction.REFUSE, f"it does not exist; {_OTHER_FOLDER}")
+        return FileDecision(record, FileAction.REFUSE, with_advice("it does not exist", _OTHER_FOLDER))
     if record.carried:
         return FileDecision(record, FileAction.CREATE, "it is gone")
     if now.renamed_to and kind in (FileKind.PLAIN, FileKind.TEMPORARY):
@@ -294,25 +296,29 @@ def _decide_changed(
     # A killed job leaves NCCL's shared memory behind. With any content but the snapshot's, NCCL would repeat
     # or skip transfers.
     if record.mapped and _NCCL_MEMORY.fullmatch(record.path):
-        return _decide_rewind(record, now, kind, f"{why}; it is NCCL's shared memory")
+        return _decide_rewind(record, now, kind, with_advice(why, "it is NCCL's shared memory"))
     if kind is FileKind.LOCK_TABLE and record.carried:
         # A new table would hide the other processes' readers from writers. The present one lacks the job's.
         if now.in_use:
             return FileDecision(
-                record, FileAction.REFUSE, f"{why}; other processes use the database: wait for them"
+                record, FileAction.REFUSE, with_advice(why, "other processes use the database: wait for them")
             )
         return FileDecision(
-            record, FileAction.REWRITE, f"{why}; the file only lists the readers of a database"
+            record, FileAction.REWRITE, with_advice(why, "the file only lists the readers of a database")
         )
     if policy is FilePolicy.KEEP and kind not in (FileKind.DATABASE, FileKind.LOCK_TABLE, *_TEMPORARY_KINDS):
         return FileDecision(record, FileAction.KEEP, why)
     if kind is FileKind.IDLE_SQLITE:
         return FileDecision(
-            record, FileAction.REFUSE, f"{why}; it is a SQLite database, and no transaction was open"
+            record,
+            FileAction.REFUSE,
+            with_advice(why, "it is a SQLite database, and no transaction was open"),
         )
     if kind in (FileKind.DATABASE, FileKind.LOCK_TABLE):
-        why += "; the file belongs to a database, which no longer fits the job's memory: restart the job"
-        return FileDecision(record, FileAction.REFUSE, f"{why}, and take it with --stop next time")
+        advice = "the file belongs to a database, which no longer fits the job's memory: restart the job"
+        return FileDecision(
+            record, FileAction.REFUSE, with_advice(why, f"{advice}, and take it with --stop next time")
+        )
     # If even a rewind is impossible, the refusal says why, whatever the policy.
     rewound = _decide_rewind(record, now, kind, why)
     if policy is FilePolicy.REFUSE and rewound.act is not FileAction.REFUSE:
@@ -325,7 +331,7 @@ def _decide_rewind(record: FileRecord, now: CurrentFile, kind: FileKind, why: st
     # Such a file is valid only with its closed neighbours, so it must be the very file that the job wrote.
     is_original = not now.folder_newer and now.inode == record.ino and now.same_prefix
     if kind is FileKind.IN_TEMPORARY_FOLDER and not is_original:
-        return FileDecision(record, FileAction.REFUSE, f"{why}; {_OTHER_FOLDER}")
+        return FileDecision(record, FileAction.REFUSE, with_advice(why, _OTHER_FOLDER))
 
     # Unproven first bytes won't do if the snapshot has an exact copy, or if the file will replace a good one.
     needs_proof = record.carried or kind in _TEMPORARY_KINDS
@@ -337,10 +343,10 @@ def _decide_rewind(record: FileRecord, now: CurrentFile, kind: FileKind, why: st
     if kind is FileKind.LOG:  # rotated
         return FileDecision(record, FileAction.KEEP, why)
     if now.folder_newer and not record.path.startswith("/dev/shm/"):
-        return FileDecision(record, FileAction.REFUSE, f"{why}; {_OTHER_FOLDER}")
+        return FileDecision(record, FileAction.REFUSE, with_advice(why, _OTHER_FOLDER))
     if record.carried:
         return FileDecision(record, FileAction.REWRITE, why)
-    return FileDecision(record, FileAction.REFUSE, f"{why}; {_why_no_copy(record, now)}")
+    return FileDecision(record, FileAction.REFUSE, with_advice(why, _why_no_copy(record, now)))
 
 
 def _why_no_copy(record: FileRecord, now: CurrentFile) -> str:
@@ -379,5 +385,5 @@ def _decide_redirect(record: FileRecord, now: CurrentFile, kind: FileKind) -> Fi
     return FileDecision(
         record,
         FileAction.REFUSE,
-        f"the file can't be copied as it was at the snapshot; {_why_no_copy(record, now)}",
+        with_advice("the file can't be copied as it was at the snapshot", _why_no_copy(record, now)),
     )

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from cw_snapshot.snapshot.files.kinds import FileKind
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision, FilePolicy
+from cw_snapshot.snapshot.reasons import with_advice
 
 _OPTIONS = {
     FilePolicy.REWIND: "`--files rewind`",
@@ -68,7 +69,7 @@ def with_suggestions(
             options = [
                 f"{_OPTIONS[choice]} {_effect(outcomes[choice][index], kinds[index])}" for choice in suggested
             ]
-            decisions[index] = replace(decision, why="; ".join([decision.why, *options]))
+            decisions[index] = replace(decision, why=with_advice(decision.why, *options))
     return decisions
 
 

@@ -33,6 +33,7 @@ from cw_snapshot.snapshot.kernel import holders, procfs
 from cw_snapshot.snapshot.kernel.access.credentials import as_ourselves
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import PathHandle, exists, open_path
+from cw_snapshot.snapshot.reasons import cause_of, with_advice
 
 _NAMED_FILES = 3
 _ROUNDING_SECONDS = 0.001
@@ -72,7 +73,7 @@ def spare_files_in_use(decisions: Iterable[FileDecision], root: Root) -> list[Fi
                     continue
                 if file.path.samefile(procfs.PROC / f"{holder.pid}/fd/{holder.fd}"):
                     why = f"another program's file has that name now, and {holder} has it open"
-                    return FileDecision(record, FileAction.REFUSE, f"{why}; use another node")
+                    return FileDecision(record, FileAction.REFUSE, with_advice(why, "use another node"))
         return decision
 
     return list(map(amended, decisions))
@@ -154,8 +155,7 @@ class RestoredTemporaryFiles:
         self.findings = merge_similar(self.findings)
 
     def _warn(self, path: str, why: str) -> None:
-        cause, _, _fix = why.partition(";")
-        self.findings.append(replace(_NOT_MADE, evidence=f"{path}: {cause}"))
+        self.findings.append(replace(_NOT_MADE, evidence=f"{path}: {cause_of(why)}"))
 
     def _compare(self, record: FileRecord) -> None:
         """Decide about a path that exists already. An older version that the job left here is replaced. The

@@ -14,7 +14,7 @@ from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo, gather
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.network import mptcp
-from cw_snapshot.snapshot.network.socket_peers import tcp_connections, tcp_to_outside
+from cw_snapshot.snapshot.network.socket_peers import TcpConnection, tcp_connections, tcp_to_outside
 from cw_snapshot.snapshot.network.unix import findings as unix
 
 _OTHER_DESCRIPTORS = 384
@@ -83,6 +83,13 @@ def findings(tree: Tree, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
             "of the agent's service",
         )
     for connection in tcp_to_outside(tree.root.pid, holder_by_inode):
-        finding = _IDLE if connection.idle else _IN_TRANSFER
-        yield replace(finding, evidence=f"{holder_by_inode[connection.inode]} {connection}")
+        yield outside_finding(holder_by_inode[connection.inode], connection)
     yield from unix.findings(tree.root.pid, facts)
+
+
+def outside_finding(holder: str, connection: TcpConnection) -> Finding:
+    """Return the finding about a connection that leaves the tree. `holder` names its process and fd."""
+    finding = _IDLE if connection.idle else _IN_TRANSFER
+    ends = "{}:{} {}:{}".format(*connection.local, *connection.remote)
+    # Only the evidence crosses to other nodes, where `legacy.finding_texts` reads its last three words.
+    return replace(finding, target=ends, evidence=f"{holder} {connection}")

@@ -12,6 +12,7 @@ from cw_snapshot.snapshot.gpu.environment import NEEDED, why_no_preload
 from cw_snapshot.snapshot.gpu.inventory import NoInventoryError
 from cw_snapshot.snapshot.preflight.gpu import driver_findings, gpu_findings, nccl_settings
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts
+from cw_snapshot.snapshot.reasons import advice_of, cause_of
 
 _UNSET = "leave that variable unset, so that --gpu sets it"
 _RAS = "NCCL_RAS_ENABLE"
@@ -28,9 +29,8 @@ def findings(start: StartFacts) -> Iterator[Finding]:
         return
     why = why_no_preload()
     if why:
-        evidence, _, fix = why.rpartition("; ")
         what = "libcwnccl.so can't be preloaded, so a job with NCCL can't be taken"
-        yield Finding("no-preload", Severity.REFUSAL, what, evidence, fix)
+        yield Finding("no-preload", Severity.REFUSAL, what, cause_of(why), advice_of(why))
     driver_refusals = list(gpu_findings.check_driver())
     if driver_refusals:
         yield from driver_refusals

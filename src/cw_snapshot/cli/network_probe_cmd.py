@@ -165,34 +165,42 @@ def delay_lines(verdict: NetworkVerdict) -> Iterator[str]:
 
 def verdict_lines(verdict: NetworkVerdict) -> list[str]:
     """Return the lines about the probes: first what they could not judge, then their verdict."""
-    lines = [
+    return [line for lines in verdict_lines_by_state(verdict).values() for line in lines]
+
+
+def verdict_lines_by_state(verdict: NetworkVerdict) -> dict[str, list[str]]:
+    """Return those lines by what they report: `unseen`, `unsure`, `faulty` and `clear`."""
+    unseen = [
         f"routes in {network} could not be traced, so a fault there can be narrowed down only to a NIC: {why}"
         for network, why in verdict.untraced.items()
     ]
-    lines += [
+    unseen += [
         f"left out: {name}: {why}"
         for name, why in list(verdict.silent.items())[:_MAX_SHOWN]
         if all(doubt.left_out != name for doubt in verdict.doubts)
     ]
     if verdict.not_probed:
-        lines.append(verdict.not_probed)
+        unseen.append(verdict.not_probed)
     if verdict.unknown:
-        lines.append(
+        unseen.append(
             f"links not judged, because too few probes cross them (are these links up, and in the routes?): "
             f"{_listed(verdict.unknown)}"
         )
+    unsure = []
     for doubt in verdict.doubts:
-        lines.append(f"unsure: {doubt.evidence}")
+        unsure.append(f"unsure: {doubt.evidence}")
         if doubt.candidates:  # all of them: the faulty one may be the last
-            lines.append(f"  candidates: {', '.join(link.with_port for link in doubt.candidates)}")
-    lines += [f"faulty link {fault.link.with_port}: {fault.evidence}" for fault in verdict.faults]
+            unsure.append(f"  candidates: {', '.join(link.with_port for link in doubt.candidates)}")
+    faulty = [f"faulty link {fault.link.with_port}: {fault.evidence}" for fault in verdict.faults]
+    clear = []
     if verdict.state == "clear":
-        lines.append(
+        clear.append(
             f"{verdict.subject} is clear: {verdict.seen} of {verdict.seen + verdict.unknown_count} links "
             f"seen in {verdict.seconds:.0f} s, {verdict.least_probes:,} probes or more each; "
             f"loss under {100 * verdict.loss_bound:.2g} %"
         )
-    return [printable(truncate(line, 400)) for line in lines]
+    by_state = {"unseen": unseen, "unsure": unsure, "faulty": faulty, "clear": clear}
+    return {state: [printable(truncate(line, 400)) for line in lines] for state, lines in by_state.items()}
 
 
 def _listed(links: list[FabricLink]) -> str:

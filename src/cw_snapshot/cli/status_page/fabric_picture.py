@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from cw_snapshot.cli.base.tables import truncate
-from cw_snapshot.cli.network_probe_cmd import verdict_lines
+from cw_snapshot.cli.network_probe_cmd import verdict_lines_by_state
 from cw_snapshot.cli.status_page.cluster_sections import first_few
 from cw_snapshot.cli.status_page.markup import Html, tag
 
@@ -35,14 +35,8 @@ _STATES = {
 }
 """The legend, in the order of drawing: what matters most is on top."""
 _MARKED = ("faulty", "candidate")
-_TONES = {
-    "faulty link": ".risk",
-    "unsure": ".watch",
-    "  candidates": ".watch",
-    "the network": ".safe",
-    "the pods' network": ".safe",
-}
-"""The CSS class for a line of the verdict, by its first words. Other lines say what was not seen."""
+_TONES = {"faulty": ".risk", "unsure": ".watch", "clear": ".safe", "unseen": ""}
+"""The CSS class for each kind of line of the verdict, in the order of the page."""
 
 _Point = tuple[float, float]
 
@@ -53,22 +47,14 @@ def network_section(verdict: NetworkVerdict, dead_nodes: Collection[str] = ()) -
 
     :param dead_nodes: are drawn in red, also if no probe crosses their links any more.
     """
-    # Faults come first, and lines without a tone last.
-    lines = sorted(verdict_lines(verdict), key=lambda line: (_tone(line) != ".risk", not _tone(line)))
-    rows = [tag(f"p{_tone(line)}", line) for line in lines]
+    lines = verdict_lines_by_state(verdict)
+    rows = [tag(f"p{tone}", line) for state, tone in _TONES.items() for line in lines[state]]
     picture = []
     if verdict.drawn:
         picture = [tag("div", _picture(verdict.drawn, dead_nodes), _legend(verdict, dead_nodes))]
     return tag(
         "section", tag("h2", "Network"), tag("div.card.lines", *first_few(rows), *picture), id="network"
     )
-
-
-def _tone(line: str) -> str:
-    for start, tone in _TONES.items():
-        if line.startswith(start):
-            return tone
-    return ""
 
 
 def _legend(verdict: NetworkVerdict, dead_nodes: Collection[str]) -> Html:

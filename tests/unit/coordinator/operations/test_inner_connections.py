@@ -13,8 +13,9 @@ from cw_snapshot.coordinator.node.phases.tree_connections import TreeConnections
 from cw_snapshot.coordinator.operations.cluster_executor import without_inner_connections
 from cw_snapshot.coordinator.operations.containers import old_tree
 from cw_snapshot.coordinator.operations.placement import PlacementError, place
-from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding, Severity
+from cw_snapshot.snapshot.network.socket_peers import TcpConnection
 from cw_snapshot.snapshot.network.tcp import digests, resets
+from cw_snapshot.snapshot.preflight.job.socket_findings import outside_finding
 
 NODES = {f"n{number}": {"eth0": [f"10.0.0.{number}"]} for number in range(20)}
 
@@ -36,7 +37,8 @@ def sockets(ends):
 
 
 def warnings(ends):
-    return [Finding(TCP_OUTSIDE, Severity.WARNING, "outside", f"pid 7 fd 3 {a} -> {b}") for a, b in ends]
+    connections = [TcpConnection(a.rsplit(":", 1), b.rsplit(":", 1), 0) for a, b in ends]
+    return [outside_finding("pid 7 fd 3", connection) for connection in connections]
 
 
 def take(at_preflight, dumped=None):
