@@ -10,10 +10,11 @@ from __future__ import annotations
 import os
 import pwd
 import stat
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +30,7 @@ from cw_snapshot.snapshot.images.edits import skeleton
 from cw_snapshot.snapshot.kernel.access import symlink_ban
 from cw_snapshot.snapshot.kernel.access.trusted_paths import stat_path
 from cw_snapshot.snapshot.kernel.mounts import parse_mounts
-from cw_snapshot.snapshot.restore.gpu_restore import restore_class
+from cw_snapshot.snapshot.restore.gpu_restore import GpuTreeRestore, restore_class
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 
 _UNPRIVILEGED_KINDS = {
@@ -64,8 +65,8 @@ class RestoreNeedsRootError(CwError):
 
 def restore_class_for(
     uid: int | None, metadata: Mapping[str, Any], groups: Collection[int] = ()
-) -> type[TreeRestore]:
-    """Return the class that restores a tree on behalf of the user `uid`: one with extra checks for an
+) -> Callable[..., TreeRestore]:
+    """Return the constructor of a tree's restore on behalf of the user `uid`: one with extra checks for an
     ordinary user, or the usual one if `uid` is None, which means root.
 
     :param groups: the gids of the process with which the user requested the restore.
@@ -73,15 +74,20 @@ def restore_class_for(
     usual_class = restore_class(metadata)
     if uid is None:
         return usual_class
-    # The checks must wrap either usual class, with or without GPUs, so the subclass is made here.
-    return type("UsersRestore", (_UserRestore, usual_class), {"uid": uid, "groups": groups})
+    checked_class = _UserGpuRestore if usual_class is GpuTreeRestore else _UserRestore
+    return partial(checked_class, uid, groups)
 
 
 class _UserRestore(TreeRestore):
-    """A mixin with the checks for an ordinary user. :func:`restore_class_for` sets `uid` and `groups`."""
+    """A restore with the checks for an ordinary user."""
 
-    uid: int
-    groups: Collection[int]
+    def __init__(
+        self, uid: int, groups: Collection[int], metadata: Mapping[str, Any], **options: Any
+    ) -> None:
+        # Set first, since the base class loads the metadata with them.
+        self.uid = uid
+        self.groups = groups
+        super().__init__(metadata, **options)
 
     @property
     def owner(self) -> int:
@@ -120,6 +126,10 @@ class _UserRestore(TreeRestore):
         assert self.launched is not None
         with _symlinks_banned(self.launched.init):
             super().skeleton()
+
+
+class _UserGpuRestore(_UserRestore, GpuTreeRestore):
+    """The same checks around the restore of a tree with GPUs."""
 
 
 def _group_problems(folder: Path, uid: int, caller_groups: Collection[int]) -> Iterator[str]:
