@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Sequence
 from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, is_too_old
 from cw_snapshot.coordinator.cluster.calls.rounds import ask_all
 from cw_snapshot.coordinator.cluster.connections.reachability import skipping_unreachable
-from cw_snapshot.coordinator.cluster.lease_quorum import ask_witness
-from cw_snapshot.coordinator.node.lease_witness import renewals_json
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import RenewalsJson, RenewalsQuestion
-from cw_snapshot.coordinator.records.directory import NotPermittedError, StateDamagedError
+from cw_snapshot.coordinator.records.directory import NotPermittedError
 from cw_snapshot.errors import CwError
-
-_log = logging.getLogger(__name__)
+from cw_snapshot.legacy.renewals import ask_job_by_job
 
 Renewals = dict[str, RenewalsJson]
 """By job id, the newest lease that a witness has."""
@@ -45,20 +41,4 @@ def _ask(client: AgentClient, jobs: Sequence[str]) -> Renewals | None:
             return None
         if not is_too_old(error):
             raise
-    return _ask_job_by_job(client, jobs)
-
-
-def _ask_job_by_job(client: AgentClient, jobs: Sequence[str]) -> Renewals:
-    """Get the renewals from an older agent, which can only be asked about one job at a time."""
-    renewals = {}
-    for job in jobs:
-        try:
-            reply = ask_witness(client, job, {})
-        except CwError as error:
-            if error.code != StateDamagedError.code:
-                raise
-            _log.debug("witness %s renews no lease of job %s: %s", client.node, job, error.message)
-        else:
-            if reply.book.leases:
-                renewals[job] = renewals_json(reply.book, reply.renewed)
-    return renewals
+    return ask_job_by_job(client, jobs)

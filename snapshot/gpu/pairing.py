@@ -95,23 +95,6 @@ def name_unhealthy(node: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> list[G
     return named + [replace(new, uuid=old.uuid) for old, new in zip(missing, nameless, strict=True)]
 
 
-def guess_job_gpus(node: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> Sequence[SavedGpu]:
-    """Guess which GPUs the job had, for a snapshot of an older release, which lists all GPUs of its node.
-    Return all of them if that is ambiguous.
-
-    The only clue is how much memory became free on each GPU during the take. That misses a GPU on which the
-    job had nothing, and may include one on which another job freed memory.
-    """
-    used = [old for old in node if old.needed]
-    if not 0 < len(now) < len(node):
-        return node
-    if len(used) == len(now):
-        return used
-    here = [old for old in node if old.uuid in {new.uuid for new in now}]
-    unmoved = len(here) == len(now) and (set(used) <= set(here) or set(here) <= set(used))
-    return here if unmoved else node
-
-
 def _staying(before: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> set[str]:
     """Return the UUIDs of the GPUs that the job keeps."""
     unusable = {old.uuid for old in before if old.needed} & {new.uuid for new in now if new.failure}

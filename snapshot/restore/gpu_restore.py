@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.legacy.job_gpus import guess_evidence, guess_job_gpus
 from cw_snapshot.snapshot.files.restore.rules import FileDecision, FilePolicy
 from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.findings import Finding, Severity
@@ -33,7 +34,7 @@ from cw_snapshot.snapshot.gpu.backend import (
 )
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu.inventory import GpuDevice
-from cw_snapshot.snapshot.gpu.pairing import BUSY, SavedGpu, guess_job_gpus, name_unhealthy, pair_gpus
+from cw_snapshot.snapshot.gpu.pairing import BUSY, SavedGpu, name_unhealthy, pair_gpus
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.access import roots
 from cw_snapshot.snapshot.kernel.timing import GPU_UNLOCK_LIMIT, gpu_copy_limit
@@ -170,11 +171,7 @@ def _replacements(metadata: Mapping[str, Any], gpus_here: Sequence[GpuDevice]) -
             *failures,
         ]
         if job_uuids is None:
-            used = sum(gpu.needed > 0 for gpu in old_node_gpus)
-            evidence.append(
-                "an older release made this snapshot, which lists all GPUs of its node; "
-                f"{used} of those GPUs held the job's memory"
-            )
+            evidence.append(guess_evidence(old_node_gpus))
         raise GpusDifferError(evidence=evidence)
     _refuse_unfit(saved_gpus, gpus_here, pairs)
     return pairs

@@ -35,14 +35,13 @@ from cw_snapshot.coordinator.records.store.interface import (
 )
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.errors import CwError
+from cw_snapshot.legacy.job_records import LATER_FIELDS, guess_kind, readable_by_all
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.config.settings import Settings
     from cw_snapshot.storage.format.commit import Commit
 
 _MAX_JOBS_IN_WARNING = 5
-_LATER_FIELDS = ("kind", "should_run", "exit_code", "stopping", "awaits_lease", "folder", "mentioned_paths")
-"""The fields that releases up to a357bd17 don't know. A migration changes none of them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,24 +139,21 @@ class ClusterJob:
         """Return the record as a migration sends and stores it. The newer fields are left out, because the
         migration code of older releases fails at a field that it doesn't know.
         """
-        return {name: value for name, value in _document_of(self).items() if name not in _LATER_FIELDS}
+        return {name: value for name, value in _document_of(self).items() if name not in LATER_FIELDS}
 
     def after_migration(self, after: ClusterJob) -> ClusterJob:
         """Return `after`, the record that a migration has computed, completed from this current record.
 
         A migration does not carry the newer fields, and can't know of a stop that was requested meanwhile.
         """
-        preserved_fields = {name: getattr(self, name) for name in (*_LATER_FIELDS, "stop_asked")}
+        preserved_fields = {name: getattr(self, name) for name in (*LATER_FIELDS, "stop_asked")}
         return replace(after, **preserved_fields)
 
     @property
     def in_containers(self) -> bool:
         """Return whether the job's trees run in containers."""
-        if self.kind:
-            return self.kind == "containers"
-        # An older release wrote no `kind`. Jobs in containers have an owner and no user, whereas a job of
-        # `run --user` has both.
-        return bool(self.owner) and not self.user
+        kind = self.kind or guess_kind(self.owner, self.user)
+        return kind == "containers"
 
     @property
     def start_nodes(self) -> list[str]:
@@ -211,15 +207,7 @@ def _document_of(record: ClusterJob | OpenMigration) -> Document:
 
 
 def _migration_document(migration: OpenMigration) -> Document:
-    # Older versions fail at a field of `after` that they don't know.
-    newer_fields = ("start_findings", "first_nodes", *_LATER_FIELDS)
-    after = {name: value for name, value in migration.after.items() if name not in newer_fields}
-    if not after.get("witnesses"):
-        after.pop("witnesses", None)
-    document = _document_of(replace(migration, after=after))
-    if not migration.alone:
-        del document["alone"]
-    return document
+    return readable_by_all(_document_of(migration))
 
 
 def _checked_id(job: str) -> str:

@@ -9,7 +9,7 @@ import select
 import socket
 import struct
 import threading
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -18,9 +18,10 @@ from datetime import timedelta
 from ipaddress import ip_address
 from typing import Any
 
+from cw_snapshot.legacy.nccl_address import guess_bootstrap_address
 from cw_snapshot.snapshot.gpu.nccl.control import NcclRanks, NcclStatus, settings_of
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.network import netns, socket_peers
+from cw_snapshot.snapshot.network import netns
 
 _DEFAULT_NIC_FILTER = "^lo,docker,virbr"
 _RESET = struct.pack("ii", 1, 0)
@@ -107,17 +108,10 @@ def listening(statuses: Sequence[NcclStatus]) -> Iterator[list[BootstrapGroup]]:
 
 
 def _bootstrap_address(status: NcclStatus) -> str:
-    """Return the IP address at which a rank's NCCL listens to set up communicators. If an older version of
-    our libcwnccl.so does not report it, use the address at which the process has the most listening sockets:
-    NCCL keeps several there for each communicator.
-    """
+    """Return the IP address at which a rank's NCCL listens to set up communicators."""
     if "address" in status:
         return str(status["address"])
-    listener_counts = Counter(socket_peers.listening_addresses(status["pid"]))
-    for address, _ in listener_counts.most_common():
-        if not ip_address(address).is_unspecified:
-            return address
-    return ""
+    return guess_bootstrap_address(status["pid"])
 
 
 def nic_filter(status: NcclStatus) -> str:

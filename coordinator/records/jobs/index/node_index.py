@@ -11,6 +11,7 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.jobs.index import backfill
 from cw_snapshot.coordinator.records.jobs.index.entries import JobIndex
+from cw_snapshot.legacy.unindexed_jobs import jobs_with_processes
 
 _CHECKED_PER_START = 8
 """How many jobs, picked at random from the index of running jobs, each job start checks and removes if they
@@ -44,7 +45,7 @@ class NodeJobIndex(JobIndex):
             )
         # An older release may have started jobs since that scan. Find them by their processes.
         entries = self.entries()
-        unindexed_jobs = backfill.jobs_with_processes(self._jobs, self._standbys) - entries.keys()
+        unindexed_jobs = jobs_with_processes(self._jobs, self._standbys) - entries.keys()
         missing = {job for job in unindexed_jobs if not self._is_over(job)}
         if missing:
             self.add_missing(missing)

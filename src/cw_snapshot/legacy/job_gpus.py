@@ -1,0 +1,34 @@
+"""Snapshots that list all GPUs of their node, and don't say which were the job's."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from cw_snapshot.snapshot.gpu.inventory import GpuDevice
+from cw_snapshot.snapshot.gpu.pairing import SavedGpu
+
+
+def guess_job_gpus(node: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> Sequence[SavedGpu]:
+    """Guess which GPUs the job had, for a snapshot of an older release, which lists all GPUs of its node.
+    Return all of them if that is ambiguous.
+
+    The only clue is how much memory became free on each GPU during the take. That misses a GPU on which the
+    job had nothing, and may include one on which another job freed memory.
+    """
+    used = [old for old in node if old.needed]
+    if not 0 < len(now) < len(node):
+        return node
+    if len(used) == len(now):
+        return used
+    here = [old for old in node if old.uuid in {new.uuid for new in now}]
+    unmoved = len(here) == len(now) and (set(used) <= set(here) or set(here) <= set(used))
+    return here if unmoved else node
+
+
+def guess_evidence(node: Sequence[SavedGpu]) -> str:
+    """Return what a refused restore says about that guess."""
+    used = sum(gpu.needed > 0 for gpu in node)
+    return (
+        "an older release made this snapshot, which lists all GPUs of its node; "
+        f"{used} of those GPUs held the job's memory"
+    )
