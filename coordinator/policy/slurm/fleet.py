@@ -74,7 +74,7 @@ class SlurmFleet(AllocationEndTimes):
                 continue
             stats = states[job.id].stats
             has_snapshot = bool(stats.newest or (job.shared and job.shared.restored_from))
-            failure = stats.failing.get(PolicyTask.TAKE.value, "")
+            failure = stats.public_failure(PolicyTask.TAKE.value)
             self._statuses.append(
                 JobSnapshotStatus(
                     job.id, job.labels[JOB_LABEL], job.owner, has_snapshot, has_policy=True, failure=failure
