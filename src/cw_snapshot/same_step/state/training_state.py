@@ -569,8 +569,8 @@ def _check_header(file: IO[bytes], offset: int, size: int) -> None:
 def _is_average(parameter: Any) -> bool:
     """Tell whether the glue writes a parameter from the weights. The values of a small one are journaled."""
     storage = marks.storage_of(parameter)
-    is_on_the_way = getattr(storage, "cw_of_weights", False) and not hasattr(storage, "cw_role")
-    return parameter.grad is None and (is_on_the_way or hasattr(storage, "cw_is_average"))
+    is_becoming_average = getattr(storage, "cw_of_weights", False) and not hasattr(storage, "cw_role")
+    return parameter.grad is None and (is_becoming_average or hasattr(storage, "cw_is_average"))
 
 
 def _whole_tensors(references: Sequence[Any]) -> list[Any]:
