@@ -1,7 +1,15 @@
-"""The checksums of what a rank keeps after a step, by which a drill compares a replay with a first run.
+"""Reports a rank's checksums after a step, by which a drill tests same-step recovery.
 
-A drill lets all ranks report the checksums of their state and kept tensors after one step, and stand still.
-The drill then kills a tree, and the replay must report the same after that step.
+1. All ranks report the checksums of their weights and other tensors after one step, and stand still.
+2. The drill kills a tree, and recovers the job.
+3. The replay must report the same checksums after that step.
+
+Terms (more in docs/internals/same-step.md):
+
+    replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    rescue       saving a surviving rank's journals and weights after a death, from another thread
+    mirror       copies a rank's own state to a second node; the copy after one step is a version
+    kept tensor  any tensor besides weights, optimizer state, buffers and gradients, such as a metric
 """
 
 from __future__ import annotations

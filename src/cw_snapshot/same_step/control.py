@@ -3,6 +3,20 @@
 A request is one line of JSON, and so is its answer. The request `{"do": "size"}` calls `RankControl.on_size`,
 and any other keys become keyword arguments. Files come as descriptors, so a rank needs no access to the
 agent's folders.
+
+The hook is our code inside each rank for same-step recovery. After a death, the agent sends `rescue` to the
+survivors, `tensors` to those that supply the weights, and `replay` to the restored ranks.
+
+Terms (more in docs/internals/same-step.md):
+
+    replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    rescue       saving a surviving rank's journals and weights after a death, from another thread
+    plan         says which steps a replay skips, and who supplies the weights
+    gate         the barrier at each optimizer step, where a rank sends its record of the step to a peer
+    stop         a step that a replay can't skip, and must compute
+    ban          no step of the job can be skipped, so the hook turns itself off
+    mirror       copies a rank's own state to a second node; the copy after one step is a version
+    fingerprint  a checksum of samples of one parameter; equal fingerprints show replicas
 """
 
 from __future__ import annotations
@@ -66,7 +80,10 @@ def _start() -> None:
 
 
 class RankControl:
-    """Answers the requests for one process, one at a time."""
+    """Answers the requests for one process, one at a time.
+
+    :param hook: None if torch could not be patched. `fault` then says why.
+    """
 
     def __init__(self, hook: RankHook | None, fault: str = "") -> None:
         self.hook = hook
@@ -77,6 +94,7 @@ class RankControl:
 
     @property
     def phase(self) -> str:
+        """The phase of the replay under way (see `RankReplay`), or "" without a replay."""
         replay = self.hook.replay if self.hook else None
         return replay.phase if replay else ""
 
@@ -119,6 +137,7 @@ class RankControl:
     def on_status(self, _files: list[IO[bytes]]) -> dict[str, Any]:
         """Report the rank's step, and what would keep it from a same-step recovery."""
         hook = self.hook
+        # The gate is made at the first optimizer step, so a process without a gate is not known to be a rank.
         if hook is None or hook.gate is None:
             return {"rank": None, "obstacle": hook.ban if hook else self._fault}
         step = hook.log.step - 1
@@ -132,6 +151,7 @@ class RankControl:
             "step": step,
             "obstacle": hook.ban or (f"every step: {why_last_stop}" if always_stops else ""),
             "doubt": hook.doubt or hook.log.determinism.doubt,
+            # Whether a replay may differ by rounding. None if an older release's hook rules that out.
             "tolerant": None if hook.gate.has_older_hooks else hook.log.determinism.is_refuted,
             "replay": self.phase,
             "taken_at": self._taken_at,
@@ -149,7 +169,7 @@ class RankControl:
         return {"bytes": self.hook.state.tensor_bytes() if self.hook else 0}
 
     def on_mirror(self, files: list[IO[bytes]]) -> dict[str, Any]:
-        """Attach the mirror to a channel and two slots."""
+        """Give the mirror its files: a socket to the agent, then two memory files for versions."""
         mirror = self.hook.mirror if self.hook and not self.hook.ban else None
         if not mirror:
             raise ValueError("the rank has no mirror")
@@ -175,6 +195,7 @@ class RankControl:
     def on_compare(
         self, files: list[IO[bytes]], number: int, hold: bool, at_version: bool = False
     ) -> dict[str, Any]:
+        """Accept a drill's request for checksums. `RankComparison` explains the arguments."""
         from .comparison import RankComparison
 
         assert self.hook is not None
@@ -190,9 +211,11 @@ class RankControl:
         if hook and hook.gate:
             if hook.mirror:
                 hook.mirror.detach()
+            # The ranks never begin a plan that has not reached them all, so end such a replay here once it is
+            # too late. `hook.update` is the lock that is held while the weights change.
             if self.phase == "waiting" and hook.update.acquire(timeout=1):
                 if hook.replay:
-                    hook.replay.end_if_late(hook)  # a plan that has not reached all ranks is never voted in
+                    hook.replay.end_if_late(hook)
                 hook.update.release()
             if not self.phase:
                 hook.gate.own.needed_from = hook.gate.mirrored.needed_from = self._taken_at
@@ -215,7 +238,10 @@ class RankControl:
     def on_replay(
         self, files: list[IO[bytes]], number: int, steps: list[int], sources: list[int], groups: list[int]
     ) -> dict[str, Any]:
-        """Accept this rank's part of a plan. The ranks vote on it at their next gate."""
+        """Accept this rank's part of a plan. The ranks vote on it at their next gate.
+
+        `RankReplay` explains the arguments. `groups` says which group of replicas each tensor file is from.
+        """
         from .replay import RankReplay
 
         if self.hook is None or self.hook.replay:

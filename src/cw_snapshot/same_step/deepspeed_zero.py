@@ -1,11 +1,28 @@
-"""Follows DeepSpeed's ZeRO in stages 1 and 2, for a job with the mirror. It does not import DeepSpeed.
+"""Makes same-step recovery work with DeepSpeed's ZeRO, stages 1 and 2. It does not import DeepSpeed.
 
-    the engine's `backward`           a region, with its reduction of the gradients
-    the ZeRO optimizer's `step`       a region whose result is the scalars of that optimizer and of its parts
-    the rest of the engine's `step`   glue, so its counters and its scheduler advance by themselves
+Terms (more in docs/internals/same-step.md):
 
-The gate follows the update, since the record must have the norm and the overflow that the update finds. So a
-rank at the gate is no donor. The master weights are the inner optimizer's parameters, and so are mirrored.
+    replay   after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    region   a heavy call that a replay skips whole, such as a forward or backward pass
+    glue     the script's code between regions, which a replay runs
+    tainted  computed from the weights, so that a replay lacks the values; the opposite is clean
+    gate     the barrier at each optimizer step, where a rank sends its record of the step to a peer
+    rescue   saving a surviving rank's journals and weights after a death, from another thread
+    mirror   copies a rank's own state to a second node; the copy after one step is a version
+    ban      no step of the job can be skipped, so the hook turns itself off
+    guard    `with log.guard:` swallows an error of the hook's own, and bans the job
+
+ZeRO shards the optimizer's state, so no survivor has a dead rank's part, and the job needs the mirror. The
+mirror covers ZeRO's master weights, because they are the parameters of the torch optimizer that ZeRO wraps.
+
+    DeepSpeed's call                  what a replay does
+    the engine's `backward`           skips it as a region, with its reduction of the gradients
+    the ZeRO optimizer's `step`       skips it as a region, and sets the optimizer's scalars from the journal
+    the rest of the engine's `step`   runs it as glue, so its counters and scheduler advance by themselves
+
+With other optimizers a rank passes the gate before it updates the weights. Here the update comes first,
+because the step's record must have the gradient norm and the overflow flag that the update computes. A rank
+that waits at the gate has thus changed its weights already, and a rescue must not use them.
 """
 
 from __future__ import annotations
@@ -27,7 +44,9 @@ from .state.watch import SCALARS
 
 _MOST_DEPTH = 5
 _NORM = "_global_grad_norm"
+"""The optimizer's attribute with the gradient norm. It is journaled with the scalars, whatever its type."""
 _JOURNALED_PARTS = ("loss_scaler", "_backward_hook_state")
+"""The optimizer's attributes that hold helper objects, whose scalars are journaled too."""
 _CLOCKS = "timers"
 """The attribute with the optimizer's timers, which differ in every run and so are not compared.
 
@@ -36,10 +55,11 @@ The accepted version of DeepSpeed only starts, stops and logs them.
 
 
 class RegionPatches(Protocol):
-    """What this module uses of the patches of torch."""
+    """What this module uses of `patches._Patches`."""
 
     hook: RankHook
     journals: bool
+    """Whether calls are journaled: from the first gate on, until a ban."""
 
     @property
     def in_glue(self) -> bool: ...
@@ -57,7 +77,7 @@ class DeepSpeedPatches:
         self._hook = patches.hook
         self._is_installed = False
         self._other_state: dict[int, dict[str, Any]] = {}
-        """What each ZeRO optimizer had at its first check, by its id."""
+        """For each ZeRO optimizer, by id: its unjournaled attributes at the first `_check_other_state`."""
 
     def install(self) -> None:
         """Patch DeepSpeed's classes, if the script has imported them."""
@@ -65,9 +85,11 @@ class DeepSpeedPatches:
             return
         self._is_installed = True
         engine_class = sys.modules["deepspeed.runtime.engine"].DeepSpeedEngine
-        # A pipeline, or a script that calls the model itself, is seen nowhere else.
+        # Check the configuration in the engine's step. Our other wrappers may never see the engine of a
+        # pipeline, or of a script that calls the model directly.
         name = "_take_model_step" if hasattr(engine_class, "_take_model_step") else "step"
         setattr(engine_class, name, self._as_checked(getattr(engine_class, name)))
+        # With another version, that check bans the job.
         if deepspeed_version() != DEEPSPEED_VERSION:
             return
         optimizer_class = sys.modules["deepspeed.runtime.zero.stage_1_and_2"].DeepSpeedZeroOptimizer
@@ -75,10 +97,12 @@ class DeepSpeedPatches:
         engine_class.backward = self._as_backward(engine_class.backward)
         optimizer_class.step = self._as_step(optimizer_class.step)
         fragment_class.get_lp_grad_fragment = self._as_gradient_reader(fragment_class.get_lp_grad_fragment)
+        # This tells `why_engine_unsupported` that the patches are in place.
         engine_class.cw_adapted = True
 
     @property
     def _is_following(self) -> bool:
+        """Whether the hook handles a call made now: from the glue of a distributed job without a ban."""
         return self._patches.in_glue and not self._hook.ban and torch.distributed.get_world_size() > 1
 
     def _as_checked(self, original: Callable[..., Any]) -> Any:
@@ -96,11 +120,14 @@ class DeepSpeedPatches:
         return patched
 
     def _as_backward(self, original: Callable[..., Any]) -> Any:
+        """Wrap the engine's `backward` as a region, and mark the reduced gradients as tainted."""
         region = self._patches.as_region("backward", original)
 
         @functools.wraps(original)
         def patched(engine: Any, *args: Any, **kwargs: Any) -> Any:
-            if self._is_following:  # the script may have called the model without the engine
+            # Register the engine as a model. The hook has not seen it yet if the script calls the inner model
+            # directly.
+            if self._is_following:
                 self._hook.meet(engine)
             result = region(engine, *args, **kwargs)
             if self._is_following:
@@ -112,9 +139,12 @@ class DeepSpeedPatches:
         return patched
 
     def _as_gradient_reader(self, original: Callable[..., Any]) -> Any:
+        """Wrap DeepSpeed's access to a gradient, so that no replay skips a step that uses it."""
+
         @functools.wraps(original)
         def patched(*args: Any, **kwargs: Any) -> Any:
-            if self._is_following:  # a skipped backward pass leaves nothing there, not even hollow tensors
+            # A skipped backward pass leaves no gradients in the partitions, not even placeholders.
+            if self._is_following:
                 self._hook.log.cannot_skip("the script reads a gradient from DeepSpeed's partitions")
             return original(*args, **kwargs)
 
@@ -132,6 +162,7 @@ class DeepSpeedPatches:
         return patched
 
     def _step(self, zero_optimizer: Any, update: Callable[[], Any]) -> None:
+        """Run or skip ZeRO's update, and then pass the gate. `update` is DeepSpeed's own `step`."""
         hook = self._hook
         log = hook.log
 
@@ -141,8 +172,11 @@ class DeepSpeedPatches:
 
         hook.meet_optimizer(zero_optimizer.optimizer)
         with self._patches.region(STEP):
-            with hook.update:  # a rescue that has found the weights usable keeps this lock
+            # Tell later rescues not to use the weights until this step ends. `hook.update` is a lock. A
+            # rescue that has begun never releases it, so the rank stops here with its weights unchanged.
+            with hook.update:
                 log.unusable = "DeepSpeed updates the weights together with the other ranks"
+            # The mirror may still be copying the old weights from the GPU.
             hook.state.await_copy()
             if self._patches.journals:
                 scalars = hook.regions.run(SHARDED_UPDATE, update_and_report, ())
@@ -151,6 +185,7 @@ class DeepSpeedPatches:
                         vars(owner).update(values)
             else:
                 update()
+            # The optimizer builds its state in the job's first steps, which no replay skips.
             if not log.skipping and log.step >= UNWATCHED_STEPS - 1:
                 with log.guard:
                     self._check_other_state(zero_optimizer)
@@ -159,9 +194,10 @@ class DeepSpeedPatches:
                 pass
 
     def _check_other_state(self, zero_optimizer: Any) -> None:
-        """Ban the job unless the optimizer's containers and parts end each step as they ended the others.
+        """Ban the job if an attribute of the optimizer that is not journaled differs from step to step.
 
-        A replay leaves them as they are. Options of DeepSpeed that have never run here may count in them.
+        A replay would leave such an attribute at its old value. An option of DeepSpeed that we have not
+        tested may keep a counter there.
         """
         current_state = {}
         for owner in _journaled_objects(zero_optimizer):

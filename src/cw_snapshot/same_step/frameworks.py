@@ -1,9 +1,21 @@
-"""What the hook knows of particular libraries. It imports none of them.
+"""What the same-step hook knows of particular training libraries. It imports none of them.
 
-`fully_shard` over all ranks, `ZeroRedundancyOptimizer` and DeepSpeed's ZeRO in stages 1 and 2 are banned in
-the first step unless the job has the mirror, since their state has no replica. `FullyShardedDataParallel`,
-the rest and other versions of DeepSpeed, and a DDP communication hook with its own state are always banned,
-since the hook can't rescue that state.
+Terms (more in docs/internals/same-step.md):
+
+    replay  after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    region  a heavy call that a replay skips whole, such as a forward or backward pass
+    gate    the barrier at each optimizer step, where a rank sends its record of the step to a peer
+    rescue  saving a surviving rank's journals and weights after a death, from another thread
+    mirror  copies a rank's own state to a second node; the copy after one step is a version
+    ban     no step of the job can be skipped, so the hook turns itself off
+
+These shard their state, so that no survivor has a dead rank's part. They are banned unless the job has the
+mirror: `fully_shard` over all ranks, `ZeroRedundancyOptimizer`, and DeepSpeed's ZeRO in stages 1 and 2.
+
+These keep state that a rescue can't reach, and are always banned: `FullyShardedDataParallel`, other modes and
+versions of DeepSpeed, and a DDP communication hook with its own state.
+
+The attribute `cw_adapted` marks a library's class or function that the hook has patched.
 """
 
 from __future__ import annotations
@@ -22,7 +34,7 @@ from .step_log import StepLog
 
 _NO_REPLICA = "so the part on a dead node has no replica; start the job with `--mirror`"
 DEEPSPEED_VERSION = "0.20.4"
-"""The only one that has run. What a replay may skip depends on DeepSpeed's internals."""
+"""The only version that we have tested. What a replay may skip depends on DeepSpeed's internals."""
 _DEEPSPEED_OPTIONS = {
     "zero_cpu_offload": "offloading",
     "zero_optimization_partition_weights": "ZeRO stage 3",
@@ -106,6 +118,7 @@ def prepare_step(optimizer: Any, log: StepLog) -> None:
     if optimizer._overlap_with_ddp:
         log.forbid("ZeroRedundancyOptimizer with `overlap_with_ddp` updates the weights in the backward pass")
         return
+    # A rescue can't finish this step on one rank alone, so it must not use this rank's weights.
     log.unusable = "ZeroRedundancyOptimizer updates the weights together with the other ranks"
     # Its step begins with this too, but a replay skips that step.
     optimizer._sync_param_groups(optimizer.param_groups, optimizer.optim.param_groups)
@@ -130,7 +143,10 @@ def _has_stateful_communication_hook(module: Any) -> bool:
 
 
 def adapt(module: Any, repeated: Callable[[Any, str, Any, Any], AbstractContextManager[None]]) -> None:
-    """Report a LightningModule's calls of `log`, which change the Trainer's state from inside a region."""
+    """Have a replay repeat a LightningModule's calls of `log`, which change the Trainer inside a region.
+
+    :param repeated: `RegionRunner.repeated`, which journals such a call.
+    """
     base: Any = _classes_by_name(module).get("LightningModule")
     if base is None or hasattr(base.log, "cw_adapted"):
         return

@@ -7,6 +7,21 @@ makes hollow placeholders for the others.
 A large tensor that outlives its step, and that the glue updates in place from the weights alone, is a moving
 average (`lerp_`, `mul_` and `add_`, `AveragedModel`). It is rescued like a parameter. The step in which the
 hook finds it is a stop. The glue may also write the weights from the weights alone, as `clamp_` does.
+
+@T replay first_run note stop ban guard rescue donor
+
+`JournalingMode._follow` sorts each operator into the first case that fits:
+
+    it reads no tainted tensor           it just runs
+    it only reads for a save to a file   it runs, and `SavedFiles` journals the save as a whole
+    it makes a view                      it runs, also in a replay
+    a replay can't repeat its effects    it runs, and the step is a stop
+    it is random, or a collective        see `_follow_random_or_collective`
+    it is pure                           it is journaled, and a replay rebuilds its results
+
+"State" is what a rescue saves: weights, their averages and optimizer state. The donor's glue may already have
+written some state in the next step. That state is *ahead* when a replay installs it, and `_leave_out` omits
+those writes, so that they don't happen twice. `state/marks.py` lists the `cw_*` attributes of storages.
 """
 
 from __future__ import annotations
@@ -124,6 +139,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         return call.outcome()
 
     def _note_kept(self, written: list[Any], result: Any) -> None:
+        """Count an operator's writes, and have `KeptTensors` watch its results for changes by regions."""
         for tensor in written:  # the operator may have given it another storage
             note_write(tensor)
         self._kept.add(marks.tensors_in(result))
@@ -135,9 +151,11 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         inputs = marks.tensors_in((call.args, call.keywords))
         self._state.note_leaves(inputs)
         name, kind, _ = _traits(operator)
-        # What has the shape of a weight is mostly on its way into that weight, and stays followed.
+        # An operator such as `zeros_like` reads no values of its first input, so ignore that input. Weights
+        # are the exception: a tensor of their shape is mostly written into them later, and must stay tainted.
         if _reads_only_shape(name) and not _derives_from_weights(inputs[:1]):
             inputs = inputs[1:]
+        # True for a collective in which all ranks send, such as `all_reduce`. A replay skips only those.
         all_send = kind == "collective" and self.collectives.count(operator, call.args, call.keywords)
         highest_level = max(map(marks.level_of, inputs), default=marks.CLEAN)
         if highest_level == marks.CLEAN:
@@ -193,7 +211,8 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         with self._state.lock:
             storage_ids = [id(marks.storage_of(tensor)) for tensor in state_tensors]
             self._state.note_writes(state_tensors)
-            if self._state.ahead.keys().isdisjoint(storage_ids):
+            none_is_ahead = self._state.ahead.keys().isdisjoint(storage_ids)
+            if none_is_ahead:
                 result = self._journaled(name, call, inputs, written)
                 self._state.written = devices.mark_streams(state_tensors)
                 return result
@@ -289,7 +308,11 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
             self._log.cannot_skip(f"{reader} reads weights, gradients or activations")
 
     def _is_state(self, tensor: Any, inputs: list[Any], name: str) -> bool:
-        """Tell whether a tensor that is about to be written is rescued. A moving average becomes so here."""
+        """Tell whether a tensor that is about to be written is state.
+
+        This also registers a new moving average as state, and makes the step a stop if the average is new or
+        the write may differ between replicas.
+        """
         log = self._log
         storage = marks.storage_of(tensor)
         role = marks.role_of(tensor)
@@ -301,7 +324,8 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
             self._state.add_average(storage)
         elif role != "state":
             return False
-        elif not _is_same_on_replicas(inputs):  # so a donor's write may differ from this rank's
+        # A donor's write may differ from this rank's, so the donor's state could not replace ours.
+        elif not _is_same_on_replicas(inputs):
             log.cannot_skip(f"{name} changes the weights outside the optimizer's step")
             log.unusable = log.stop
         return True
@@ -358,6 +382,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         )
         if not clears:
             self._late_reads.note(inputs, name, written)
+        # The first run's note of this call. None outside of a replay, or beyond the journal's end.
         note = log.expect(name, name)
         of_weights = _derives_from_weights(inputs)
         has_hollow_input = not clears and marks.HOLLOW in map(marks.level_of, inputs)
@@ -448,7 +473,10 @@ def _traits(operator: Any) -> _OperatorTraits:
 
 
 def is_running_value(tensor: Any, step: int) -> bool:
-    """Tell whether a tensor that is not the training's has been tainted since before the last step."""
+    """Tell whether a tensor is a running value, such as a sum over steps.
+
+    That is a tensor which has been tainted since before the last step, and is no state, buffer or gradient.
+    """
     if tensor is None or marks.role_of(tensor):
         return False
     return bool(getattr(marks.storage_of(tensor), "cw_step", step) < step - 1)

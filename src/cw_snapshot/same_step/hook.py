@@ -1,6 +1,29 @@
-"""Leads a rank through its steps: it makes each step's record, passes the gate, and drives a replay.
+"""Leads a rank through its steps for same-step recovery. `patches.py` calls this from torch's functions.
 
-`patches.py` calls this from torch's patched functions. The package's docstring explains the terms.
+Terms (more in docs/internals/same-step.md):
+
+    replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    region       a heavy call that a replay skips whole, such as a forward or backward pass
+    glue         the script's code between regions, which a replay runs
+    note         what the journal has of one call: a key that identifies the call, and its result
+    stop         a step that a replay can't skip, and must compute
+    ban          no step of the job can be skipped, so the hook turns itself off
+    guard        `with log.guard:` swallows an error of the hook's own, and bans the job
+    gate         the barrier at each optimizer step, where a rank sends its record of the step to a peer
+    rescue       saving a surviving rank's journals and weights after a death, from another thread
+    mirror       copies a rank's own state to a second node; the copy after one step is a version
+    target       the last step that a replay skips, after which it installs the saved weights
+    watch        compares the script's Python objects before and after a region
+    kept tensor  any tensor besides weights, optimizer state, buffers and gradients, such as a metric
+
+The centre is `RankHook.stepping`, which surrounds each optimizer step:
+
+1. Make the step's record, from its notes and stops.
+2. Pass the gate, unless the step is skipped. There the ranks also vote on a request of the agent, which has a
+   positive number: a replay, or a drill's comparison of checksums.
+3. Let the optimizer update the weights, and check that it changes nothing else.
+4. Have the mirror make a version, if all ranks are ready for that.
+5. Carry on with the request, and begin the next step.
 """
 
 from __future__ import annotations
@@ -41,7 +64,7 @@ _MOST_LATE = 8
 """The most new models, and new optimizers, after the first steps. The hook keeps all of them alive."""
 _MOST_NOTES = 200_000
 _TOKEN_BITS = 52
-"""So that every reader of JSON keeps a token exact."""
+"""A random token ties a record to the mirror's version. At this size, every JSON reader keeps it exact."""
 
 
 class RunningReplay(Protocol):
@@ -82,6 +105,7 @@ class RankHook:
         self.glue = JournalingMode(self.log, self.state, self.late, self.kept)
         self.regions = RegionRunner(self.log, self.state, self.late, self.kept)
         self.gate: StepGate | None = None
+        """None until the first optimizer step."""
         self.mirror = rank_mirror.RankMirror(self.state) if rank_mirror.is_wanted() else None
         self.replay: RunningReplay | None = None
         """None again once the replay has ended well."""
@@ -93,6 +117,7 @@ class RankHook:
         self.compiled: dict[Any, Any] = {}
         """The compiled functions that the glue has called. The models that they call are not seen."""
         self._last_search: Found = {}
+        """Objects to watch are searched in two steps in a row. Between those, this has the first result."""
         self._next_search = UNWATCHED_STEPS - 1
         self._late_counts: Counter[str] = Counter()
         self.step_hooks = StepHooks(self.log)
@@ -146,6 +171,7 @@ class RankHook:
         self._count_late("optimizers")
 
     def _count_late(self, category: str) -> None:
+        """Count a model or optimizer that is new after the first steps. Too many ban the job."""
         if self.log.step > UNWATCHED_STEPS:
             self._late_counts[category] += 1
         if self._late_counts[category] > _MOST_LATE:
@@ -196,6 +222,7 @@ class RankHook:
                 state.begin_step()
                 self._make_version(record.token)
 
+            # `log.first_run` has the journal that a replay follows, and is empty until the skipping begins.
             is_banned_before_skipping = log.ban and not log.first_run
             all_ranks_have_plan = agreed_number or log.skipping
             if self.replay and is_banned_before_skipping:
@@ -323,6 +350,7 @@ class RankHook:
                 log.notes.append((key, True))
                 if log.skipping:
                     return StepRecord([], [], b"", [])
+                # A replay computes this step, so the gradients must not be placeholders from a skipped step.
                 if log.first_run:
                     gradients = [
                         parameter.grad for group in optimizer.param_groups for parameter in group["params"]
@@ -363,6 +391,8 @@ class RankHook:
             users_code = not frameworks.is_plain_optimizer(optimizer)
             before = self.regions.watch.read(users_code=users_code)
             random_states = results.random_states() if users_code else None
+            # This step's stop is in its record already. From here on, `log.stop` shows what the update does
+            # wrong.
             log.stop = ""
             buffer_versions = self.state.buffer_versions() if users_code else None
             if users_code:
@@ -381,6 +411,8 @@ class RankHook:
                 # The record has the buffers' earlier values.
                 if buffer_versions and buffer_versions != self.state.buffer_versions():
                     log.cannot_skip(f"{STEP} changes a model's buffers")
+                # The optimizer's post-step hooks may be the cause. If they can run as glue from now on, no
+                # ban is needed.
                 if log.stop and self.step_hooks.move_post_hooks(optimizer):
                     log.stop = ""
                 for position, name in assigned:
@@ -403,6 +435,7 @@ class RankHook:
 
         roots = [(type(root).__name__, root) for root in (*state.modules, *state.optimizers)]
         roots += [("a compiled function", function) for function in self.compiled.values()]
+        # A rescue saves the optimizers' state, so the search is told that it has seen those dicts already.
         rescued = {id(optimizer.state): ("", None) for optimizer in state.optimizers}
         previous_search = self._last_search
         self._last_search = find_state(roots + users_globals(), state.positions, rescued)

@@ -1,12 +1,23 @@
-"""A rank's records of its steps.
+"""A rank's journal: a record of each step, from which a replay can skip that step.
 
-A rank keeps the newest 256 MiB of its own records, and as much of those that it mirrors. Only the newest
-three, and those of the mirror's versions, keep the buffers and the large results of a script that reads them
-after the step, since only a plan's target needs them.
+Terms (more in docs/internals/same-step.md):
 
-A region's note has its plain inputs and the checksums of its clean tensors, its results, the scalars and
-small tensors that it assigned to modules, and the generators that it advanced: the global ones of torch,
-CUDA, Python and NumPy.
+    replay        after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    plan          says which steps a replay skips, and who supplies the weights
+    target        the last step that a replay skips, after which it installs the saved weights
+    note          what the journal has of one call: a key that identifies the call, and its result
+    gate          the barrier at each optimizer step, where a rank sends its record of the step to a peer
+    rescue        saving a surviving rank's journals and weights after a death, from another thread
+    mirror        copies a rank's own state to a second node; the copy after one step is a version
+    fingerprint   a checksum of samples of one parameter; equal fingerprints show replicas
+    large result  a call's result whose values are too many to journal in every step
+
+A rank has two journals of up to 256 MiB: its own, and a copy of a peer's. A record is *whole* while it has
+the model's buffers and the large results. Only a target needs those, so they are dropped from all records but
+the newest three and those of the mirror's versions.
+
+The note of a model call has its plain inputs, the checksums of the input tensors that a replay computes, its
+results, what it assigned to modules, and the global random generators that it advanced.
 """
 
 from __future__ import annotations
@@ -32,7 +43,10 @@ class StepRecord(NamedTuple):
     fingerprints: Sequence[int]
     """The gate folds the earlier steps' into them. Empty if the step was interrupted before its gate."""
     notes: bytes
-    """A pickle, and then `DeterminismEvidence.nonce`. An older hook would refuse another field."""
+    """The pickled notes, followed by the random bytes of `DeterminismEvidence.nonce`.
+
+    The nonce has no field of its own, because an older release's hook could not load such a record.
+    """
     buffers: list[bytes]
     large_results: Mapping[Any, tuple[Any, bytes]] = {}
     """For a script that reads them after the optimizer's step (`ReadsAfterStep`)."""
@@ -63,9 +77,8 @@ class StepJournal:
     def add(self, step: int, record: StepRecord) -> None:
         self.records[step] = record
         self.bytes += record.size
-        self._whole_steps = self._whole_steps | {
-            step
-        }  # a new set, since a rescue reads it from another thread
+        # Make a new set, since a rescue reads the old set from another thread.
+        self._whole_steps = self._whole_steps | {step}
         old_steps = {earlier for earlier in self._whole_steps if earlier < step - _REPORTED_STEPS}
         self._shorten(old_steps.difference(self.versions))
 

@@ -4,6 +4,19 @@ A heavy call, such as a forward pass, runs as a region, which a replay skips who
 glue, a dispatch mode sees each operator. `install` lists what is patched.
 
 The wrappers test `_is_traced` first and inline, so that dynamo traces only the original function.
+
+Dynamo is the tracer of `torch.compile`. `hook.meet` registers a model, `log.forbid` bans the job, and
+`log.skipping` is true in a step that a replay skips.
+
+Terms (more in docs/internals/same-step.md):
+
+    replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    tainted      computed from the weights, so that a replay lacks the values; the opposite is clean
+    gate         the barrier at each optimizer step, where a rank sends its record of the step to a peer
+    rescue       saving a surviving rank's journals and weights after a death, from another thread
+    ban          no step of the job can be skipped, so the hook turns itself off
+    guard        `with log.guard:` swallows an error of the hook's own, and bans the job
+    kept tensor  any tensor besides weights, optimizer state, buffers and gradients, such as a metric
 """
 
 from __future__ import annotations
@@ -49,7 +62,7 @@ class _Patches:
         """Whether calls are journaled: from the first gate on, until a ban."""
         self.forked = False
         self.running = ""
-        """The kind of the region that runs."""
+        """The kind of the region that runs; "" in the glue."""
         self._wrappers: set[types.CodeType] = set()
         """The code of our wrappers, which dynamo must not compile."""
         self._libraries = LibraryPatches(self.as_save, self.as_generate, self.as_schedule)
@@ -107,6 +120,7 @@ class _Patches:
         return wrap
 
     def _run(self, kind: str, original: Callable[..., Any], args: Any, kwargs: Any, models: list[Any]) -> Any:
+        """Call `original` as a region: journal the call, or in a skipped step answer it from the journal."""
         hook = self.hook
         with self.region(kind):
             if self.journals or _is_distributed():  # other processes' models would be kept alive for nothing
@@ -145,10 +159,13 @@ class _Patches:
             model = args[0]
             if id(model) in self.hook.state.positions or next(model.parameters(), None) is not None:
                 return self._run(FORWARD, original, args, kwargs, [model])
-            if "_orig_mod" in model._modules:  # under a dispatch mode it would not be compiled
+            # This is a module from `torch.compile`. As glue, under our dispatch mode, it would not be
+            # compiled.
+            if "_orig_mod" in model._modules:
                 return self._run(FORWARD, original, args, kwargs, [model])
             if any(is_running_value(buffer, self.hook.log.step) for buffer in model._buffers.values()):
-                # A loss with a memory of activations. As a model, it has its buffers in the journal.
+                # A module such as a loss that accumulates activations in a buffer. Treat it as a model, so
+                # that its buffers are journaled.
                 return self._run(FORWARD, original, args, kwargs, [model])
             return original(*args, **kwargs)
 
@@ -177,7 +194,8 @@ class _Patches:
     def _hide_from_dynamo(self) -> None:
         """Keep dynamo from compiling the hook. If that fails, the job is banned."""
         with self.hook.log.guard:
-            if self.hook.regions.may_trace:  # the first call
+            is_first_compile = self.hook.regions.may_trace  # cleared below
+            if is_first_compile:
                 # These run inside regions, where dynamo would compile them after a break of the graph.
                 kept = self.hook.kept
                 for name in ("note_alias", "note_new_data", "begin_region", "end_region"):
@@ -190,7 +208,8 @@ class _Patches:
 
         # The guard has turned an error into a ban. Take our wrapper off the models, since dynamo sees it.
         call = torch.nn.Module.__call__
-        if getattr(call, "__code__", None) in self._wrappers:  # with `fullgraph`, that limit is an error
+        # With `fullgraph`, reaching dynamo's limit of variants would be an error in the script.
+        if getattr(call, "__code__", None) in self._wrappers:
             torch.nn.Module.__call__ = call.__wrapped__
 
     def as_step(self, original: Callable[..., Any]) -> Any:
@@ -208,6 +227,7 @@ class _Patches:
         return patched
 
     def _step(self, original: Callable[..., Any], optimizer: Any, args: Any, kwargs: Any) -> Any:
+        """Run or skip an optimizer's step, with the gate before it. A step within a step only runs."""
         hook = self.hook
         call = functools.partial(original, optimizer, *args, **kwargs)
         if self.forked or not _is_distributed():
@@ -376,6 +396,7 @@ class _Patches:
                 with guard:
                     kept.note_new_data(tensor)
                 if self.in_glue and marks.role_of(tensor) == "state":
+                    # `hook.update` is the lock under which a rescue reads the weights.
                     with self.hook.update:  # a rescue would otherwise save the other values
                         original.__set__(tensor, new_data)
                     return

@@ -1,9 +1,21 @@
-"""Decides from the survivors' reports which steps a replay skips, and who supplies each parameter. Pure.
+"""Plans a same-step recovery from the survivors' reports (docs/internals/same-step.md). Pure.
 
-A donor is a survivor whose weights can be rescued. A fingerprint is a checksum of samples of one parameter:
-ranks with equal fingerprints are replicas. A version is a rank's own state, as the mirror has copied it.
+After a death, all ranks are restored from a snapshot and *replay* the lost steps. They skip the heavy calls
+with the help of their journals, up to a *target* step, and then install the weights after that step.
 
-It reads only plain values, never a job's pickles, so that root may run it.
+    stop         a step that can't be skipped; a replay computes all steps up to the last stop
+    gate         the barrier before each optimizer step, where a rank's journal is copied to a peer
+    donor        a survivor whose weights can be used
+    fingerprint  a checksum of samples of one parameter; ranks with equal fingerprints are replicas
+    version      a rank's own state after one step, which the optional *mirror* has copied to a second node
+    token        a random number that ties a version to the journal's record of its step
+
+The file has three parts. `make_plan` takes the weights from versions, or else from donors. From `nodes_of`
+on, the functions choose the peer that keeps ("mirrors") each journal. From `LiveRank` on, they tell whether a
+running job would survive a death.
+
+It reads only plain values, never a job's pickles, so that root may run it. The private base classes hold the
+optional keys of their subclasses, since Python 3.9 has no `NotRequired`.
 """
 
 from __future__ import annotations
@@ -17,7 +29,8 @@ from typing import NamedTuple, TypedDict
 from .slot import VersionStamp
 
 UNWATCHED_STEPS = 4
-"""The first steps are never skipped: optimizers make their state in them, and the watch finds its objects."""
+"""The first steps are never skipped: optimizers make their state in them, and the hook finds what to watch.
+"""
 
 
 class _SummaryWithMirror(TypedDict, total=False):
@@ -45,12 +58,14 @@ class RescueReport(_NewerReport):
 
     world: int
     step: int
+    """The last step that the rank has finished."""
     at_gate: bool
     """Whether the rank has all gradients of the next step, and so can finish that step alone."""
     unusable: str
     """Why its tensors are not those after `step`; empty if they are."""
     own: JournalSummary
     mirrored: JournalSummary
+    """Its copy of a peer's journal."""
 
 
 class RollbackNeededError(Exception):
@@ -99,7 +114,8 @@ def make_plan(reports: Sequence[RescueReport], versions: Collection[VersionStamp
         raise RollbackNeededError(
             f"the journal of rank {missing} was lost, and so was its copy on another node"
         )
-    if not any(journal.get("tokens") for journal in journals.values()):
+    has_made_versions = any(journal.get("tokens") for journal in journals.values())
+    if not has_made_versions:
         return _plan_with_donors(survivors, journals, world)
     try:
         return _plan_with_versions([journals[rank] for rank in range(world)], set(versions))
@@ -165,7 +181,8 @@ def _plan_with_donors(
     for report in survivors.values():
         if report["step"] == target and report.get("no_target"):
             raise RollbackNeededError(f"no replay can go on from step {target}: {report['no_target']}")
-    # If one survivor has passed the gate, all records are mirrored, and those still at it may pass too.
+    # A rank that still waits at the target's gate counts too. Another survivor has passed that gate, so all
+    # records of the step are copied, and the rank may finish the step alone.
     ranks_at_target = [
         rank for rank, report in sorted(survivors.items()) if report["step"] + report["at_gate"] >= target
     ]

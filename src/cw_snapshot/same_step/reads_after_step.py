@@ -1,10 +1,24 @@
-"""Notices a script that reads a large result after the optimizer's step, such as logits for an accuracy.
+"""Handles a script that reads a large result after the optimizer's step, such as logits for an accuracy.
 
-That read belongs to the next step, whose notes die with the rank. So a replay must have the values of its
-last skipped step's results. For the steps before, the journal has what the script made of them.
+Terms (more in docs/internals/same-step.md):
 
-After the first such read, each record has up to 8 MiB of the step's large results, so reading the logits for
-an accuracy makes no more stops.
+    replay        after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    region        a heavy call that a replay skips whole, such as a forward or backward pass
+    large result  a call's result whose values are too many to journal in every step
+    tainted       computed from the weights, so that a replay lacks the values; the opposite is clean
+    hollow        a placeholder without values, which a replay has for a tainted tensor
+    stop          a step that a replay can't skip, and must compute
+
+A step ends with the optimizer's step, so such a *late read* belongs to the next step. After the last skipped
+step, the late read runs for real, and needs the values of a result that was never computed.
+
+The hook journals more as the need shows:
+
+1. At first, a step's record has no large results. The first late read is a stop.
+2. From then on, each new record has up to 8 MiB of the large results that the script still holds.
+3. After four steps in a row with stops, a region's results of up to 1 MiB are journaled like small results.
+
+`state/marks.py` lists the `cw_*` attributes of storages.
 """
 
 from __future__ import annotations
@@ -27,6 +41,7 @@ class ReadsAfterStep:
     def __init__(self, log: StepLog) -> None:
         self._log = log
         self._last_read_step = 0
+        """The last step with a late read of values that no record has; 0 if there was none."""
         self._stops_in_a_row = 0
         self.whole_bytes = 0
         """Up to this size, a region's results are journaled whole in every step, and so stay clean."""

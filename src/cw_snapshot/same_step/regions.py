@@ -3,6 +3,16 @@
 The first run journals a note for each region. Its key identifies the inputs, and its value has the results
 and side effects. A replay compares the key, and rebuilds the results without the call. A side effect that a
 note can't hold makes the step a stop, which a replay must compute.
+
+@T replay first_run tainted hollow proof rescue watch kept_tensor ban guard
+
+Start at `RegionRunner.run`. `_describe` makes a note's value, and `_skip` reverses that. There are two side
+paths:
+
+- A region that a rescue interrupts has no results. Its note is a *census*, a digest of the script's Python
+  state, which the replay compares when it gets there (`state/census.py`).
+- After a region has changed a Python object, the next region of its kind is *traced* line by line, only so
+  that the stop's reason can name the line (`state/changing_line.py`).
 """
 
 from __future__ import annotations
@@ -60,6 +70,7 @@ class RegionRunner:
         """The device meshes of the results so far. The journal names them by position."""
         self.watch = StateWatch()
         self.hollow_gradients: dict[Any, Any] = {}
+        """The placeholders that skipped backward passes reuse, by the parameter's position and layout."""
         self.repeated_calls: list[tuple[Any, str, Any, Any]] = []
         """Methods of modules that the running region has called, and that a replay calls in its place."""
         self.may_trace = True
@@ -104,7 +115,7 @@ class RegionRunner:
         return [*notes, (key, _Interrupted(unchanged))]
 
     def has_spoiled_weights(self) -> bool:
-        """Tell a rescue whether an unfinished region has written state that has no copy."""
+        """Tell a rescue whether an unfinished region has written weights that `WeightCopies` lacks."""
         before = self._unchecked_weights
         if before is None:
             return False
@@ -130,9 +141,11 @@ class RegionRunner:
             is_plain = type(value) in SCALARS or value is ABSENT
             if is_plain or self._can_journal(value):
                 assigned[position, name] = value
-            elif not isinstance(module, _DDP):  # it lists its buffers anew
+            # DDP is exempt, because it assigns a new list of its buffers in its calls.
+            elif not isinstance(module, _DDP):
                 self._stop_for_change(kind, f"{type(module).__name__}.{name}", (position, name))
-        if change:  # last, since the watch knows a better name
+        # The first reason for a stop counts, and those above name the object better. So this comes last.
+        if change:
             self._log.cannot_skip(f"{kind} {change.what}")
         return assigned
 
@@ -215,7 +228,9 @@ class RegionRunner:
             with log.guard:
                 self._kept.end_region()
                 self._check_weights(kind)
-            if stale_gradients.tensors:  # their NaN may be the cause
+            # The NaN in hollow gradients may have caused the error. Then the replay is at fault, and is
+            # refused.
+            if stale_gradients.tensors:
                 self.require_computed(kind, stale_gradients.tensors)
             log.cannot_skip(f"{kind} raises {type(error).__name__}")
             raise

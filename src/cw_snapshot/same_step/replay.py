@@ -1,6 +1,26 @@
-"""A restored rank's way through a plan: it skips steps, installs the rescued state, and proves the result.
+"""A restored rank's way through a same-step recovery.
 
-A hook loads this file and `rescue.py` at their first use. After an upgrade, that may be a hook of a357bd17.
+Terms (more in docs/internals/same-step.md):
+
+    replay     after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    first run  the run of those steps before the death, which the journal has recorded
+    plan       says which steps a replay skips, and who supplies the weights
+    target     the last step that a replay skips, after which it installs the saved weights
+    gate       the barrier at each optimizer step, where a rank sends its record of the step to a peer
+    hollow     a placeholder without values, which a replay has for a tainted tensor
+    mirror     copies a rank's own state to a second node; the copy after one step is a version
+
+`RankReplay.phase` is a state machine, which `advance` moves at the end of a step:
+
+    waiting   computes steps, until the plan's start is reached and all ranks vote for the plan at a gate
+    skipping  answers heavy calls from the journal, and installs the saved weights after the target
+    proving   computes two steps or more; the first must match the journal, and no hollow tensor may remain
+    proven    the end: the job goes on
+    computed  the end, without a skipped step: the rank has reached the target first, or its hook is off
+    refused   the end after a mismatch: `log.refuse` never returns, and the job must roll back
+
+A rank imports this file at its first use. After an upgrade, the rest of its hook may thus be of the older
+release a357bd17, which lacks `has_older_hooks` and `determinism`. `_determinism` hides that difference.
 """
 
 from __future__ import annotations
@@ -24,16 +44,15 @@ _PROOF_STEPS = 2
 
 
 def _determinism(hook: RankHook) -> DeterminismEvidence | None:
-    """Return the rank's evidence on determinism, or None if some rank's hook knows only the exact proof."""
+    """Return the rank's evidence on whether the job is deterministic (`proof.py`).
+
+    Return None if some rank has an older hook. The replay must then match exactly, whatever the job.
+    """
     return None if getattr(hook.gate, "has_older_hooks", True) else hook.log.determinism
 
 
 class RankReplay:
-    """One rank's part of a plan.
-
-    Its phases are `waiting`, `skipping` and `proving`. It ends as `proven`, as `refused`, or as `computed` if
-    the rank has reached the target before it could skip a step.
-    """
+    """One rank's part of a plan. A group is a set of ranks that are replicas of each other."""
 
     def __init__(
         self,
@@ -75,8 +94,10 @@ class RankReplay:
         self._progress.flush()
 
     def may_begin(self, hook: RankHook) -> bool:
-        """Return whether to vote for the plan now: not before the last save whose file is lacking, nor
-        before the rank can tell whether it is deterministic.
+        """Return whether to vote for the plan at this gate.
+
+        Skipping must wait until the files that the skipped steps would save all exist, and until the rank can
+        tell whether it is deterministic.
         """
         step = hook.log.step
         # No skipping would begin at this step, and `advance` needs the vote to go on.
@@ -192,6 +213,8 @@ class RankReplay:
         determinism = _determinism(hook)
         records = {step: log.first_run[step] for step in range(self._first_skipped, log.step + 1)}
         is_exact = not (determinism and determinism.is_refuted)
+        # This sends the records to the peer that keeps their copy. It returns `number` if all ranks gave the
+        # same, and otherwise 0.
         all_are_exact = hook.gate.mirror(records, number=int(is_exact))
         if hook.gate.off:
             log.refuse(hook.gate.off)

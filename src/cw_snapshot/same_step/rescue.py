@@ -1,4 +1,25 @@
-"""Gets a survivor's journals and tensors out of it, from another thread than the one that trains."""
+"""The rescue: after a rank's death, gets the journals and weights out of a surviving rank.
+
+It runs in the control socket's thread, since the training thread may hang in a collective. It stops the
+training by taking the lock `hook.update`, which each change of the weights needs, and never releasing it.
+
+Terms (more in docs/internals/same-step.md):
+
+    replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    gate         the barrier at each optimizer step, where a rank sends its record of the step to a peer
+    stop         a step that a replay can't skip, and must compute
+    ban          no step of the job can be skipped, so the hook turns itself off
+    donor        a surviving rank that supplies the weights for a replay
+    mirror       copies a rank's own state to a second node; the copy after one step is a version
+    kept tensor  any tensor besides weights, optimizer state, buffers and gradients, such as a metric
+
+A rank has two journals: `own`, and `mirrored`, its copy of a peer's. `write_journals` can report three kinds
+of trouble, each as a reason or "":
+
+    unusable        the weights in this process can't be used, so the rank is no donor
+    why_distrusted  the mirror's versions of this rank can't be used either
+    _unexplained    a kept tensor has changed unseen, so the rank's steps can't be skipped
+"""
 
 from __future__ import annotations
 
@@ -19,11 +40,17 @@ if TYPE_CHECKING:
 
 _CHECKSUM_MAGIC = b"cw-crc32"
 _CHECKSUM = struct.Struct("<8sI")
-"""Follows a journal's pickle, since a replay installs buffers from it. a357bd17 writes and reads none."""
+"""Follows a journal's pickle, since a replay installs buffers from it.
+
+The older release a357bd17 writes and reads no checksum, so a file without the magic is accepted unchecked.
+"""
 _TRAILER_LENGTH_BYTES = 8
 _UPDATE_SECONDS = 30
 _MIRRORED_UPDATE_SECONDS = 1
-"""A sharded optimizer's step may wait for the dead rank, and the mirror's versions need no living donor."""
+"""The wait for the lock in a job with the mirror.
+
+It is short: a sharded optimizer may hold the lock while it waits for the dead rank, and no donor is needed.
+"""
 
 
 class RankRescue:
@@ -51,8 +78,8 @@ class RankRescue:
         if hook.mirror:
             hook.mirror.stop()
 
-        # `unusable` rules out the rank's living state. `why_distrusted` rules out its mirrored versions too.
-        if hook.replay and hook.replay.phase != "waiting":  # it may hold the lock while it waits for a peer
+        # A rank in a replay may hold the lock while it waits for a peer, so don't try to take it.
+        if hook.replay and hook.replay.phase != "waiting":
             why_distrusted = "the rank's last replay is not proven yet"
             unusable = why_distrusted
         else:
@@ -68,7 +95,8 @@ class RankRescue:
             with devices.own_streams(hook.state.parameters, hook.state.written):
                 self._unexplained = hook.kept.unexplained_for_rescue()
 
-        # Before the journals: the main thread may still add a step's record, and then reach the gate.
+        # Read this before the journals. Otherwise the training thread could add a record and reach the gate
+        # in between, and we would report a rank at the gate without that record.
         at_gate = hook.pending_update is not None
         report = RescueReport(
             world=gate.world,

@@ -1,11 +1,24 @@
-"""Runs an optimizer's hooks as glue, so that they run in a replay, which skips the optimizer's step.
+"""Moves the hooks that a script has registered on an optimizer out of the optimizer's step.
 
-Pre-step hooks, such as one that balances experts, run before the gate. The step's record then has the buffers
-as they leave them. All ranks move them, whatever they do there: a rank at the gate can't join a collective.
+A replay skips that step, and would skip the hooks with it. A *moved* hook is hidden from torch, and called
+here before or after the step, as glue.
 
-Post-step hooks may keep an average, as ema-pytorch's does. As glue they follow the hooks of all optimizers
-(`register_optimizer_step_post_hook`), and don't precede them. So they are moved only if they would otherwise
-ban the job.
+Terms (more in docs/internals/same-step.md):
+
+    replay  after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    region  a heavy call that a replay skips whole, such as a forward or backward pass
+    glue    the script's code between regions, which a replay runs
+    gate    the barrier at each optimizer step, where a rank sends its record of the step to a peer
+    stop    a step that a replay can't skip, and must compute
+    ban     no step of the job can be skipped, so the hook turns itself off
+
+Pre-step hooks, such as one that balances experts, are moved before the gate. The step's record then has the
+buffers as they leave them. All ranks move them, whatever the hooks do on each: a hook may call a collective,
+which a rank that already waits at the gate could not join.
+
+Post-step hooks may keep an average, as ema-pytorch's does. Moving them changes their order: they then run
+after the global hooks (`register_optimizer_step_post_hook`), not before. So they are moved only if they would
+otherwise ban the job.
 """
 
 from __future__ import annotations
@@ -36,7 +49,8 @@ class StepHooks:
     def move_post_hooks(self, optimizer: Any) -> bool:
         """Run an optimizer's post-step hooks as glue from now on. Tell whether that changes anything.
 
-        Only in the first steps: no replay skips those, and this step's record has no stop.
+        This works only in the job's first steps, which no replay skips. The hooks have just run inside the
+        step, and it is too late to make that step a stop.
         """
         if id(optimizer) in self._post_as_glue or self._log.step > UNWATCHED_STEPS:
             return False
@@ -75,7 +89,8 @@ class StepHooks:
             new_arguments = hook(optimizer, args, kwargs)
             if new_arguments is not None:
                 args, kwargs = new_arguments
-        # The hooks have written gradients into the weights, as only the step may.
+        # A new reason in `unusable` means that the hooks have changed the weights as only the step may, such
+        # as from gradients. So they stay inside the step from now on.
         if self._log.unusable != unusable_before:
             self._pre_in_step.add(id(optimizer))
         return args[1:], kwargs

@@ -1,5 +1,18 @@
 """The notes of the step under way, and their comparison with the first run's in a replay.
 
+Terms (more in docs/internals/same-step.md):
+
+    replay        after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    first run     the run of those steps before the death, which the journal has recorded
+    note          what the journal has of one call: a key that identifies the call, and its result
+    tainted       computed from the weights, so that a replay lacks the values; the opposite is clean
+    kept tensor   any tensor besides weights, optimizer state, buffers and gradients, such as a metric
+    large result  a call's result whose values are too many to journal in every step
+    gate          the barrier at each optimizer step, where a rank sends its record of the step to a peer
+
+Trouble has three degrees: `cannot_skip` makes a step a stop, `forbid` bans the job, and `refuse` ends a
+replay, so that the job rolls back.
+
 A replay skips regions, such as model calls, and runs the glue between them. A step is a stop, which a replay
 must compute, if:
 
@@ -87,11 +100,13 @@ class StepLog:
         self.guard = _Guard(self)
         """`with log.guard:` swallows an error of its body, and bans the job. The code after it still runs."""
         self.skipping = False
+        """Whether a replay is skipping this step."""
         self.first_run: dict[int, StepRecord] = {}
         """The records that a replay follows, by step. Empty outside of a replay."""
         self.on_refusal: Callable[[str], None] | None = None
         self.determinism = DeterminismEvidence()
         self._expected: list[tuple[Any, Any]] = []
+        """The first run's notes of this step. Callers advance through them by appending to `notes`."""
         self._tolerance = 0.0
 
     def next_step(self) -> None:

@@ -1,9 +1,10 @@
-"""Checks torch's private names before the hook patches anything.
+"""Checks that torch has the private names that the same-step hook uses, before the hook patches anything.
 
-The wrappers use some of them around the script's own calls, where an error would end the job. Others are used
-only in a replay, which is too late to learn that they are gone.
+The hook's wrappers use some of them around the script's own calls, where an error would end the job. Others
+are used only in a recovery, which is too late to learn that they are gone.
 
-Dynamo, the optimizers and the pipelines take seconds to load. Their names are first used under the guard.
+Dynamo, the optimizers and the pipelines take seconds to load, so their names are not checked here. They are
+first used under `StepLog.guard`, where an error only turns the hook off.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Tells libcwnccl.so where a training's steps end. The library holds the thread there if a take asks."""
+"""Tells our NCCL library, libcwnccl.so, where a training's steps end (docs/internals/between-steps.md).
+
+If a take has asked for it, the library stops the training thread there, when the step's activations are
+freed. The library may then ask for a trim: torch's unused GPU memory is released or zeroed, so that the
+snapshot does not store it (`allocator.py`).
+"""
 
 from __future__ import annotations
 
@@ -24,6 +29,7 @@ class OptimizerTurns:
     def __init__(self) -> None:
         self._turn: deque[int] = deque(maxlen=_MOST_OPTIMIZERS)
         self._last_of_turn = 0
+        """The id of the optimizer that is expected to end a turn; 0 before the first step."""
 
     def ends_step(self, optimizer: int) -> bool:
         """Note that the optimizer with this id has stepped. Return whether that ends a training step."""

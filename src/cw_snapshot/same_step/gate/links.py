@@ -1,15 +1,18 @@
-"""A rank's connections to the few ranks that the gate needs. Each carries messages in one direction.
+"""A rank's connections for the gate: the barrier of all ranks before each optimizer step (`step_gate.py`).
 
-Invariant: no call here waits for ever, and none fails but with `GateOffError`. To tell a dead rank from one
-that will never come to the gate, each rank sends a sign of life whenever it has sent nothing for a second.
+Each connection carries messages in one direction. A rank has at most 2 * log2(ranks) + 2 of them.
 
-A rank has at most 2 * log2(ranks) + 2 connections, and the barrier takes log2(ranks) rounds of one message
-each.
+Invariant: no call here waits for ever, and none fails but with `GateOffError`. The caller then turns the gate
+off for good: the job trains on without the barrier, and without same-step recovery.
 
-If the awaited rank is at the gate itself, or awaits a recovery, this rank waits on. If the awaited rank is
-alive and busy with something else, this rank turns the gate off when its patience ends. If the awaited rank
-steps another optimizer, or has turned its gate off, this rank turns the gate off at once. If the awaited rank
-is silent, or its connection has ended, this rank waits for a recovery, and then turns the gate off.
+To tell a dead rank from one that will never come to the gate, each rank sends a sign of life whenever it has
+sent nothing for a second.
+
+    the awaited rank                           this rank
+    waits too, at the gate or for a recovery   waits on
+    is alive, and busy with something else     raises after `patience` seconds
+    has turned its gate off                    raises at once
+    is silent, or its connection has ended     waits for a recovery, and raises if none comes
 """
 
 from __future__ import annotations
@@ -116,6 +119,8 @@ class PeerLinks:
             if last_sign == _BUSY and silent_for < _SILENT_SECONDS:
                 busy_for += waited
             if silent_for > max(waiting.seconds(), patience, _SILENT_SECONDS):
+                # The silence has lasted as long as a wait for a recovery, so this process must not wait
+                # again.
                 waiting.give_up()
                 raise GateOffError(f"rank {rank} has not answered for {silent_for:.0f} s")
 

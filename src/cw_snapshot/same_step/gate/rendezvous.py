@@ -1,7 +1,14 @@
-"""Connects a rank to its peers at the gate, by way of the store of torch's default process group.
+"""Connects a rank to its peers for the gate: the barrier before each optimizer step (`step_gate.py`).
 
-It uses no collective: one that some ranks never join would hang the job. Each rank writes its address, and
-rank 0 tells each its peers, so the store gets a few requests for each rank.
+The ranks find each other in the key-value store of torch's default process group. A collective would hang the
+job if some ranks never joined it.
+
+1. Each rank listens, and writes its address and a secret token to the key `rank/N`.
+2. Rank 0 reads them all, and writes each rank's peers to `peers/N`: those for the barrier's rounds, and the
+   rank that mirrors rank N, which means that it keeps a copy of N's journal of steps.
+3. Each rank dials its peers, shows their tokens, and accepts the ranks that dial it.
+
+A rank that fails writes its reason to the key `off`, which makes the others give up too.
 """
 
 from __future__ import annotations
@@ -49,7 +56,7 @@ class Peers(NamedTuple):
     previous: int
     """The rank that this one mirrors."""
     revision: int
-    """The lowest of all ranks. The hook of a357bd17 has 0."""
+    """The lowest `_REVISION` of all ranks. The older release a357bd17 sends none, which counts as 0."""
 
 
 def distances(world: int) -> list[int]:

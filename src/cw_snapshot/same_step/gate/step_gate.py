@@ -1,7 +1,22 @@
 """The gate: a barrier of all ranks before each optimizer step.
 
 There each rank sends its record of the step to a rank on another node, so that the record survives its death.
-The barrier's messages also carry votes: on a request such as a replay, and on a new version of the mirror.
+`StepGate.mirror` and `mirrored` are about these copies of records. "The mirror" is another thing, see below.
+
+Terms (more in docs/internals/same-step.md):
+
+    replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    plan         says which steps a replay skips, and who supplies the weights
+    target       the last step that a replay skips, after which it installs the saved weights
+    stop         a step that a replay can't skip, and must compute
+    mirror       copies a rank's own state to a second node; the copy after one step is a version
+    fingerprint  a checksum of samples of one parameter; equal fingerprints show replicas
+
+The barrier's messages also carry three votes:
+
+    number        the id of a request, such as a replay, that the rank is ready for; 0 unless all agree
+    mirror_vote   whether the mirror may make a new version (`RankMirror.vote`); the lowest vote wins
+    collectives   a digest of the collectives that a replay would skip; unequal digests make the step a stop
 """
 
 from __future__ import annotations
@@ -27,10 +42,9 @@ _LEAST_PATIENCE = 10.0
 _MOST_PATIENCE = 120.0
 """Seconds. A job whose ranks don't all step stands still so long, once. This is far below NCCL's timeout."""
 _VOTE = struct.Struct("<qqqqq")
-"""The step, the position of its optimizer, the number that the sender has heard from all so far, the
-lowest vote on the mirror that it has heard, and the digest of skippable collectives that all have so far.
-"""
+"""A barrier message: the step, its optimizer's position, and the three votes as combined so far."""
 _UNEQUAL = -1
+"""Replaces the digest of collectives once two ranks' digests have differed."""
 _UNEVEN = "a collective reads weights, gradients or activations on some ranks only"
 NOT_READY = -1
 """A rank's vote against a new version of the mirror. It is lower than any other vote."""
@@ -50,6 +64,7 @@ class StepGate:
         self.world = dist.get_world_size()
         self.own = StepJournal(rank)
         self.mirrored = StepJournal(rank)
+        """The copy of a peer's journal. It gets that peer's rank once the ranks are connected."""
         self.off = ""
         """Why the gate is off. Records then go only into the rank's own journal."""
         self.mirror_vote = NOT_READY
@@ -66,7 +81,11 @@ class StepGate:
 
     @property
     def has_older_hooks(self) -> bool:
-        """Whether some rank may take its fingerprints' slices in order, and know only the exact proof."""
+        """Whether some rank may run an older release's hook, which has revision 0.
+
+        All ranks must then do as that hook does: sample fingerprints from consecutive slices, and allow no
+        rounding differences in a replay.
+        """
         return not (self._peers and self._peers.revision)
 
     def pass_through(self, step: int, record: StepRecord, number: int, optimizer: int = 0) -> int:

@@ -1,6 +1,8 @@
-"""Maps a slot into a rank's address space, and copies the rank's state into it.
+"""Maps a slot into a rank's address space, and copies the rank's weights and optimizer state into it.
 
-A slot is a file in memory that holds one version of that state. `slot.py` has its format.
+A slot is a memory file that the node's agent sends to a second node (docs/internals/mirror.md). It has a
+stamp, which names the rank and step and is set only while the slot is whole. Then comes an entry for each
+parameter, and at the end the entries' offsets. `slot.py` has the format.
 """
 
 from __future__ import annotations

@@ -7,6 +7,15 @@ node has a copy.
 Invariant: a slot is overwritten only after all ranks have voted that a version in their other slot is on a
 second node. So one version is always whole everywhere. Nothing here waits for an agent, and no error here
 reaches the script.
+
+A stamp names a version's rank and step. A version goes through these stages:
+
+1. Before each optimizer step, every rank votes on whether its newest version is acknowledged (`vote`).
+2. If all are ready, `end_step` copies the updated state into a slot, stamps the slot and announces it.
+3. The agent acknowledges the version. Once the next vote shows that for all ranks, the version is *safe*.
+
+The rank starts without slots. `status` tells the agent the size that it needs, and the agent then has it
+`attach`. A rescue, which saves a survivor's state after another rank's death, calls `stop`.
 """
 
 from __future__ import annotations
@@ -57,10 +66,12 @@ class RankMirror:
         self._stopped = False
         self._error = ""
         self._slot_bytes = 0
+        """The size that each slot must have; 0 until the state has been measured."""
         self._safe_step = 0
-        """The step of the newest version that all ranks have on a second node, by the last vote."""
+        """The step of the newest safe version; 0 if there is none."""
         self._saved_steps: deque[int] = deque(maxlen=_RECENT)
         self._stalls: deque[float] = deque(maxlen=_RECENT)
+        """The seconds for which each recent version has held up the training."""
         os.register_at_fork(after_in_child=self._close_in_child)
 
     def attach(self, channel: int, slots: Sequence[int]) -> None:
@@ -153,10 +164,14 @@ class RankMirror:
             self.detach()
 
     def status(self, step: int, last_stop: tuple[int, str]) -> dict[str, Any]:
-        """Return what `ps` says of the mirror after `step`."""
+        """Return what `ps` says of the mirror after `step`.
+
+        :param last_stop: the newest step that a recovery can't skip, and why. Only later versions are of use.
+        """
         steps = list(self._saved_steps)
         stop_step, why_stop = last_stop
-        # A death goes back to a version until the next version is safe. That is certain when a third is made.
+        # How many steps would a death have cost? A recovery uses version A until the next version B is safe,
+        # and B is known to be safe when C is made. So count the steps between A and C.
         recomputed_steps = [later - 1 - earlier for earlier, later in zip(steps, steps[2:])]
         problem = self._error
         if not problem and not self._safe_step:

@@ -6,6 +6,8 @@ would run it in a replay, and wait for ranks that skip it. So the ranks compare 
 
 Other collectives, such as a broadcast or those of a smaller group, run in a replay too. A rank hands its
 tainted tensors to them as `ExportedValues` says, so the receivers get true values.
+
+@T replay tainted stop gate
 """
 
 from __future__ import annotations
@@ -57,6 +59,7 @@ class SkippedCollectives:
         self._step = 0
         self._count = 0
         self._skipped: list[object] = []
+        """For each collective of this step that a replay would skip: its number, then its group's name."""
 
     def count(self, operator: Any, args: Any, keywords: Any) -> bool:
         """Count a collective if all ranks send in it, and return whether they do. Call this for every one."""

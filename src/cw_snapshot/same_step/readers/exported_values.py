@@ -5,6 +5,20 @@ A step that hands out more is a stop.
 
 A NumPy array shares the memory of a host tensor. If that is a whole activation, the tensor is clean from then
 on. Otherwise the array must be gone at the gate, and its values unchanged until then.
+
+An array of the second kind is a *loan*. `reader` is always the reading call's name, and `state/marks.py`
+lists the `cw_*` attributes of storages.
+
+Terms (more in docs/internals/same-step.md):
+
+    replay     after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    first run  the run of those steps before the death, which the journal has recorded
+    note       what the journal has of one call: a key that identifies the call, and its result
+    tainted    computed from the weights, so that a replay lacks the values; the opposite is clean
+    hollow     a placeholder without values, which a replay has for a tainted tensor
+    stop       a step that a replay can't skip, and must compute
+    gate       the barrier at each optimizer step, where a rank sends its record of the step to a peer
+    rescue     saving a surviving rank's journals and weights after a death, from another thread
 """
 
 from __future__ import annotations
@@ -46,7 +60,8 @@ class ExportedValues:
     def supply(self, tensors: Sequence[Any], reader: str, *, compare: bool = False) -> bool:
         """Make sure that these tainted tensors hold true values. Tell whether a replay can do so too.
 
-        :param compare: computed values must equal the first run's. A receiver's tensor may hold anything.
+        :param compare: require that computed values equal the first run's. Collectives leave this off, since
+            a tensor that only receives may hold anything.
         """
         log = self._log
         self._late_reads.note(tensors, reader)
@@ -57,7 +72,8 @@ class ExportedValues:
         self._bytes_left -= sum(tensor.nbytes for tensor in tensors)
         for index, tensor in enumerate(tensors):
             if log.skipping or marks.level_of(tensor) == marks.HOLLOW:
-                # Outside of skipped steps, hollow state is installed state that is ahead of the script.
+                # After the skipped steps, weights are hollow only if they were rescued with writes that the
+                # script has yet to reach. The journal's older values must not overwrite them.
                 is_ahead = not log.skipping and marks.role_of(tensor) == "state"
                 if note is None or is_ahead:
                     log.refuse(f"{reader} {NOT_COMPUTED}")
@@ -118,6 +134,7 @@ class ExportedValues:
         # A replay's storage may be smaller than the first run's, so the first run decides.
         key = reader, "whole"
         is_whole_activation = log.expect(key, reader)
+        # None means that there is no note to follow, as in the first run.
         if is_whole_activation is None:
             is_whole_activation = (
                 not marks.role_of(tensor)

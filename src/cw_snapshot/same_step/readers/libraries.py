@@ -1,4 +1,8 @@
-"""How safetensors and transformers save and sample, and where pipelines step. This imports none of them."""
+"""Patches safetensors' `save_file`, transformers' `generate` and torch's pipelines for the same-step hook.
+
+It imports none of them, and patches each once the script has imported it. The wrappers come from
+`patches.py`. They record these calls, so that a recovery can skip them (docs/internals/same-step.md).
+"""
 
 from __future__ import annotations
 
@@ -91,7 +95,7 @@ class LibraryPatches:
         module = sys.modules.get("torch.distributed.pipelining.schedules")
         if module:
             self._has_patched_schedules = True
-            # Many jobs only import the module, so a class that is gone is no reason for a ban.
+            # Many jobs import the module without using it, so a missing class must not turn the hook off.
             for name in ("PipelineScheduleSingle", "PipelineScheduleMulti"):
                 schedule_class: Any = getattr(module, name, None)
                 if hasattr(schedule_class, "step"):

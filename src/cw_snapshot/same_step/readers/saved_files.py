@@ -1,9 +1,23 @@
-"""Files that the script saves tainted tensors to. A replay lacks those values, and never writes such a file.
+"""Lets a replay skip calls such as `torch.save(weights)`, whose values it lacks, by reusing their files.
 
-The first run notes the path, size and checksum. A rank votes for a plan only when every file of the steps to
-skip is there unchanged, so the ranks compute up to the last step whose file is not. A file that a later save
-has overwritten counts as there if nothing has read it in between: a replay that copies it would copy the
-later one. Its access time proves that, on a local file system that keeps such times.
+Terms (more in docs/internals/same-step.md):
+
+    replay     after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    first run  the run of those steps before the death, which the journal has recorded
+    note       what the journal has of one call: a key that identifies the call, and its result
+    tainted    computed from the weights, so that a replay lacks the values; the opposite is clean
+    hollow     a placeholder without values, which a replay has for a tainted tensor
+    stop       a step that a replay can't skip, and must compute
+    gate       the barrier at each optimizer step, where a rank sends its record of the step to a peer
+
+1. In the first run, `save` notes the file's path, size and checksum.
+2. Before a replay skips any step, `check_for` tests that the files of all steps to skip are unchanged. Until
+   that is so, the ranks compute their steps.
+3. In a skipped step, `_skip` leaves the file as it is, or copies it if the script now gives another path.
+
+If the script has saved to one path twice, only the later file exists. Both saves can still be skipped if
+nothing has read the earlier file, since such a reader would now get the later contents. The access time
+proves that, on a local file system that keeps such times.
 
 A save is a stop if it goes to an open file, is over 8 GiB, or if the script moves or changes the file in that
 step, or has removed or changed its own earlier file of that path.
@@ -36,7 +50,7 @@ MOST_BYTES = 8 << 30
 _CHUNK_BYTES = 4 << 20
 _MOST_PATHS = 4096
 _SECONDS_AT_A_GATE = 2
-"""Far below the time that the other ranks wait there."""
+"""How long a rank reads files at one gate. This is far below the time that the other ranks wait there."""
 _LOCAL_FILE_SYSTEMS = (0xEF53, 0x58465342, 0x9123683E, 0x01021994, 0x794C7630)
 """ext4, XFS, Btrfs, tmpfs and overlayfs. On others, another node's read may not renew the access time."""
 
@@ -121,10 +135,12 @@ class SavedFiles:
         self._log = log
         self._late_reads = late
         self.saver = ""
-        """The function that is saving to a path now."""
+        """The name of the function that is saving to a path now; "" outside of a save."""
         self._is_tainted = False
+        """Whether the save under way has read a tainted tensor."""
         self._step = 0
         self._count = 0
+        """The number of saves in step `_step`."""
         self._after_last_save: dict[str, _FileTimes] = {}
         """Each file as this rank's last save has left it."""
         self._savers_in_step: dict[str, str] = {}
@@ -244,6 +260,7 @@ class SavedFiles:
         """Return a test whether the saves after a step, up to `target`, can be skipped now."""
         self._intact = {}
         self._copies = {}
+        # The check fills `self._intact` as it reads the files, and `_skip` relies on that.
         return _FileCheck(records, target, self._intact).all_there_after
 
 

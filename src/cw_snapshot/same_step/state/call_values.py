@@ -1,4 +1,8 @@
-"""What goes into a region and what comes out, in forms that another run can compare and rebuild."""
+"""What goes into a region and what comes out, in forms that another run can compare and rebuild.
+
+A region is a heavy call, such as a forward pass. A same-step recovery skips it: it checks that the arguments
+are those in the journal, and unpickles the recorded result (docs/internals/same-step.md).
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,8 @@ A survivor that is rescued inside a region adds a census to its journal: the len
 deques that its models and the user's globals lead to, and the flags, integers and strings in its models. The
 replay takes the same census when it enters that region, and is refused if an entry that both have differs.
 This finds state that skipped regions have changed unnoticed.
+
+@T replay first_run region rescue
 """
 
 from __future__ import annotations

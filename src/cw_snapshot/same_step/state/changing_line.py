@@ -1,7 +1,9 @@
 """Finds the line of the user's code that changes an object, by tracing one call.
 
-When a region changes Python state, the hook traces the next region of that kind to find the line. It names
-the line of the region's call instead if that region does not repeat the change, after eight traces, under a
+A same-step recovery can't skip a model call or backward pass that changes Python state. To tell the user
+where the change is, `regions.py` traces the next call of that kind.
+
+The message names only the line of the whole call if the change is not repeated, after eight traces, under a
 debugger or `torch.compile`, and in a GPU's backward pass.
 """
 

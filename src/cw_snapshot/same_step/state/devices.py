@@ -1,4 +1,9 @@
-"""Reads tensors on any device, and waits for a GPU as seldom as possible. All that is special to CUDA."""
+"""Reads tensors on any device, and waits for a GPU as seldom as possible. All that is special to CUDA.
+
+The same-step hook records values and checksums of tensors in every step, as *notes* in its journal. The
+*mirror* copies a rank's whole state to host memory. After a peer's death, the script's CUDA streams may hang
+in a collective for ever, so the weights are then read on other streams (docs/internals/same-step.md).
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,11 @@
-"""The scalars that an optimizer's step assigns in its `param_groups`, as schedule-free AdamW and Prodigy do.
+"""Finds the *counters*: scalars that an optimizer's step assigns in its `param_groups`.
 
-Scalars in the part of its `state` that belongs to no parameter count too.
+Schedule-free AdamW and Prodigy have them. Scalars in the part of `state` that belongs to no parameter count
+too. A same-step recovery skips the optimizer's steps, and so must assign the counters itself
+(docs/internals/same-step.md).
 
-A step's record is sent before those values exist. So they are the first note of the next step, and those of a
-replay's last step are rescued with the weights.
+A step's journal record is sent before the optimizer runs, so the counters go into the next step's record.
+Those of the last skipped step come from a survivor, together with the weights.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ _SCALARS = (type(None), bool, int, float, str)
 
 
 class GroupsBeforeStep:
-    """A copy of the `param_groups` at the gate. It covers all optimizers, since one may step another."""
+    """A copy of the `param_groups` before a step. It covers all optimizers, since one may step another."""
 
     def __init__(self, optimizers: Sequence[Any] = ()) -> None:
         self._groups = [(group, dict(group)) for group in _groups(optimizers)]

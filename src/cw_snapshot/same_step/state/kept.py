@@ -1,8 +1,23 @@
 """The tensors that a rank keeps besides its weights, whoever owns them: metrics, averages, caches.
 
+Terms (more in docs/internals/same-step.md):
+
+    replay  after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    region  a heavy call that a replay skips whole, such as a forward or backward pass
+    glue    the script's code between regions, which a replay runs
+    gate    the barrier at each optimizer step, where a rank sends its record of the step to a peer
+    stop    a step that a replay can't skip, and must compute
+    ban     no step of the job can be skipped, so the hook turns itself off
+    rescue  saving a surviving rank's journals and weights after a death, from another thread
+    target  the last step that a replay skips, after which it installs the saved weights
+    watch   compares the script's Python objects before and after a region
+
 A replay skips regions, and so would lose what a region does to such a tensor. The watch finds only objects
 that the script or its models lead to. Here all tensors are known: the glue reports those that it makes, and a
 search of Python's heap finds the others. No tensor is kept alive.
+
+A region that changes a kept tensor makes its step a stop. This is how each kind of change shows, where a
+version is the count of writes that torch keeps for each tensor:
 
     written by an operator     its version changes
     written through `.data`    the version of that alias changes
@@ -65,8 +80,9 @@ class KeptTensor(weakref.ref):  # type: ignore[type-arg]
     """The step in which it became known."""
     has_version: bool
     reported: bool
-    """Whether every run knows it from the same point on: not so if a later search has found it."""
+    """Whether the glue, a region or the first search has made it known, so that all runs know it alike."""
     is_result: bool
+    """Whether a region has returned it."""
     may_be_torchs: bool
     """Whether it may be torch's own scratch memory: a search has found it, and its holders are unchecked."""
     sample: _Sample | None
@@ -101,6 +117,7 @@ class KeptTensors:
     def __init__(self) -> None:
         self.step = 1
         self._references: dict[int, KeptTensor] = {}
+        """All kept tensors, by id."""
         self._active: dict[int, KeptTensor] = {}
         """The tensors whose versions are compared around each region. The others are only sampled."""
         self._suspects: dict[int, KeptTensor] = {}
@@ -109,9 +126,12 @@ class KeptTensors:
         self._found_late: dict[int, int] = {}
         """For each tensor that only a later search has found, the step from which it counts as kept."""
         self._aliases: list[Any] = []
+        """What `.data` has returned in the running region, for tensors that the region must not write."""
         self._written_weights: list[Any] = []
         self._change: Change | None = None
+        """The first change of a kept tensor in the running region."""
         self._reading: KeptReading | None = None
+        """What `begin_region` has read. None while no region runs."""
         self._in_optimizer = False
         self._thread = threading.get_ident()
         self._repeated_call_lock = threading.RLock()
@@ -124,6 +144,7 @@ class KeptTensors:
         """The steps in which a region has replaced a kept tensor."""
         self.too_many = False
         self.search_due = False
+        """Asks the hook to call `search` at the next gate."""
         gc.callbacks.append(self._note_collection)
 
     # --- getting to know tensors --------------------------------------------------------------
@@ -175,7 +196,8 @@ class KeptTensors:
         :param own: the training's state, which is followed in other ways.
         :param scratch: tensors whose values no later step reads.
         """
-        # What a search finds right after a new kind of call is that call's, and not a loader's.
+        # A search that was asked for follows a call that makes tensors, so its finds count at once. A
+        # periodic search may find a loader's batches, so its finds count only if they last.
         kept_from = self.step if self.search_due else self.step + _LASTING_STEPS
         is_first = not self._searched
         self._searched = True
@@ -212,7 +234,12 @@ class KeptTensors:
     def begin_region(
         self, inputs: Sequence[Any] = (), *, optimizer: bool = False, backward: bool = False
     ) -> None:
-        """Read the kept tensors' versions, checksums and reference counts, for `end_region` to compare."""
+        """Read the kept tensors' versions, checksums and reference counts, for `end_region` to compare.
+
+        :param inputs: the region's arguments, whose checksums are left out in inference mode.
+        :param optimizer: the region is an optimizer's step, which may write the weights.
+        :param backward: the region is a backward pass.
+        """
         active = list(self._active.values())
         # A backward pass frees its graph, which counts as a holder in newer versions of torch.
         counted = [] if backward else [kept for kept in active if kept.may_be_torchs]
@@ -391,9 +418,11 @@ class KeptTensors:
         return self._finding_of_step()
 
     def unexplained_for_rescue(self) -> str:
-        """Compare all samples, from another thread. This changes nothing, since the script may still run.
+        """Do as `unexplained` with all samples, from another thread. Change nothing: the script may still
+        run.
 
-        What this step's gate has found counts too. Its stop is later than the target, but the write is not.
+        A finding of this step's gate is reported again. The gate has made only this step a stop, which lies
+        after the target, but the write may have happened in a step that the replay would skip.
         """
         is_locked = self._repeated_call_lock.acquire(timeout=_REPEATED_CALL_SECONDS)
         try:

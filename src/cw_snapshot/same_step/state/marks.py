@@ -15,6 +15,8 @@ The marks are attributes of the storage, so all views of a tensor share them. Se
     cw_lent         a NumPy array shares its memory
     cw_was_written  it is state that the glue has written
     cw_is_swapped   the glue has written it both before and after a region in one step
+
+@T replay region glue large_result
 """
 
 from __future__ import annotations
@@ -63,6 +65,7 @@ def storage_of(tensor: Any) -> Any:
 
 
 def level_of(tensor: Any) -> int:
+    """Return `CLEAN`, `TAINTED` or `HOLLOW`. `CLEAN` is 0, so callers also use this as "is not clean"."""
     level: int = getattr(storage_of(tensor), "cw_level", CLEAN)
     return level
 

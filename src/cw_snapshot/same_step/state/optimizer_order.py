@@ -1,11 +1,28 @@
-"""Learns what a step needs of the steps before it, in a script whose optimizers step in turn.
+"""Learns after which optimizer's step a replay can end, in a script whose optimizers step in turn.
 
-    nothing             a replay can end before that step, as with one optimizer
-    finished gradients  Muon beside AdamW. They are held until their optimizer steps, and are rescued
-    anything else       a GAN's graph, or gradients that change again. No replay can end before that step
+Terms (more in docs/internals/same-step.md):
 
-What has once followed an optimizer's step is expected after each of its steps. Where that is too hopeful, the
-replay meets a hollow tensor and is refused.
+    replay  after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    target  the last step that a replay skips, after which it installs the saved weights
+    region  a heavy call that a replay skips whole, such as a forward or backward pass
+    glue    the script's code between regions, which a replay runs
+    hollow  a placeholder without values, which a replay has for a tainted tensor
+    gate    the barrier at each optimizer step, where a rank sends its record of the step to a peer
+    rescue  saving a surviving rank's journals and weights after a death, from another thread
+
+Each step of any optimizer counts as a step. The step after the target is computed, so all that it needs from
+earlier steps must be rescued:
+
+    the next step needs               example             so
+    nothing                           a single optimizer  the step can be a target
+    finished gradients, unchanged     Muon beside AdamW   it can, and these are `held` for a rescue
+    a graph, or gradients to change   a GAN               it can't: the optimizer is `_blocked`
+
+In each step the `note_*` methods observe the script, `note_gate` judges the gradients left over from earlier
+steps, and `end_step` lists the new leftovers. An optimizer is known by its position among all optimizers.
+
+What has once followed an optimizer's step is expected after each of its steps. If a step needs more than
+that, the replay meets a hollow tensor and is refused.
 """
 
 from __future__ import annotations
@@ -49,6 +66,7 @@ class _LeftoverGradient:
         self.outlived: set[int] = set()
         """The optimizers that have stepped since."""
         self.touched = False
+        """Whether the glue or a region may have used or changed it since."""
 
     def remains(self) -> bool:
         """Tell whether the parameter still has this gradient, and the script has not zeroed it."""
@@ -157,7 +175,8 @@ class OptimizerOrder:
         self._leftovers = {}
         followed_parameters = parameters if self._has_several_optimizers else ()
         for parameter in followed_parameters:
-            # The hook does not follow those of the first step, and would not see them cleared.
+            # A gradient of the job's first step has no role mark. The hook would not see it being zeroed, so
+            # it is left out.
             if parameter.grad is not None and marks.role_of(parameter.grad):
                 leftover = earlier_leftovers.get(id(parameter))
                 if leftover and leftover.remains():

@@ -2,6 +2,10 @@
 
 A schedule's `step` is one region, with all its passes and transfers. That is right only while a call leaves
 nothing behind that a later call or the script would miss after a replay.
+
+@T replay region tainted hollow proof gate kept_tensor
+
+`marks.py` lists the `cw_*` attributes of storages.
 """
 
 from __future__ import annotations
@@ -38,7 +42,8 @@ def mark_outputs(schedule: Any, step: int, *, skipped: bool) -> None:
     for tensor in marks.tensors_in([stage.output_chunks for stage in _stages(schedule)]):
         storage = marks.storage_of(tensor)
         if not (hasattr(storage, "cw_kept") or hasattr(storage, "cw_role")):
-            # Not by `marks.mark`: a schedule that only evaluates may hold them beyond the proof.
+            # `marks.mark` would list the storage among the hollow ones that must be gone when the proof ends.
+            # A schedule that only evaluates may hold its outputs for longer, so set the level directly.
             storage.cw_level = marks.HOLLOW if skipped else marks.TAINTED
             storage.cw_step = step
 

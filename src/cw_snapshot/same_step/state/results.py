@@ -2,6 +2,12 @@
 
 To notice quickly that Python's or NumPy's global generator has advanced, the hook compares the memory of
 these objects. That depends on how CPython and NumPy lay them out.
+
+@T replay tainted hollow
+
+A small result is journaled with its values. A large result is journaled only with its shape and type, and
+becomes tainted. Its *place*, the offset and layout in its storage, is noted so that `reads_after_step.py` can
+still reach the values. `marks.py` lists the `cw_*` attributes of storages.
 """
 
 from __future__ import annotations

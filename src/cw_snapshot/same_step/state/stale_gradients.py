@@ -2,6 +2,8 @@
 
 A skipped backward pass leaves hollow gradients: placeholders without values. They stay until the script
 clears them, and whatever is added to them is just as meaningless.
+
+@T replay region
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from . import marks
 
 
 class StaleGradients:
-    """The hollow gradients before a region. Whoever uses them later is refused."""
+    """The hollow gradients before a region. If the script uses them later, the replay is refused."""
 
     def __init__(self, parameters: Sequence[Any]) -> None:
         self._parameters = [

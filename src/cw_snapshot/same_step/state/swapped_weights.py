@@ -1,8 +1,20 @@
-"""State that the glue writes before a region and again after it, as for an evaluation with other weights.
+"""Handles a *swap*: a script writes other values into its weights, calls the model, and writes them back.
 
-A replay can leave out writes that the rescued state holds, but it can't run a region between two of them. So
-the hook copies that state to the host before a step's first write: at the first write ever of a parameter,
-which may begin a swap, and at all later ones once it has seen a swap.
+An evaluation with averaged weights does that.
+
+Terms (more in docs/internals/same-step.md):
+
+    replay  after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    region  a heavy call that a replay skips whole, such as a forward or backward pass
+    glue    the script's code between regions, which a replay runs
+    rescue  saving a surviving rank's journals and weights after a death, from another thread
+
+A rescue may find the weights in or after a swap. A replay can omit writes that the rescued weights already
+have, but the region between the two writes would then see the wrong values. So the hook copies a storage to
+the host before a step's first write, and the rescue saves the copy.
+
+It copies before the first write ever of a parameter, which may begin a swap (`cw_was_written` is not set
+yet), and in later steps if it has seen that storage swapped (`cw_is_swapped`).
 """
 
 from __future__ import annotations
@@ -72,7 +84,7 @@ class SwappedWeights:
             self._copies[id(storage)] = torch.UntypedStorage(storage.nbytes(), device="cpu").copy_(storage)
 
     def unswapped(self, entry: dict[str, Any]) -> dict[str, Any]:
-        """Return an entry with the values that its tensors had after the last step."""
+        """Return a parameter and its optimizer state, by name, with their values after the last step."""
         return {name: self._before_swap(part) for name, part in entry.items()} if self._copies else entry
 
     def _before_swap(self, value: Any) -> Any:

@@ -2,6 +2,19 @@
 
 An entry is a dict with one parameter, under the key "", and the parts of its optimizer state. A file of
 tensors has for each entry a pickled header and the tensors' bytes. It ends with the entries' offsets.
+
+@T replay region glue tainted hollow rescue donor mirror fingerprint
+
+`TrainingState` finds and marks this state (`taint`), follows writes to it between optimizer steps, takes its
+`fingerprints`, and has `save` for a donor and `load` for a replay. Buffers may differ between ranks, so they
+go into each rank's journal and not into the file. `marks.py` lists the `cw_*` attributes of storages.
+
+A rescue comes in the middle of a step, but must save the state after the last optimizer step:
+
+    what has happened since                   what is saved
+    the glue has written a weight             the new values, and the number of writes (`writes`, `ahead`)
+    a region has written a weight             a copy from the end of the last step (`_copies`)
+    the glue has swapped weights for a call   a copy from before the swap (`_swapped`)
 """
 
 from __future__ import annotations
@@ -27,8 +40,9 @@ from .swapped_weights import SwappedWeights
 from .weight_copies import WeightCopies
 
 _LEAST_SLICE = 256
+"""The fewest elements in a slice."""
 _SLICES = 4096
-"""A fingerprint covers a slice of each tensor, and the next one another slice. The least is in elements."""
+"""A large tensor has about this many slices. Each step's fingerprint covers another slice."""
 _GOLDEN_SECTION = (math.sqrt(5) - 1) / 2
 _VERSION = operator.attrgetter("_version")
 _TURNS = 8
@@ -38,7 +52,10 @@ Each step covers the gradients, and equal gradients keep the rest equal.
 """
 _SMALL_BUFFER_BYTES = 1 << 16
 _HEADER_MAGIC = b"cw-head1"
-"""Follows a donor's entry, with its header's checksum. The hook of a357bd17 writes and reads none."""
+"""Follows a donor's entry, with its header's checksum.
+
+The older release a357bd17 writes and reads neither, so a header without this magic is accepted unchecked.
+"""
 _GRADIENT = "gradient"
 _COUNTERS = "counters"
 """The names of the parts that an entry has only after some steps."""
@@ -78,7 +95,10 @@ class TrainingState:
         self.writes: Counter[int] = Counter()
         """How often the glue has written each storage in this step, by id."""
         self.ahead: dict[int, int] = {}
-        """How many of this step's writes an installed storage holds. It is hollow until they have passed."""
+        """After `load`: how many of this step's writes the donor had already made to each storage, by id.
+
+        The replay omits that many writes, and the storage counts as hollow until then.
+        """
         self.written: list[Any] = []
         """The GPUs' events after the last write."""
         self.copied: list[Any] = []
@@ -129,7 +149,8 @@ class TrainingState:
 
     def add_average(self, storage: Any) -> None:
         """Follow a moving average: as a buffer if it has the size of a small one, and otherwise as state."""
-        # The operators don't tell what it is an average of: a `mul_` comes first, or one call serves all.
+        # Only the size can tell what this is an average of. The operator may not have the source as an input
+        # (`mul_`), or may update all averages in one call.
         buffer_sizes = set()
         for buffer in self.buffers():
             buffer_sizes.add(buffer.nbytes)
@@ -446,6 +467,7 @@ class TrainingState:
         """Return the bytes of each buffer; none for a large one that has never changed, such as a mask."""
         buffers = [marks.local(buffer).detach() for buffer in self._journaled_tensors()]
         for position, buffer in enumerate(buffers):
+            # None marks a large buffer that has changed once. That is journaled in every step.
             if buffer.nbytes > _SMALL_BUFFER_BYTES and self._large_buffers.get(position, 0) is not None:
                 checksum = devices.checksum_of(buffer)
                 if self._large_buffers.setdefault(position, checksum) == checksum:
@@ -567,7 +589,7 @@ def _check_header(file: IO[bytes], offset: int, size: int) -> None:
 
 
 def _is_average(parameter: Any) -> bool:
-    """Tell whether the glue writes a parameter from the weights. The values of a small one are journaled."""
+    """Tell whether a model's parameter is a moving average, which the glue computes from the weights."""
     storage = marks.storage_of(parameter)
     is_becoming_average = getattr(storage, "cw_of_weights", False) and not hasattr(storage, "cw_role")
     return parameter.grad is None and (is_becoming_average or hasattr(storage, "cw_is_average"))

@@ -3,6 +3,14 @@
 `find_state` searches the objects that the models and the user's globals lead to. `StateWatch` reads them
 before a region, such as a forward pass, and compares them afterwards. That happens in every step, so the
 comparisons use `gc.get_referents`, `map` and `itertools`, which loop in C.
+
+@T replay region glue
+
+An object's *path*, such as `Model.cache.0`, names it in messages. The "user's" code is all outside of the
+standard library and installed packages. Changes are reported in two ways:
+
+    assigned_since   assignments to attributes of torch modules, which a replay may be able to repeat
+    changed_since    any other change, after which the step can't be skipped
 """
 
 from __future__ import annotations
@@ -171,6 +179,8 @@ def _is_large(value: Any) -> bool:
 def _version(value: Any) -> Any:
     """Return something that changes with an object which is not read item by item."""
     if isinstance(value, torch.Tensor):
+        # Weights, buffers and gradients have a role, and are followed elsewhere. Inference tensors have no
+        # version.
         if marks.role_of(value) or value.is_inference():
             return None
         # Writes through `.data` have no version.
@@ -270,7 +280,9 @@ class WatchReading(NamedTuple):
     """The watched state before a region."""
 
     groups: list[tuple[_Group, Any]]
+    """Each group, with the result of its `read`."""
     attributes: list[dict[str, Any]]
+    """A copy of each torch module's `__dict__`. Empty if the region runs no code of the user's."""
 
 
 class StateWatch:
@@ -295,11 +307,13 @@ class StateWatch:
         self._owners = (owners + users_globals()) if objects else []
         """The dicts of attributes and globals in which newer objects are searched, with their paths."""
         self._owned = {id(attributes) for _, attributes in self._owners}
+        """The ids of the dicts in `_owners`."""
         self._paths: list[str] = []
         for module in modules:
             path, _ = self.objects.get(id(module), (type(module).__name__, module))
             self._paths.append(path)
         self._last_ids: list[int] = []
+        """The ids of the values of all modules' attributes, at the last `_add_changed_modules`."""
 
     def read(self, *, users_code: bool = True, callbacks: Sequence[tuple[str, Any]] = ()) -> WatchReading:
         """Read the watched state before a region.

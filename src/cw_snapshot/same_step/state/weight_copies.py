@@ -2,6 +2,8 @@
 
 A rescue may find such a parameter before, within or after the next step's write, and the replay makes that
 write again. So a rescue saves the copy, which is from the end of the last step.
+
+@T replay region rescue
 """
 
 from __future__ import annotations
