@@ -1,4 +1,9 @@
-"""Reading tensors from the manifests of all ranks, however the tensors were sharded when they were saved."""
+"""Reading tensors from the manifests of all ranks, however the tensors were sharded when they were saved.
+
+A *piece* is a box of a tensor: a range of indexes in each dimension (`layout.py`). Each rank has stored its
+pieces one after the other in one *stream* of bytes (`streams.py`). A wanted piece is put together from the
+stored pieces that overlap it.
+"""
 
 from __future__ import annotations
 
@@ -61,6 +66,7 @@ class Entry:
         """Fill those parts of the targets that this rank has stored."""
         spans: list[Span] = []
         scattered: list[tuple[Piece, Piece, Piece, ByteArray]] = []
+        """The overlaps to copy after the read: wanted piece, overlap, stored rows, and their buffer."""
         for stored_piece, (stream_offset, size) in rank.places.items():
             with parsing(self.name):
                 if size != stored_piece.nbytes:

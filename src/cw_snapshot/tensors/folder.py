@@ -7,6 +7,10 @@ The file of the version before stays as a spare. Patching that saves copying the
 
 The spare is reused only on tmpfs, ext4 and XFS, and only if no process has it open or mapped. Otherwise
 `model.safetensors` is copied.
+
+A version comes from a *keyframe*, which has all weights, or from *patches* to an earlier version. A *state*
+is the random id of a version's weights. `following.py` drives an update: `states` says from which weights it
+can start, `begin` maps the file `.next` for it to write, and `finish` renames that file.
 """
 
 from __future__ import annotations
@@ -217,6 +221,7 @@ class FolderCopy:
         return [version.state for version in (spare_version, current_version) if version]
 
     def holding(self, state: str, tensors: Sequence[Piece]) -> Arrays | None:
+        """Map the current file privately if it has this state and fits these tensors. Else return None."""
         version = read_version(self._file(MODEL))
         if version is None or version.state != state:
             return None
@@ -225,6 +230,11 @@ class FolderCopy:
             return layout.map(stream, mmap.ACCESS_COPY) if layout.fits(stream) else None
 
     def begin(self, state: str | None, tensors: Sequence[Piece], files: Mapping[str, bytes]) -> Arrays:
+        """Prepare the next version's file, and return its writable tensors.
+
+        :param state: the weights that the file must start with. None if a keyframe will fill it.
+        :param files: the keyframe's small files, which `finish` writes.
+        """
         layout = SafetensorsLayout(tensors)
         header = self._new_header(layout, tensors, files) if state is None else b""
         self._files = files

@@ -12,6 +12,12 @@ for prunes. Instead, a keyframe is stored if the chain is marked, or if the vers
 after the commit. After a keyframe or a long delay (`Stopwatch.late`), the commit is checked like a take's.
 
 Ranks exchange only their layouts, their manifests' digests and their errors, on a gloo group.
+
+A *piece* is a rank's shard of a tensor. A rank's *share* is the pieces that it stores, since several ranks
+may have the same piece. The *base* is the last published version, which the next patch builds on.
+
+`publish` tries a patch, and falls back to a keyframe. When a chain has grown long, `maintain` stores a new
+keyframe of the base without a commit. The next patch's commit then names it, and so begins a new chain.
 """
 
 from __future__ import annotations
@@ -106,7 +112,7 @@ class _Base:
     keyframe: Sequence[RankManifest] = ()
     """The manifests of the chain's keyframe, while no commit names them."""
     since: Stopwatch | None = None
-    """Runs since that keyframe was begun."""
+    """Runs since that keyframe was begun. None if there is no uncommitted keyframe."""
 
 
 class VersionWriter:
@@ -134,6 +140,7 @@ class VersionWriter:
         self._copies: dict[Piece, ByteArray] = {}
         """This rank's share of the weights, as they were last published."""
         self._base: _Base | None = None
+        """None at first, during a call and after a failure. Without a base, a version is a keyframe."""
         self._ids: list[str] = []
         self._version = 0
         self._chain_packs: set[str] = set()
@@ -153,6 +160,7 @@ class VersionWriter:
         stopwatch = Stopwatch()
 
         def write_patch() -> tuple[int, RankManifest | None]:
+            """Fill `pieces`. Return the version, and the patch's manifest or None if there is no patch."""
             pieces.update(get_pieces())
             can_patch = base is not None and RankLayout.of(pieces) == self._layout
             return version, self._write_patch(pieces) if can_patch else None

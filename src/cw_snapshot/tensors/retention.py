@@ -2,6 +2,8 @@
 
 Only entries of the writer's kind and owner count and are deleted. A copy, or a release that knew no kinds,
 may have put others under the same name.
+
+An *entry* is one commit under a name. Its *kind* is a checkpoint, a version of weights, or a job's snapshot.
 """
 
 from __future__ import annotations

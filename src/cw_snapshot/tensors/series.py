@@ -2,6 +2,10 @@
 
 Within a series ids ascend in the order of the commits, whatever the clocks say. So one listing finds the
 newest entry, and no commit has to be read for that.
+
+An *entry* is one checkpoint or version, and has one commit. Its *label* is the user's name for it, such as
+`step-100`. An entry is *marked as bad* by `verify --mark`. To add a checkpoint, each rank calls `write`, and
+then one rank calls `commit` (docs/internals/tensors.md).
 """
 
 from __future__ import annotations
@@ -246,6 +250,8 @@ class Series:
     ) -> Commit:
         """Make what the ranks have stored a checkpoint, then delete all but the last `keep_last`."""
         nodes = [rank.node(f"rank{rank.rank}") for rank in ranks]
+        # A prune may delete data that no commit names yet. The ranks have checked their packs, but that check
+        # holds only if the commit follows soon.
         timely = self._written is not None and not self._written.late
         checks = NodeChecks(packs_exist=timely and all(rank.intact for rank in ranks))
         ids = self.ids()

@@ -2,6 +2,10 @@
 
 With one stream a model of thousands of small tensors costs no more calls than one of a few large ones. Pieces
 begin on pages, so that an unchanged one gives the same chunks again.
+
+A *piece* is a rank's shard of a tensor (`layout.py`), and a *patch* is its change since the last version of
+the weights. A *stream* is a named sequence of bytes in a manifest. The repository stores it as it stores a
+process's memory, which is why the classes used here speak of trees and pages.
 """
 
 from __future__ import annotations
@@ -126,7 +130,8 @@ def write_rank(
         for name, data in (files or {}).items():
             writer.add_stream(_FILES + name, BytesSource(data), _STREAM, len(data))
         ref = writer.finish({"schema": SCHEMA, "pieces": table, "values": dict(metadata)})
-        # The marks are read after the manifest is stored: `free_at_once` relies on that order.
+        # Check that no prune has marked our packs for deletion. That must follow the storing of the manifest:
+        # `free_at_once` relies on this order.
         intact = False
         if history is not None:
             intact = writer.packs_unmarked() and writer.packs_exist() and not stopwatch.late

@@ -2,6 +2,9 @@
 
 A trainer looks at the file system to find its checkpoints. So an adapter leaves a small pointer file there,
 with the id of the entry, once that entry is durable.
+
+An *adapter* is our integration with a trainer, such as Lightning. An *entry* is a checkpoint in the
+repository. DCP is `torch.distributed.checkpoint`.
 """
 
 from __future__ import annotations

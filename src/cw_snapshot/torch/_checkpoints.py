@@ -5,6 +5,14 @@ stored, since it is a pickle: the Reader makes it from the manifests.
 
 A *turn* is the right to make this process's one save at a time (`_turns.py`). An *item* is DCP's `WriteItem`
 or `ReadItem`: one shard or one other value.
+
+A *piece* is a shard of a tensor, and an `Entry` reads the pieces of one checkpoint. A *subclass* is a tensor
+that wraps inner tensors, such as quantized state (`_subclasses.py`). `saves()` returns what all Writers of
+the process share (`_saves.py`).
+
+`dcp.async_save` first calls `stage` in the caller's thread, which takes the turn and copies the state. The
+calls from `reset` on come in DCP's thread. `dcp.save` makes only those later calls, in the caller's thread.
+So `Writer._next` and `_current` are thread-local.
 """
 
 from __future__ import annotations
@@ -119,7 +127,8 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
         self._staged = threading.local()
         """Its `turns` are those of this thread's staged saves that DCP is yet to start. There are several if
         a signal handler saves during a save."""
-        saves()  # from now on, optimizers are noted at their steps
+        # The first call installs the hooks on optimizers' steps, which `defer` needs before the first save.
+        saves()
 
     def wait(self) -> None:
         """Return when this process's last save has ended. Raise its failure, unless that was done before."""
@@ -164,6 +173,7 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
                 turn.ended.wait()
 
     def _follow(self, save: BackgroundSave, turn: Turn) -> None:
+        """In DCP's thread: give the turn to this background save, and watch for the save's end."""
         self._next.turn = turn
         saves().follow(save, self._series.name, turn, lambda: self._next.take_over(self._current))
 
@@ -180,7 +190,9 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
         current.written = False
         # A background save has its turn already. `dcp.save` takes one here.
         with nullcontext(current.turn) if current.turn else saves().turns.take() as turn:
-            # The signal may have reached other ranks after their call, so that they save in the other order.
+            # This save is a signal handler's, and overtakes the save that it has interrupted. Other ranks may
+            # make the two saves in the other order. Count that, so that `finish` sees it in the ranks'
+            # identities.
             if turn.interrupts and current.identity is None:
                 saves().skipped_calls[self._series.name] += 1
         current.identity = current.identity or saves().identity(self._series.name, current.label)
@@ -354,6 +366,8 @@ class Reader(StorageReader):  # type: ignore[misc]
         # A load changes tensors that a save may still be copying.
         saves().wait()
         which = self._which
+        # If this call fails, the next load must not inherit its choice. The choice is put back below on
+        # success.
         self._which = LATEST
         commit = self._series.find(which)
         with self._series.reading(commit):

@@ -1,4 +1,7 @@
-"""What the adapters save of a transformers or peft model: its tensors, and its configuration.
+"""What a checkpoint has of a transformers or peft model: its tensors, and its configuration.
+
+An *adapter* is peft's, such as LoRA, and "peft's file" is what its `save_pretrained` writes. Frozen weights
+are hashed once, into *digests*. Each save compares only cheap *fingerprints* of them, to notice a change.
 
 peft's file is made for inference: it has a prompt encoder's output instead of its weights, and no statistics
 of a BatchNorm. So a checkpoint has that file's tensors for exports, and all that a training changes by the
@@ -84,6 +87,7 @@ class PeftStateCapture:
         self._adapters = AdapterCapture()
         self._has_begun = False
         self._restored: set[str] = set()
+        """The names that the loaded checkpoint had in `named`. Later checkpoints store them too."""
         self._buffers: set[str] = set()
         self._digests: dict[str, str] = {}
         """The digests of the frozen tensors, which a checkpoint leaves out."""

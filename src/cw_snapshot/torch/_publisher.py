@@ -1,4 +1,9 @@
-"""Publishing versions of a model's weights for its inference replicas."""
+"""Publishing versions of a model's weights for its inference replicas.
+
+`publish` copies the tensors into host memory (`Staging`). One background thread then gives this rank's
+shards, its *pieces*, to a `VersionWriter`. That stores the changes since the last version, and commits them
+together with the other ranks (docs/internals/tensors.md).
+"""
 
 from __future__ import annotations
 

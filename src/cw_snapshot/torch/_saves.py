@@ -7,6 +7,12 @@ rank 0 commits only if all agree.
 If a prune deletes a save's data before the commit, all ranks run the save again from their copies.
 
 A *turn* is the right to make the process's one save at a time (`_turns.py`).
+
+A background save goes through these steps:
+
+1. In the caller's thread, `StagedState` takes the turn, and begins to copy the tensors to host memory.
+2. DCP's thread reads that mapping. The first read passes the turn to the save, and waits for the copy.
+3. The turn ends with the save's future. A failure is kept, and raised by a later call or optimizer step.
 """
 
 from __future__ import annotations
@@ -74,6 +80,7 @@ class Saves:
 
     def wait(self) -> None:
         """Return when the running save has ended, and raise a failure that no call has raised yet."""
+        # Taking a turn waits for the running save.
         self.turns.take().end()
         self.staging.failures.raise_once()
 
@@ -216,6 +223,7 @@ class StagedState(Mapping[str, Any]):
         return len(self._read())
 
     def __reduce__(self) -> NoReturn:
+        # DCP pickles the state to send it to another process. Pass on or end the turn before refusing that.
         self._begin_save()
         refuse_process_mode()
 
@@ -249,6 +257,8 @@ class StagedState(Mapping[str, Any]):
         """Pass the turn on to the background save that this thread runs, or else end the turn."""
         self._save.label = self._save.label or self._label
         background = background_save()
+        # `detach` cancels the finalizer that would end the turn. It returns None if that was called or
+        # cancelled.
         if background and self._release.detach():
             self._claim(background, self.turn)
             return

@@ -175,10 +175,13 @@ class Staging:
         return self._copying.done
 
     def raise_before_next_copy(self, *, alone: bool) -> None:
-        """Raise an earlier failure, unless this rank might be the only one to do so.
+        """Raise the failure of an earlier background save, unless this rank might be the only one to do so.
 
-        Ranks learn of a failure at different steps. So after a step the others may have raised it already,
-        and it is left to this rank's next step.
+        A rank that raises here leaves out a save, so all ranks must decide alike. Optimizer steps raise
+        failures too, but ranks learn of a failure at different steps. So if a step has run since the last
+        copy, others may have raised the failure already, and this rank leaves it to its next step.
+
+        :param alone: no other rank takes part, so any failure is raised.
         """
         is_new_to_all = self.failures.added > self._earlier_failures and not self._stepped
         self._stepped = False
@@ -350,7 +353,8 @@ def _owned_by_optimizers() -> dict[int, int]:
 @cache
 def _register_hooks() -> None:
     def before_step(optimizer: Any, *_: object) -> None:
-        # A save from within a step's closure would not be waited for.
+        # A save from within this step's closure must not defer its copy: this hook, which waits for copies,
+        # has run by then.
         _between_steps.discard(optimizer)
         references = _stagings.copy()  # garbage collection may remove one meanwhile
         stagings = list(filter(None, (reference() for reference in references)))

@@ -3,6 +3,12 @@
 `__tensor_flatten__` gives the inner tensors, which are stored as ordinary pieces, and a context, which is
 stored in a description (docs/internals/tensors.md). The protocol does not say how the inner tensors of shards
 make up those of the whole. So shards are stored only for the classes in `_BLOCKWISE`.
+
+A *piece* is a range of a tensor's indexes. The *blockwise* classes quantize blocks of elements: `codes` has
+the quantized values, `scale` a factor for each block, and `qmap` is the table that decodes the values.
+
+A save calls `flatten` and `stored_form`. A load fills the inner tensors of an existing subclass
+(`pieces_to_fill`), or makes a new subclass if the state has none (`pieces_to_rebuild`, then `rebuild`).
 """
 
 from __future__ import annotations

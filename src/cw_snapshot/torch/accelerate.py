@@ -1,4 +1,14 @@
-"""The checkpoints of an accelerate loop in a repository (docs/guides/trainers.md)."""
+"""The checkpoints of an accelerate loop in a repository (docs/guides/trainers.md).
+
+A checkpoint has the tensors of the prepared objects by dotted name (`_accelerate/state.py`), and:
+
+    accelerate        from rank 0: the *outline*, which is the nested state with None for each tensor; the
+                      *places*, each tensor's path in the outline; the modules' versions; the run's progress
+    accelerate.RANK   each rank's random generators, and its position in the data
+
+A loader's *number* is its index among the prepared loaders. An older release stored neither `arguments` nor
+`has_run_hooks` in the progress.
+"""
 
 from __future__ import annotations
 
@@ -76,12 +86,15 @@ class RepositoryCheckpointer:
         self._layout_at_load: PreparedLayout | None = None
         """Kept from a load that found no checkpoint until the first save."""
         self._check_resume: Callable[..., None] | None = None
+        """After a load: `check_resume` for that checkpoint, which tells whether it is another run's."""
         self._saving: Future[Any] | None = None
         self._has_loaded = False
         self._steps = 0
         self._saved_steps = 0
         self._in_batch = False
+        """Whether the script is working on a batch from `epochs`, which `_steps` does not count yet."""
         self._cursor: ResumableLoader | None = None
+        """Iterates over the loader of `epochs`, and has the position in it. None before that call."""
         self._loaded_position: tuple[int, LoaderPosition] | None = None
         """The number of the loader that `epochs` was given, and the position in that loader."""
 
@@ -121,7 +134,8 @@ class RepositoryCheckpointer:
             )
         self._cursor = ResumableLoader(loader, position, replay=replay)
         if self._check_resume:
-            # Only now is the run's end known. The load has logged the rest.
+            # Only now can we tell whether any step is left, and so refuse another run's finished checkpoint.
+            # `is_main=False` avoids repeating the load's log lines.
             self._check_resume(is_finished=self._rank0_value(self._cursor.has_finished(count)), is_main=False)
         return self._epochs(self._cursor, count, save_every)
 

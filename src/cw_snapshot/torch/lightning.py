@@ -2,6 +2,10 @@
 
 Lightning looks at the file system to number its checkpoints and to find the last one. So each checkpoint
 leaves a small file at its path, with the id of its entry, once that is durable.
+
+That file is the *pointer*, and the *entry* is the checkpoint in the repository. An entry has the tensors by
+dotted name, an *outline* of Lightning's dict with None for each tensor, and each tensor's *place* in that
+outline. `teardown` only waits for background work, so it is also called before each save and load.
 """
 
 from __future__ import annotations
@@ -78,7 +82,8 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
         self._passphrase = passphrase
         self._pending: list[Future[None]] = []
         self._saving: Future[Any] | None = None
-        # A wrong address or key fails now, and optimizers are noted from their first step.
+        # Made only for its effects: a wrong address or key fails now, and the hooks on optimizers' steps,
+        # which `defer` needs, are installed before the first step.
         Writer(self._series.repository, name)
 
     def latest(self) -> str | None:
@@ -125,6 +130,7 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
             file_thread.shutdown()
         for future in pending:
             future.result()
+        # All Writers of a process share their saves, so a new Writer can wait for the last save.
         Writer(self._series.repository, self._name).wait()
 
     # --- private ------------------------------------------------------------------------------

@@ -84,7 +84,8 @@ class RepositoryCheckpointManager(CheckpointManager):  # type: ignore[misc]
         base_config.async_mode = "disabled" if config.async_mode == "disabled" else "async"
         base_config.keep_latest_k = 0
         super().__init__(base_config, **components)
-        self._writer(exempt=False)  # from now on, optimizers are noted at their steps
+        # Making a Writer installs the hooks on optimizers' steps, which `defer` needs before the first save.
+        self._writer(exempt=False)
         # A checkpointer is given only its own part of the configuration. The training's state has all of it.
         whole_config = getattr(self.states.get(TRAIN_STATE), "config", None)
         self._training = getattr(whole_config, "training", None)

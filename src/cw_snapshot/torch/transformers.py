@@ -4,6 +4,17 @@ Rank 0 decides which checkpoint a path means, and tells the other ranks: they ma
 
 The tensors go to the repository. Each `checkpoint-N` folder has the small files and a *pointer* to its entry.
 A *stock* folder is one that the Trainer has saved by itself (`_trainer/folders.py`).
+
+An *entry* is a checkpoint in the repository, and its *label* is its folder's name. `_trainer/hooks.py` makes
+the Trainer call this module. A save has these steps:
+
+1. Within `_saving`, the Trainer writes its small files into the folder, but no tensors.
+2. `_saving` copies the state, and starts the save in the background.
+3. The save waits for the `on_save` callbacks, and adds their files (`_running_callbacks`).
+4. Once the entry is durable, `_finish` writes the pointer and applies `save_total_limit`.
+
+For a resume, `_training` unpacks the small files into a temporary folder and gives that to the Trainer. The
+Trainer's loads of tensors from that folder are then answered from the repository.
 """
 
 from __future__ import annotations
@@ -80,8 +91,9 @@ class TrainerCheckpoints:
         """The files of the save whose callbacks are running."""
         self._will_run_callbacks = False
         self._earlier_files: dict[Path, dict[str, folders.FileStamp]] = {}
-        """What the checkpoints' folders had when the training began."""
+        """The size and time of each file that the checkpoints' folders had when the training began."""
         self._finishing: Future[None] | None = None
+        """The `_finish` of the last save, on the first rank of each node."""
         self._folder_being_saved: Path | None = None
         self._resumed: dict[str, StoredCheckpoint] = {}
         """The resumed checkpoint, by the temporary folder that the Trainer was given for it."""

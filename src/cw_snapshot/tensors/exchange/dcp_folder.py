@@ -2,6 +2,10 @@
 
 `.metadata` is a pickle of DCP's classes. It says where in the other files each shard and each other value
 lies, and those bytes are what `torch.save` writes.
+
+An *entry* is one named tensor or other value of the state. A `Piece`, or *box*, is a range of a tensor's
+indexes, and an `Extent` is a range of a file's bytes. torch is not imported: pickles are built from tagged
+JSON such as `{"dict": pairs}` (`to_pickle.py`), and parsed without being run (`pickle_parser.py`).
 """
 
 from __future__ import annotations
@@ -96,6 +100,7 @@ def write_dcp_folder(folder: Path, stored: StoredState, create: Callable[[Path],
     )
     with create(folder / METADATA) as file:
         file.write(metadata_builder.document(metadata))
+    # So far the files have only a gap for each tensor. This fetches the bytes into the gaps.
     stored.fill(gaps)
 
 
@@ -153,6 +158,8 @@ def read_dcp_folder(folder: InputFolder, left_out: list[str]) -> FlatState:
         left_out += [
             described(METADATA, name) for name in sorted(parser.names - KNOWN_NAMES - _METADATA_NAMES)
         ]
+        # The pickle as a whole is of a foreign class. The caller refuses the empty result, and names that
+        # class.
         if left_out and getattr(pickled, "name", None) != _CLASSES + "Metadata":
             return flat
 

@@ -1,4 +1,11 @@
-"""Writing a checkpoint as a DCP folder, a `torch.save` file or a folder for `from_pretrained`."""
+"""Writing a checkpoint as a DCP folder, a `torch.save` file or a folder for `from_pretrained`.
+
+1. `StoredState` reads the checkpoint's manifests. A tensor is then a `Piece`, which describes it without its
+   bytes, and any other value is tagged JSON, such as `{"tuple": [1, 2]}`.
+2. A `_plan_*` function checks the state, and appends what the form can't hold to `left_out`.
+3. The plan's `write` makes the files with a gap for each tensor, which `stored.fill` then fills.
+4. `appearing` renames the finished export to its path.
+"""
 
 from __future__ import annotations
 
@@ -203,6 +210,7 @@ def _plan_pretrained(
     state = nested(stored.flat)
     checkpoint_files = pretrained.stored_files(state)
     files = checkpoint_files | user_files
+    # This also removes from `files` the config that does not apply: the model's, or the peft adapter's.
     tensors = pretrained.as_loaded(pretrained.model_tensors(state, prefix), files)
 
     # A config is known to fit the tensors if the checkpoint has saved the two together.

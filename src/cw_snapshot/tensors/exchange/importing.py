@@ -1,4 +1,11 @@
-"""Making a checkpoint of a DCP folder, a `torch.save` file, or a folder that `from_pretrained` reads."""
+"""Making a checkpoint of a DCP folder, a `torch.save` file, or a folder that `from_pretrained` reads.
+
+`_read` parses the source into *entries*: tensors and other values by their dotted names, with an *outline*
+that keeps the nesting (`nesting.py`). A tensor is a `FileTensor`, whose bytes are read only when they are
+stored. Any other value is tagged JSON, such as `{"dict": [[key, value]]}`, and goes into the manifest.
+
+The readers append each entry that they can't convert to the list `left_out`.
+"""
 
 from __future__ import annotations
 
@@ -171,7 +178,8 @@ def _read(source: Path, follow_links: bool, left_out: list[str]) -> _SourceState
         form = "pretrained"
         state = pretrained.read_pretrained(folder, weights)
         flat = _flatten_supported(state, left_out)
-        if left_out:  # the config would vouch for a model that lacks tensors
+        # An export trusts a stored config to fit the tensors. So drop the config if tensors are missing.
+        if left_out:
             model_pair, _files_pair = state["dict"]
             flat = _flatten_supported({"dict": [model_pair]}, [])
             left_out.append(described(pretrained.FILES, "the config of a model that is not whole"))

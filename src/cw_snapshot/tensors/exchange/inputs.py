@@ -1,4 +1,10 @@
-"""The files that an import reads, and the tensors in those files."""
+"""The files that an import reads, and the tensors in those files.
+
+InputFolder, InputFile   a checked folder or file; their author is not trusted
+Extent                   a range of a file's bytes
+FileShard                a *box* of a tensor (a `Piece`: a range of indexes), laid out in an extent
+FileTensor               a whole tensor, made of shards, which reads its bytes on demand
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""The folders of `save_pretrained` and `from_pretrained`, for models and for peft's adapters."""
+"""The folders of `save_pretrained` and `from_pretrained`, for models and for peft's adapters.
+
+Such a folder has weights, and *small files* such as config.json. The first half of this module reads a folder
+for an import. The second half chooses the tensors, names and files of an export, which `exporting.py` writes.
+
+A *state* is a checkpoint's content as tagged JSON, such as `{"dict": [[key, value]]}` (`nesting.py`). Its
+tensors are `FileTensor`s in an import and `Piece`s in an export. Neither holds the bytes.
+"""
 
 from __future__ import annotations
 
@@ -243,6 +250,7 @@ def model_tensors(state: Any, prefix: str | None) -> dict[str, Piece]:
         if isinstance(leaf, Piece) or tag_of(leaf) == "subclass":
             tensors_by_path[path] = leaf
 
+    # This only visits each leaf. The rebuilt state is not needed.
     rebuilt(state, note)
 
     # The default prefix must be a key of the nested state, not just the start of some names: a flat state of

@@ -3,6 +3,13 @@
 An export first writes its files with a gap for each tensor. Then each rank's stream is read once, from front
 to back, and its bytes go to their positions. Reading in the order of the files would instead cost a request
 for each tensor and rank.
+
+A `Piece`, or *box*, is a range of a tensor's indexes. A rank's *stream* has the bytes of the pieces that the
+rank has stored, its *shards*, one after the other. `StoredState.fill` has three stages:
+
+1. `_plan` lists the ranges to copy from the streams into each gap.
+2. `_copy_all` fetches them, in batches of one rank.
+3. `_finish_gaps` reorders the bytes of shards that are not whole rows, and writes the checksums.
 """
 
 from __future__ import annotations
@@ -37,7 +44,7 @@ _FILES_AT_ONCE = 16
 _FEWEST_THREADS = 8
 """Each thread makes one request at a time, and a few requests do not saturate a network."""
 _PLANS_AT_ONCE = 256
-"""A plan has a row for each of its chunks, so those of a whole checkpoint would be large."""
+"""How many batches get their `PlannedCopy` at once. Each has a row for each chunk, so all would be large."""
 _CHECKED_AT_ONCE = 1 << 20
 
 

@@ -5,6 +5,10 @@ epoch begins. accelerate also fetches one batch ahead, and a dataset or collator
 that batch. So a position has the generators as they were at both moments. A resume begins the epoch again,
 skips all but the last three batches, and fetches those again. The last of them is then drawn with the saved
 run's random numbers too, and is compared with its digest.
+
+A *stateful* loader (`use_stateful_dataloader`) has a `state_dict`, and skips by loading that. Another loader
+skips with `skip_first_batches` if it can, and otherwise fetches all earlier batches again. A *seedable*
+sampler (`use_seedable_sampler`) derives each epoch's order from a seed.
 """
 
 from __future__ import annotations
@@ -268,6 +272,8 @@ class ResumableLoader:
             source = skip_first_batches(loader, skipped)
             # Before accelerate 1.15 the new loader is in epoch 0, and would set the sampler back to that.
             source.set_epoch(position.epoch)
+            # Persistent workers draw their seed when they first start. Start them before the generators are
+            # set back, where the saved run had started them already.
             if loader.persistent_workers:
                 _start_workers(loader)
                 if position.epoch:

@@ -6,6 +6,16 @@
     optimizers.N...     the optimizers' state_dicts; also `schedulers`, `objects` and `scaler`
 
 accelerate has no public list of what it has prepared, so `PreparedObjects.of` reads its private lists.
+
+*Adapters* are peft's, such as LoRA. A model's *parts* are its keys above, such as `model` and `named`
+(`_model_parts.py`). `take_apart` splits the nested state into its tensors by dotted name, an *outline* with
+None for each tensor, and *places*: each tensor's path of keys. `stored` is DCP's metadata by name.
+
+A load calls `targets`, reads the tensors, and then calls `restore`. A model has one of three stored forms:
+
+    without adapters                               only `model`
+    with adapters                                  `model`, `adapters`, `unfrozen`, `named` and `frozen`
+    with adapters, by the older release a357bd17   `model`, `adapters`, `unfrozen` and `buffers`
 """
 
 from __future__ import annotations
@@ -223,6 +233,7 @@ def _load_model(model: Any, parts: Mapping[str, Any], versions: Any) -> None:
             parts["model"]._metadata = versions
         model.load_state_dict(parts["model"])
         return
+    # Only the older form of a model with adapters, which has no part `named`, gets here.
     for name, state in {names[0]: parts["model"], **parts["adapters"]}.items():
         _hugging_face().load_adapter_state(model, name, state)
     model.load_state_dict(parts["unfrozen"] | parts["buffers"], strict=False)

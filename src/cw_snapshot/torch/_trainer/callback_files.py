@@ -56,6 +56,7 @@ class CallbackFiles:
         self._ready = threading.Event()
         self._deadline = time.monotonic() + _PATIENCE_SECONDS
         self._listed: dict[str, folders.FileStamp] | None = None
+        """The folder's files as `collect` has seen them. None until then."""
 
     def hurry(self) -> None:
         """Stop waiting for this rank's callbacks, because one of them waits for the save."""
@@ -78,6 +79,7 @@ class CallbackFiles:
             )
 
     def collect(self) -> dict[str, Any]:
+        """In the save's thread: wait for the callbacks, and return the entries to add to the state."""
         self._wait_for_callbacks()
         names = []
         if self._stored is not None:

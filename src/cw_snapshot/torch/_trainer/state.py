@@ -15,6 +15,13 @@
     random.RANK         each rank's random generators
 
 Rank 0 gives all tensors that are not sharded, so the other ranks of DDP need no memory for a copy.
+
+*Adapters* are peft's, such as LoRA. A *part* is a top-level key above. `take_apart` splits the nested state
+into its tensors by dotted name, an *outline* with None for each tensor, and *places*: each tensor's path of
+keys. The outline and the places are stored under `transformers`.
+
+An older release stored no part `named`. Such a checkpoint's adapters are loaded from `model`, `adapters` and
+`unfrozen` alone.
 """
 
 from __future__ import annotations
@@ -130,6 +137,7 @@ class StateCapture:
             )
 
     def of(self, trainer: Any) -> dict[str, Any]:
+        """Return this rank's entries of a checkpoint of the Trainer as it is now."""
         args = trainer.args
         model = _model_of(trainer)
         nested = self.named.of(model) if adapter_names(model) else {"model": model.state_dict()}
@@ -203,6 +211,7 @@ class StoredCheckpoint:
         self.accumulation: int | None = self._outline.get("accumulation")
         self.arguments: dict[str, str] | None = self._outline.get("arguments")
         self.frozen: str | None = self._outline.get("frozen")
+        """The digests of the frozen weights, as JSON. None without adapters, or from an older release."""
         keys = [key for key in self._stored.state_dict_metadata if key.startswith(f"{callback_files.KEY}.")]
         # A key is `callback_files.RANK.PATH`.
         self.callback_files = {key.split(".", 2)[2]: key for key in sorted(keys, reverse=True)}
