@@ -17,6 +17,9 @@
  * CUDA_ERROR_ILLEGAL_STATE. No call starts after its step's deadline, except the state query. That query
  * always gets two seconds, or one hung call would make all processes look lost. A process that ends while it
  * is resumed counts as lost.
+ *
+ * A process that is stopped (SIGSTOP) while its GPU memory is due back counts as stopped, not lost. `cw-gpu` stays,
+ * and brings the memory back when the process resumes.
  */
 #ifndef CW_SESSION_H
 #define CW_SESSION_H

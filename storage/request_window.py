@@ -9,6 +9,20 @@ sending more, at the cost of the others.
 
 The number is adjusted after each *round*: about as many finished requests as were in flight at once. *Speed*
 means the bytes a second of one request, and *rate* those of all requests together.
+
+If the requests of a round
+
+- had at least 0.9 of the best speed, the next has twice as many;
+- had 0.75 to 0.9, it has up to twice as many;
+- were slower, it has a third more than fill the link, plus one, and at least half as many;
+- were retried, more than 5 % and at least two, it has as many as the server accepted, and at least half. From
+  then on the number grows by a tenth at most;
+- gained nothing from the first doubling, or took over 10 s at first, the number halves until the rate falls.
+
+Requests of less than half the longest size are not measured, because their delay makes them slow on any link.
+If requests become slower for good, as after packs from a cache, a process keeps its share of the tree's first
+64, but does not grow beyond it. It can't tell that case from a link that other nodes fill. For the same
+reason, processes that share a slow link may keep up to a third more than their shares.
 """
 
 from __future__ import annotations

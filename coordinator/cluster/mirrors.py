@@ -2,6 +2,10 @@
 
 The mirror keeps recent copies (versions) of each rank's state in buffers in shared memory (slots): on the
 rank's own node, and on one other node, its holder.
+
+Whoever starts, restores, takes or migrates the job asks each agent two questions over mutual TLS.
+`mirror-open` returns the node's port and a key of its own. `mirror-holder` gives it those of its holder. A
+node keeps its slots unless the incarnation, its trees or the held trees have changed.
 """
 
 from __future__ import annotations

@@ -11,6 +11,12 @@ kernel offers them. A free lane takes the next batch, and the processes' batches
 read and written at once. A batch is compressed while compression has lately saved more time on the wire than
 it cost. Waking a thread costs more than copying a packet, so a lane's reader sleeps until 1 MiB has arrived
 (SO_RCVLOWAT).
+
+`send` returns when all batches are acknowledged, which orders messages after pages. A destination that can't
+write pages yet stops reading, and the rest waits in the source's processes.
+
+That may take minutes, so the source's lanes have no time limit. The destination's keepalives notice a dead
+path within 15 s, and it then closes all connections.
 """
 
 from __future__ import annotations

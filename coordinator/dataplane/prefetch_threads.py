@@ -2,6 +2,9 @@
 
 A prefetched page is written twice: into a new buffer, and later into its process. The buffer costs about 0.5
 CPU seconds a GiB. So prefetching pays only on idle cores, or where it hides the wait for a network.
+
+From a local file system only the cores that are idle at the plan prefetch, within the affinity mask and the
+cgroups' CPU quota. From S3, the caches or a network file system, all threads but one do.
 """
 
 from __future__ import annotations

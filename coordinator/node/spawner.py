@@ -12,6 +12,11 @@ also reads the settings anew.
 
 Workers depend on neither the spawner nor the agent. multiprocessing's fork server would take its own death
 for that of its children, and would serve old code after an upgrade.
+
+The spawner has imported every operation's code and the bundled criu's messages. It has boto3 too, if the
+agent's `repository` or an earlier operation's is in S3. It exits with its agent, and when a file that it has
+imported changes. Every 30 s an agent without an operation replaces a spawner that is dead or out of date. An
+operation that comes sooner waits for the new one.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
 """The time limits of all phases of takes, restores and migrations, some of them computed from the job's size.
 Define new ones here, not where they are used.
+
+Deadlines don't end work that advances. A node reports its progress once a second, and new progress restarts
+the limit of a phase that moves pages outside a pause. Each answer keeps its phase open for another second.
 """
 
 from __future__ import annotations

@@ -18,6 +18,9 @@ that majority. That member has seen its earlier grants end before it admitted, a
 
 Each guard asks all witnesses ten times a term, and at least every second. A witness adds 1 % for clock rates
 and 0.25 s for the kill. Both sides use CLOCK_BOOTTIME; no clocks are compared.
+
+A restarted witness counts silence from its start. That lengthens the wait for a proof, and dates no death. If
+no witness that answers has seen the last renewal, the outage is reported with "at least".
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ A *rank group* (`site` on the wire) is the ranks of one tree that have one netwo
 address. Groups that share communicators form a ring, in which each connects to the next. That finds any dead
 NIC and any partition, and costs a node the same at every size. Only a ring that fails tries its other NICs,
 all at once.
+
+If a connection takes more than 6 s, the ring tries the NICs that `CWSNAP_NET_IFNAME` names, or else
+`NCCL_SOCKET_IFNAME`. For this take, the ranks use the first NIC that works on all nodes.
 """
 
 from __future__ import annotations

@@ -9,6 +9,10 @@ Invariant: when every rank has reported exactly its targets, no rank can proceed
 begun has been begun by all its peers. NCCL demands one global order of calls, so such a point lies ahead.
 Ranks may still fail to reach it, if they wait for each other by other means; then all are thawed, and nothing
 has been destroyed. This module does no I/O, and its tests search all interleavings.
+
+Waiting at each communicator's own largest count would hang. If rank 0 calls B and then A, and rank 1 has
+begun A, rank 0 must pass B although nobody is ahead there. A pipeline pulls that point to its flush, so a
+take may wait for one step.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@
 A communicator's *roots* are the ranks that make the unique ids (ncclUniqueId) with which all its ranks meet.
 
 Invariant: all ranks follow one order, because destroying and creating are collective.
+
+The ids come in levels of communicators that share no process. So with a mesh, as many inits follow each other
+as one rank has communicators.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ has already begun the following step is told to go on to the next end.
 
 NCCL's call counts decide who is behind, not the ranks' numbers of steps: those differ for good once a rank
 has stepped an optimizer alone. So when all stand, they stand at a quiesce point (quiesce.py).
+
+A rank that stands has made all calls that the others need for that step. The numbers of steps only send a
+rank on once, for ranks that wait for each other outside NCCL.
 """
 
 from __future__ import annotations

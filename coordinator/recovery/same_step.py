@@ -7,6 +7,9 @@ Invariant: whatever fails here, the job is left with the rollback that it would 
 3. `hand_over` gives the plan to the restored ranks, which compute their steps until they have it. They then
    replay: they skip the steps up to the plan's target, and install the rescued state.
 4. `await_proof` waits until the ranks have verified the replay.
+
+The plan is first made from one digest for each rank and step. Only if that fails do the nodes send each
+parameter's fingerprint. Three nodes keep the whole plan. The others get an excerpt with their own ranks.
 """
 
 from __future__ import annotations

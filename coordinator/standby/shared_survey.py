@@ -3,6 +3,14 @@ ordinary agent do not grow with the job's size.
 
 An agent, the arbiter, gives one standby the turn to survey, and keeps its summary. The turn only saves work:
 whoever kills or restores a tree has asked the nodes itself, so two surveyors at once do no harm.
+
+Before each look, a standby sends the question `survey-turn` to the arbiter: the first that answers of up to
+three agents, spread over the cluster file. The first that asks gets the turn, and the summary stays in the
+arbiter's memory. A standby ignores surveys that began before it waited.
+
+If the surveyor fails, its turn ends 2 s after its next look was due; within a look, after 10 s plus 50 ms a
+node. If the arbiter fails, or its release lacks the question, the next one gives a turn. Without any, each
+standby surveys.
 """
 
 from __future__ import annotations

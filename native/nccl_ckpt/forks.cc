@@ -15,6 +15,18 @@
 //   the same with 3,000 descriptors                          5 ms                      104 ms
 //   the same with 1 GiB pinned instead                       6 ms                      78 ms
 // The real driver's memory may be uncached, and slower to copy: `gpu-check --only workers` measures that.
+//
+// What the child has of its parent's, by users' listings and NVIDIA's open kernel modules 595.45:
+//
+//     descriptors of /dev/nvidia* that close on exec   /dev/null
+//     mappings of /dev/nvidiactl                       private copies
+//     mappings of /dev/nvidiaN                         reserved addresses
+//     mappings of /dev/nvidia-uvm                      absent: the driver sets VM_DONTCOPY
+//     pinned memory                                    shared, as before; criu dumps it
+//     the socket @cuda-uvmfd-...                       kept, as through a checkpoint
+//     RDMA devices, their event queues, dma-bufs,      /dev/null, reserved addresses
+//     /dev/shm/nccl-*, /dev/shm/cuda.shm.*,
+//     NCCL's sockets
 #include <dirent.h>
 #include <fcntl.h>
 #include <pthread.h>

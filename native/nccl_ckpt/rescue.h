@@ -7,6 +7,15 @@
 // goes on as soon as the GPU is idle. An abort synchronizes the context, so it also waits for other
 // communicators' kernels, and breaks a graph capture in another thread. Other errors, errors of a
 // communicator that is still being made, and errors that ncclGroupEnd returns are told at once.
+//
+// During the wait:
+//
+// - ncclCommGetAsyncError hides those two errors. A non-blocking communicator reads ncclInProgress, as its last call
+//   may have launched nothing. Afterwards the original error is told.
+// - Collectives, ncclSend and ncclRecv wait if they would return the hidden error, and then return it.
+// - ncclCommFinalize and ncclCommDestroy wait if the communicator has a hidden error, and then go on.
+// - So do ncclCommAbort, ncclCommRevoke, and ncclCommShrink with NCCL_SHRINK_ABORT. They also wait while a call is
+//   being launched or the communicator's CUDA context has unfinished work.
 #pragma once
 
 #include "process.h"

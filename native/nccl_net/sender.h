@@ -7,6 +7,10 @@
 //
 // The connector redials every 50 to 300 ms for the life of the communicator, and immediately when netlink reports a
 // link. It never waits for an old connection, which could take seconds to recover.
+//
+// The chunks of a message are equal. The peer acknowledges a chunk when it is in its place. A send is complete when
+// all chunks are acknowledged, because until then they may have to be read again. When a lane is lost, its chunks go
+// to the front of the queue.
 #pragma once
 
 #include <deque>

@@ -7,6 +7,15 @@ So a build is named by a hash of its content, never changes, and is removed when
 A container's root user is not trusted. It could hold a lock in the mounted folder, so our lock and the
 records of who uses which build are in the state directory. If the mount is writable it could also plant
 symbolic links, so we follow none when we write or delete there.
+
+A snapshot may be anybody's work. So a build gets its name only if its content has that digest, only our
+libraries' six file names count, and root chooses owner and mode. The size and number of builds are limited. A
+restore writes only to a folder that an agent has registered in the state directory, and that the container
+has mounted.
+
+Each standby or placeholder claims its job's builds. A build that came from a snapshot goes at the next
+`--gpu` start or restore after its last claimant has ended. An agent's own goes once a later agent has found,
+at its start, that no process maps it, and it has no claimant.
 """
 
 from __future__ import annotations

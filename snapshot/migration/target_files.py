@@ -3,6 +3,14 @@ still runs and may share the file system.
 
 The rules are those of a restore, with two differences. A file that may be the very one that the source uses
 is never changed. And content is hashed only before the pause.
+
+A file that the job writes, and that at the target
+
+- has the source's inode number, is used. The migration is refused if it differs;
+- is missing, is created if its content is sent with the skeleton or it is a log, and otherwise refused;
+- is another file, opened for appending, is used as it is;
+- is another file with other content, is set aside and replaced if its content is sent with the skeleton.
+  Otherwise it is refused, unless it is a log.
 """
 
 from __future__ import annotations

@@ -11,6 +11,12 @@ that, so the slow part of `open` comes first:
 
 Everything between is as for a tree without GPUs. The methods `prepare`, `lock` and `hold` are called before
 `open`, and `restore` and `release` instead of `go`, each once all nodes have finished the previous step.
+
+New anonymous mappings, such as the driver's copy, are taken for plain memory, so nobody walks their pages. If
+a shadow lacks one, or its first page (`MADV_DONTFORK`, `MADV_WIPEONFORK`), the take reads that process's
+smaps and the missing pages in the pause. Other flags are corrected from the shadow afterwards. The smaps of
+new processes, and of those that have mapped a new file, are read in HOLD, in parallel. A migration has no
+shadow to correct a guess, so it reads all smaps in its pause, in parallel and beside criu's dump.
 """
 
 from __future__ import annotations

@@ -2,6 +2,12 @@
 
 Before a tree stores a chunk, it claims the chunk's id from the group's first tree. Only the tree whose claim
 comes first stores the chunk.
+
+`Begin` names the group's trees, the host of the first, and a key. The other trees connect to a free TCP port
+of the first tree's worker during preflight, with the encrypted connection of migrations.
+
+The first tree keeps 40 to 48 bytes for each chunk id. A tree that gets no connection within 3 s, or no answer
+within 30 s, stores its chunks without asking and reports `claims-link`.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Each worker gets a manifest of only its pages, their packs' entries, and the descriptors to write to. The
 workers start before those exist, so that their imports are done when the pages can be written.
+
+They start during PLAN. Keys and credentials come with the task, in PAGES. Meanwhile the parent writes the
+small streams, which alone are prefetched. A drill uses no workers.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""A tree's writer that has page workers store its large streams."""
+"""A tree's writer that has page workers store its large streams.
+
+The parent answers the workers' claims from the tree's `ChunkBroker`, so ranks and nodes deduplicate as if
+there were one process. The parent also writes the index and the manifest, and uploads packs from the node's
+cache before any index that names them.
+"""
 
 from __future__ import annotations
 

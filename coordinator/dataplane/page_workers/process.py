@@ -7,6 +7,9 @@ With an AWS role, each worker fetches its own credentials, and the workers of al
 second. The parent has shown that the store's address works. So a worker retries that fetch, and its first
 request, for as long as the address's option `patience` allows. Only in a restore from the nodes' caches does
 a worker give up after 10 s.
+
+The repository's keys, and the `AWS_*`, `AZURE_*` and `GOOGLE_*` variables, reach a worker through its socket.
+A worker's core dumps are off.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """The log files in a state directory, which all of a machine's processes append to.
 
 `logging.handlers.RotatingFileHandler` can't serve: it supports only one writing process.
+
+Each process opens a file for one O_APPEND write. Whoever finds it full renames it, under a flock that nobody
+waits for.
 """
 
 from __future__ import annotations

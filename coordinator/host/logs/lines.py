@@ -2,6 +2,10 @@
 
 A record's first line starts in column 0, and the lines of its traceback are indented. Whatever a user can
 influence, such as a message or an exception's text, stays within one line.
+
+`Redactor` hides what looks secret. Also hidden are bytes, 32 or more hexadecimal digits, the secret values of
+the process's environment, and the content of key and passphrase files. A secret with no such mark, quoted by
+an exception, is not recognized.
 """
 
 from __future__ import annotations

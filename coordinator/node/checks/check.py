@@ -5,6 +5,13 @@
 A check gives way to every operation. It holds no lock that refuses one, and ends itself as soon as one
 begins: criu can't dump a rank that is connected to us, and the driver may hang when it is asked about a
 process whose threads are held.
+
+1. The check locks `.lock.check` beside the job's lock. Then it tests the job's lock, and again every 50 ms.
+2. An operation takes the job's lock. Then it waits until `.lock.check` is free, for at most 2 s.
+3. A check that sees the job's lock held kills its helpers and exits. The watcher tries again soon.
+
+`take --pid` and commands of older releases don't wait, but the check still sees them and exits. A check holds
+no lock of the node, since an ordinary user's check runs in that user's cgroups, and can be frozen there.
 """
 
 from __future__ import annotations

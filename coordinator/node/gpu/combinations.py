@@ -1,6 +1,6 @@
 """Warn of options that a user has asked for, and that have no test together or may not fit. Pure.
 
-`--gpu` itself chooses no such combination. docs/reference/gpu.md lists the tested ones.
+`--gpu` itself chooses no such combination. docs/reference/gpu.md lists them.
 """
 
 from __future__ import annotations

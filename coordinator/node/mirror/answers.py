@@ -2,6 +2,14 @@
 
 A *version* is a rank's state after one step, and a *slot* is a file in memory that holds one. The *holder* is
 the other node that keeps a copy. `live` is the folder of the slots in use (see `folders.py`).
+
+A job's slots are deleted:
+
+- at once if it is stopped (also by `take --stop`), migrates off the node, or begins a new incarnation there.
+  Slots that a rescue has taken go only if it is stopped;
+- within 2 s if it exits with status 0;
+- 15 minutes after it last ran on the node, if it fails or its command is killed. Taken slots then go after an
+  hour.
 """
 
 from __future__ import annotations

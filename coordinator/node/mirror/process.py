@@ -7,6 +7,9 @@ node (the holder). It is also the holder for a third node's ranks.
 
 It is not the agent, because it maps files that the job can truncate, and so may die of SIGBUS. It outlives
 the agent, and imports everything at the top, because an upgrade may replace the files while it runs.
+
+It is `cw-mirror` in `ps`, and has a thread and a connection for each rank. If it dies, the agent starts it
+again on the same port within 2 s.
 """
 
 from __future__ import annotations

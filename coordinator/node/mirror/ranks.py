@@ -3,6 +3,9 @@
 A dump would fail at a connection to a rank's control socket, at its channel and at its slots. So this works
 as a check of a running job does: it locks the tree's check file, and then looks whether an operation holds
 the tree. An operation does the reverse, and then has the ranks detach.
+
+To attach a rank, the process asks its control socket for the size of its slots, and sends it the channel and
+the slots (`mirror`). The rank keeps the versions that it has made, and announces them again.
 """
 
 from __future__ import annotations

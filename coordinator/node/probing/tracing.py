@@ -10,6 +10,10 @@ of 6. So the flows of a NIC share those answers, and the traces that matter most
 Suspected flows go first, then unknown hops, then repeats. Repeats reveal packet spraying, so the limit delays
 that finding. When a flow leaves a router, the NIC's other flows through that router have no route until they
 are answered again.
+
+A flow is traced from its own socket: at the start, every 15 s in a test or every minute otherwise, and again
+before a link is suspected. It counts only from when its present route became known, so no link is blamed for
+what happened on another, as when one leaves ECMP.
 """
 
 from __future__ import annotations

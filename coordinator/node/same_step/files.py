@@ -4,6 +4,10 @@ A rescue is what a same-step recovery saves from the surviving ranks (docs/inter
 
 Journals and tensors are the job's pickles: root only copies them. They are in memory if that has room, and
 else on the state directory's disk. A file has its name only once it is whole.
+
+Files in memory lie in /dev/shm, with links in the state directory, until the replay is proven. One donor of
+each group on a node writes tensors. In a plan from the mirror, the nodes only link slots. A later `recover`
+uses these files if the newest snapshot is still the same, and the survivors have nothing newer.
 """
 
 from __future__ import annotations

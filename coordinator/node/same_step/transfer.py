@@ -7,6 +7,9 @@ A file of tensors is a row of self-contained entries, then their offsets as JSON
 in 8 bytes (same_step/rescue.py). A *donor* is a node that has the file. The files of two donors have the same
 entries, but not the same bytes. So each donor sends a run of whole entries, and the receiver writes new
 offsets. No agent reads an entry.
+
+During the restore, a spare fetches its ranks' state and journals, and the journals whose copies the dead node
+had. Up to eight donors share a file; a slot of the mirror comes whole from one node.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A migrated connection goes on between a new pair of addresses, for which no firewall has seen a handshake. One
 that stops such flows, as Calico's eBPF mode does, would end the job after the commit.
+
+It tests up to three paths for each tree, and waits 10 s. Its flows are tracked, unlike translated flows, so a
+rule on `ct state` may treat them differently.
 """
 
 from __future__ import annotations

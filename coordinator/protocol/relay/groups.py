@@ -1,6 +1,9 @@
 """Which agent relays for which nodes. Use it on the event loop.
 
 A process keeps its groups, so that all its rounds of calls use the same connections.
+
+The nodes are divided into groups of the square root of their number, and the first of those that are called
+relays. The groups and their connections end when a minute has passed without a call.
 """
 
 from __future__ import annotations

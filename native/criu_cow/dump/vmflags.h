@@ -5,6 +5,15 @@
  * passes them as a table; here they are joined with /proc/PID/maps, which costs no walk. Flags that changed
  * meanwhile are corrected afterwards from the shadow's smaps (snapshot/memory/shadows/vm_flags.py), so the table is a
  * hint and never the last word.
+ *
+ * A heap whose end has moved, and a stack that has grown, keep the flags of their entries. `vmflags.c` guesses the
+ * flags of new anonymous memory and of new mappings of `/dev/shm`.
+ *
+ * In two cases the real smaps is opened, which walks all page tables of that process:
+ *
+ * - The process has any other mapping that is not in the table.
+ * - The sizes of the mappings with the flag `lo` don't add up to the process's `VmLck`. A fork drops that flag, so
+ *   the shadow can't correct it.
  */
 #ifndef CW_VMFLAGS_H
 #define CW_VMFLAGS_H

@@ -14,6 +14,10 @@
  *
  * The context and our socket stay open until criu exits. Closing either after a change would wait, in the pause,
  * for an RCU grace period (20 ms seen; net/netfilter/nf_tables_api.c, nft_rcv_nl_event).
+ *
+ * If the kernel refuses a transaction, the take fails with the kernel's reason, and that connection never enters
+ * repair mode. The table's name, rules and sets are criu's own, so the guard cleans up as it would after a plain
+ * criu. Commands that we don't know go to libnftables. Unlocking deletes the table.
  */
 #define _GNU_SOURCE
 #include "../base/env.h"

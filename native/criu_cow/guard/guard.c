@@ -15,6 +15,20 @@
  * A command that was interrupted before it named a `root` has started nothing, and is left alone. From a
  * stopped or silent command we take the job by shutting down its sockets to criu. A stopped criu is
  * continued, so that it can abort.
+ *
+ * When it acts:
+ *
+ * 1. It kills a late command, which must not wake up and assume that the job stayed stopped. A stopped or silent
+ *    command survives, loses the job, and exits with 4 on waking. With GPUs that command is killed too, because the
+ *    GPU helpers wait for its exit.
+ * 2. It locks the work folder, so that nobody else repairs at the same time.
+ * 3. In a take, it waits until criu has aborted. After `give-up` it kills criu, and the job may be harmed.
+ * 4. It kills the shadows, and repairs the modified tasks from the journal (base/journal.h).
+ * 5. It deletes `inet CRIU-<id>`, takes sockets out of repair mode, removes `link_remap.*`, and sends SIGCONT, leaves
+ *    first.
+ * 6. In a restore, unless `went`, it kills the new cw-init. In a migration the tree's sockets close without a packet.
+ * 7. Only now does it write to disk, since the disk may be what hangs. criu's log and `guard.log` go to the
+ *    operation's folder.
  */
 #define _GNU_SOURCE
 #include "../base/connections.h"

@@ -1,4 +1,15 @@
-/* libcwverbs.so: contexts for NCCL that outlive their device files. See docs/internals/verbs.md. */
+/* libcwverbs.so: contexts for NCCL that outlive their device files. See docs/internals/verbs.md.
+ *
+ * What the library does with what a process keeps:
+ *
+ * - Device contexts are proxies. Everything made from them is real, and goes with the communicators. cw_verbs_down
+ *   refuses if something is left.
+ * - Threads that are blocked on devices' events wait on an eventfd too, and are blocked while down.
+ * - For pointers into libmlx5, we have the soname libmlx5.so, which NCCL tries first, and unwrap proxies. Other code
+ *   that opens this name gets only the functions that NCCL uses; libmlx5.so.1 is unaffected.
+ * - Each port's LID is translated (ports.c), and from NCCL 2.31 on its GID is renewed (cached_gids.c).
+ * - Device files are closed and unmapped in forked workers.
+ */
 #pragma once
 
 #include <stdatomic.h>

@@ -2,6 +2,10 @@
 //
 // Ranks share no clock, but they number their collectives alike. So the running total is marked at every
 // collective, every 4th, every 16th and so on: at any pace, all ranks have marks in common.
+//
+// NCCL stops a collective's event once it is enqueued. The duration comes from its children, the kernel channel
+// events, which carry the GPU's clock. The total is the time in which any channel works on an all-reduce, all-gather
+// or reduce-scatter. Each scale keeps 128 marks.
 #pragma once
 
 #include <array>

@@ -3,6 +3,14 @@
 A write sets the time before it changes a byte, but to a clock that advances in steps: a second write within
 the step leaves no trace. A store through a mapping sets it only if the page was write-protected, which it is
 until the first store and again after each writeback (mm/filemap.c, filemap_page_mkwrite).
+
+For a file that is written in place, the time counts only if every later change must show in it (`settled` in
+the record):
+
+- The job ends with the take; or the time is at least a clock tick old at the stop (a second more where times
+  are whole seconds).
+- If the file is mapped, its pages must be write-protected too: the job never stored to it, or the time has
+  not changed since an fdatasync before the pause.
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 A job that will use a closed file again must have its name in memory. Nothing else distinguishes the job's
 files from those of the same user's other jobs.
+
+The kernel does not record which process has made a file, and tracing would slow the job.
+
+A search reads the first GiB whole, and then only pieces with pointers, since tensors hold no names. What it
+leaves undecided is not stored.
 """
 
 from __future__ import annotations

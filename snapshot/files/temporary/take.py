@@ -2,6 +2,10 @@
 
 They are found and read while the job still runs. The pause lists them again, and copies only what has
 changed. Whether an entry that is new by then is the job's is decided afterwards, from the shadows.
+
+The pause's listing runs in a thread beside criu's dump. It also copies what is in /dev/shm, and what is new
+and undecided. The later search covers pipes and sockets too, and the copies that are not the job's are
+dropped.
 """
 
 from __future__ import annotations

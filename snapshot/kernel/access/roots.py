@@ -4,6 +4,10 @@ None of our threads enters the container's mount namespace, because we still nee
 modules and the repository. We hold the container's root by a descriptor, and :mod:`.trusted_paths` walks from
 there one name at a time. Never append a path to that root and open the result: the kernel would resolve the
 container's absolute symbolic links against our root.
+
+No link is followed, and a file is opened only after an `O_PATH` descriptor has shown it to be regular.
+Changes are read and written with openat2(2), which also refuses to enter another mount. For a sandbox in a
+user namespace, a thread with the user's file permissions does that work.
 """
 
 from __future__ import annotations

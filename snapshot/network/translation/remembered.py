@@ -3,6 +3,9 @@ the node's other processes (docs/internals/routes.md).
 
 All trees of a node share one table and its programs (`address_program.py`). They are attached to the root
 cgroup and need no process of ours. They go when the table is empty.
+
+`bpftool cgroup show` lists the programs as `cw_addresses_1`. The agent removes a tree's entries some seconds
+after its end. On a node without an agent they stay until the next boot.
 """
 
 from __future__ import annotations

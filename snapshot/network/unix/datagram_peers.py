@@ -4,6 +4,9 @@ agent.
 criu would connect them as root, and fail where nothing listens. We let it restore them unconnected, and then
 connect each with the rights of the process that holds it. If that fails, the job's sends on that socket fail,
 as they do when the receiver stops.
+
+The receiver's path is resolved in the job's root, by a thread that has the uid, groups and capabilities of
+that process, but not its security label.
 """
 
 from __future__ import annotations

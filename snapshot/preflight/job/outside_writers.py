@@ -1,4 +1,9 @@
-"""Preflight check for files that the job only reads, while another process has them open for writing."""
+"""Preflight check for files that the job only reads, while another process has them open for writing.
+
+It finds a writer on this node by asking for a read lease. So it can't see writers on network file systems,
+nor those that open the file only now and then. A writer that opens the file during the microseconds of the
+lease waits for its end.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 Each figure is the fastest of several tries, since other load on the machine can only slow a try down. No
 figure may be computed so that such load makes it look faster: the fastest one ever measured is kept for later
 predictions.
+
+It times a fork, an in-memory file and reads of /proc, and keeps the results in `STATE_DIR/machine.json`. It
+runs after a boot, again seconds later, and then backs off to every 10 minutes.
 """
 
 from __future__ import annotations

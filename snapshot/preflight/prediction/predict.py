@@ -3,6 +3,13 @@
 A pause is the sum of what its parts cost. The constants below are a least-error fit to the pauses of 40 jobs
 that each stress one or two parts, with criu 4.1 on Linux 6.18 (2 cores, AMD EPYC). Each constant covers a
 part in which those pauses differed. Calibration (calibration.py) scales them to other machines.
+
+- GPU memory is copied at the median rate of the last five takes that copied it the same way. The driver's
+  copy is also forked, in equal shares for the CUDA processes. Arenas are not.
+- Multi-size THP makes page tables cheaper than predicted. Shared memory costs more if the hypervisor has to
+  allocate it first (512 MiB: 1.9 s once, then 0.3 s).
+- Bytes are stored at the median rate of the job's last five takes, else of those into the repository, else at
+  80 MiB/s for each thread. Takes of less than 64 MiB don't count.
 """
 
 from __future__ import annotations

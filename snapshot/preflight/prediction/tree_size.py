@@ -2,6 +2,14 @@
 
 Cheap: 1 ms per GiB of memory and 3 ms for each process. Nothing here walks page tables for the
 kernel's statistics, as smaps does (15-25 ms per GiB of small pages).
+
+- Page tables: a fork copies those of private memory with pages of its own, not those of shared memory. VmPTE
+  counts both alike, so it is not used. Before Linux 6.7, huge pages are found by smaps_rollup instead of
+  PAGEMAP_SCAN.
+- A busy job is recognized by its CPU time, sampled for 60 ms.
+- Shared memory: every object counts once, by device and inode, with the bytes it has, however many ranks map
+  it. Zeros in NCCL's files are estimated from 32 blocks of each file. They cost only a read, and no room in
+  the images.
 """
 
 from __future__ import annotations

@@ -1,5 +1,11 @@
 """Reads a tree's NUMA policies, I/O priorities and other settings that criu drops, for a take: most while the
 job runs, and the threads' CPU affinity in the pause.
+
+Only what differs from the root's parent is recorded, so most snapshots have no `tuning`. All but the affinity
+is read before GPUs are locked.
+
+Policies come from `numa_maps`. The line of `[vdso]` has the main thread's policy, and lines that differ are
+ranges of `mbind`. For each thread, only the start of the first line is read, which walks one mapping.
 """
 
 from __future__ import annotations

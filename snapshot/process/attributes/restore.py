@@ -1,5 +1,9 @@
 """Applies a snapshot's CPU affinity, NUMA policies and other settings that criu drops to the restored tree,
 within the CPUs and NUMA nodes that it gets now.
+
+Pages are placed on NUMA nodes while they are written, and the rest is set when criu has detached. Only a
+thread itself can set a policy, so cw-call (native/criu_cow/tools/inject_calls.c) makes the thread call
+set_mempolicy or mbind.
 """
 
 from __future__ import annotations

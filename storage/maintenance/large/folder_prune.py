@@ -3,6 +3,11 @@
 Invariant: each folder that a tree's commit names keeps a copy of each of the tree's chunks that it has. A
 tree that names no folders, as from an older release, counts in all folders. A folder's prune copies chunks
 only within the folder. So each folder is safe for the same reasons as an ordinary repository.
+
+A chunk that a folder lacks may be in another folder. So a folder's prune refuses for missing chunks only if
+the tree names no other folder, or if a read has failed in the search. For the same reason, the prune reads
+the footers of old packs that no index object of the folder lists, before it marks them. For a damaged footer
+it reads older releases' index objects.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 // An importer *borrows* its allocations before it releases them, over a connection that lasts through the take. So
 // the memory stays even if the job frees it meanwhile, and each end notices at once if the other dies. The socket
 // and its thread begin with the first export.
+//
+// The socket is the abstract `cwsnap-exports-NAME`. The connection is in the snapshot, so a restore looks up no name.
+// Each end checks by the kernel's credentials that the other has its user and is visible in its pid namespace. A
+// forked child closes these sockets.
 #pragma once
 
 #include "../../threads.h"
