@@ -23,6 +23,9 @@ mirror covers ZeRO's master weights, because they are the parameters of the torc
 With other optimizers a rank passes the gate before it updates the weights. Here the update comes first,
 because the step's record must have the gradient norm and the overflow flag that the update computes. A rank
 that waits at the gate has thus changed its weights already, and a rescue must not use them.
+
+The optimizer's attributes other than the norm and the loss scale are compared in each step, apart from its
+timers.
 """
 
 from __future__ import annotations

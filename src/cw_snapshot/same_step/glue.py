@@ -22,6 +22,9 @@ hook finds it is a stop. The glue may also write the weights from the weights al
 "State" is what a rescue saves: weights, their averages and optimizer state. The donor's glue may already have
 written some state in the next step. That state is *ahead* when a replay installs it, and `_leave_out` omits
 those writes, so that they don't happen twice. `state/marks.py` lists the `cw_*` attributes of storages.
+
+An average has the same position in a rescue whether or not a rank calls its model. One with the size of a
+buffer, up to 64 KiB, is journaled as a buffer.
 """
 
 from __future__ import annotations

@@ -19,6 +19,9 @@ which a rank that already waits at the gate could not join.
 Post-step hooks may keep an average, as ema-pytorch's does. Moving them changes their order: they then run
 after the global hooks (`register_optimizer_step_post_hook`), not before. So they are moved only if they would
 otherwise ban the job.
+
+A pre-step hook that writes gradients into the weights stays in the step. A post-step hook is moved only if it
+writes an average or a buffer in the first four steps.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A keyframe holds all weights, and a patch the changes of one version (`chain.py`). A *state* is the random id
 of the weights that result. A copy counts as a version only after the digest of each piece has matched the
 publisher's.
+
+A replica looks for its own state among a chain's links, and applies those behind it. Failing that, it tries
+the chain of `parent`, and then fetches the keyframe.
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""Removes the free blocks of torch's caching allocator from what a take copies and stores."""
+"""Removes the free blocks of torch's caching allocator from what a take copies and stores.
+
+1. `torch.cuda.empty_cache()` returns free segments, and the free pages of expandable segments. The driver
+   does not copy those.
+2. The other free blocks lie between live tensors, and are filled with zeros. The driver copies these blocks,
+   but a snapshot stores no zeros. Private pools are not zeroed.
+
+The allocator's counters include the hook's allocations, so `max_memory_allocated` may rise to what step 1 has
+left.
+"""
 
 from __future__ import annotations
 

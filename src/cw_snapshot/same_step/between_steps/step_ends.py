@@ -3,6 +3,14 @@
 If a take has asked for it, the library stops the training thread there, when the step's activations are
 freed. The library may then ask for a trim: torch's unused GPU memory is released or zeroed, so that the
 snapshot does not store it (`allocator.py`).
+
+The hook wraps `step` of each class of optimizers, and calls libcwnccl.so when a step ends. The thread waits
+in the library, without Python's lock.
+
+- Of several optimizers, the one that came last in the previous turn ends the step.
+- A call inside another optimizer's step, a backward pass, a CUDA graph's capture or a compiled function ends
+  no step.
+- The first step starts the control socket, also in a process without communicators.
 """
 
 from __future__ import annotations

@@ -23,6 +23,8 @@ steps, and `end_step` lists the new leftovers. An optimizer is known by its posi
 
 What has once followed an optimizer's step is expected after each of its steps. If a step needs more than
 that, the replay meets a hollow tensor and is refused.
+
+The proof of a replay lasts until each optimizer has stepped.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ nothing behind that a later call or the script would miss after a replay.
 @T replay region tainted hollow proof gate kept_tensor
 
 `marks.py` lists the `cw_*` attributes of storages.
+
+The results of a `step` or `eval` are the outputs and the list `losses`. The watch also covers `loss_fn`. A
+step that leaves a schedule in another mode (training or evaluation) than the step before is a stop.
 """
 
 from __future__ import annotations

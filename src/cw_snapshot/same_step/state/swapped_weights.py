@@ -15,6 +15,8 @@ the host before a step's first write, and the rescue saves the copy.
 
 It copies before the first write ever of a parameter, which may begin a swap (`cw_was_written` is not set
 yet), and in later steps if it has seen that storage swapped (`cw_is_swapped`).
+
+If the state can have no copy, `ps` says so from the first such step on.
 """
 
 from __future__ import annotations

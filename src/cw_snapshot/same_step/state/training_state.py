@@ -15,6 +15,10 @@ A rescue comes in the middle of a step, but must save the state after the last o
     the glue has written a weight             the new values, and the number of writes (`writes`, `ahead`)
     a region has written a weight             a copy from the end of the last step (`_copies`)
     the glue has swapped weights for a call   a copy from before the swap (`_swapped`)
+
+There is a fingerprint for each parameter and moving average. Each step covers another slice of the gradient
+(1/4096 of it, at least 256 elements), and every eighth step a slice of the weight and its optimizer state
+too. Successive slices lie far apart, so that a few steps sample all parts of a tensor.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ A rescue may find such a parameter before, within or after the next step's write
 write again. So a rescue saves the copy, which is from the end of the last step.
 
 @T replay region rescue
+
+The copies are on the host. The fingerprints of these parameters cover every element.
 """
 
 from __future__ import annotations

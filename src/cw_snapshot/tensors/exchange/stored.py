@@ -10,6 +10,8 @@ rank has stored, its *shards*, one after the other. `StoredState.fill` has three
 1. `_plan` lists the ranges to copy from the streams into each gap.
 2. `_copy_all` fetches them, in batches of one rank.
 3. `_finish_gaps` reorders the bytes of shards that are not whole rows, and writes the checksums.
+
+Up to 32 ranks are read at a time.
 """
 
 from __future__ import annotations
