@@ -1,13 +1,17 @@
 """Convert the coordinator's requests to nodes, and their answers to each phase, to and from the messages of
 agent.proto.
+
+A plain field that has the same name in a request and in its message crosses by itself. Only the fields whose
+name or form differs on the wire are spelled out here.
 """
 
 from __future__ import annotations
 
 import json
-from dataclasses import asdict
+from dataclasses import fields
 from datetime import timedelta
 from pathlib import Path
+from typing import Any, TypeVar
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.json_text import parse_json
@@ -31,6 +35,27 @@ from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.manifest import ManifestRef
 
+_T = TypeVar("_T")
+_PLAIN_TYPES = ("bool", "int", "str", "bytes", "tuple[int, ...]", "tuple[str, ...]")
+
+
+def _plain_fields(source: object, request_type: Any, message_type: Any) -> dict[str, Any]:
+    """Return the plain fields that a dataclass and a message share, from an instance of either."""
+    values = {}
+    for field in fields(request_type):
+        if field.type in _PLAIN_TYPES and field.name in message_type.DESCRIPTOR.fields_by_name:
+            value = getattr(source, field.name)
+            values[field.name] = tuple(value) if str(field.type).startswith("tuple") else value
+    return values
+
+
+def _encode(request: object, message_type: type[_T], **other_fields: object) -> _T:
+    return message_type(**_plain_fields(request, type(request), message_type), **other_fields)
+
+
+def _decode(message: object, request_type: type[_T], **other_fields: object) -> _T:
+    return request_type(**_plain_fields(message, request_type, type(message)), **other_fields)
+
 
 def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begin:
     """Encode a request as the first message to a participant. The caller adds the operation's number (epoch)
@@ -53,25 +78,19 @@ def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begi
             begin.protocol = service.NCCL_PROTOCOL
         begin.pause_limit_seconds = deadlines.pause(settings.pause_limit, stop=request.stop).total_seconds()
         begin.take.CopyFrom(
-            wire.BeginTake(
-                root=request.root,
-                stop=request.stop,
-                force=request.force,
+            _encode(
+                request,
+                wire.BeginTake,
                 compression=settings.compression.value,
                 carry_bytes=settings.carry_size,
-                gpu=request.gpu,
                 gpu_custom_storage=settings.gpu_custom_storage,
-                shelf=request.shelf,
                 previous="" if request.previous is None else json.dumps(request.previous),
                 nccl_seconds=request.nccl.total_seconds() if request.nccl else 0,
-                plan_only=request.plan_only,
-                digests_connections=request.digests_connections,
             )
         )
         if request.group:
             begin.protocol = service.GROUPS_PROTOCOL
-            group = request.group
-            begin.take.group.CopyFrom(wire.Group(trees=group.trees, host=group.host, key=group.key))
+            begin.take.group.CopyFrom(_encode(request.group, wire.Group))
         return begin
 
     if isinstance(request, NodeMigrationRequest):
@@ -84,12 +103,12 @@ def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begi
     assert request.addresses is not None, "trees on agents are placed"
     begin.pause_limit_seconds = deadlines.restored_hold(gpu=gpu).total_seconds()
     begin.restore.CopyFrom(
-        wire.BeginRestore(
+        _encode(
+            request,
+            wire.BeginRestore,
             manifest=request.manifest.digest,
             manifest_size=request.manifest.size,
             locations=request.manifest.peers,
-            snapshot=request.snapshot,
-            incarnation=request.incarnation,
             record=json.dumps(request.record),
             own_addresses=request.addresses.own,
             peer_addresses=request.addresses.peers,
@@ -97,31 +116,24 @@ def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begi
             former_addresses=request.addresses.former,
             files=request.files.value,
             redirect_to=str(request.redirect_to or ""),
-            trust=request.trust,
-            plan_only=request.plan_only,
         )
     )
     if request.into:
         begin.protocol = service.CONTAINER_PROTOCOL
-        begin.restore.into.CopyFrom(wire.Placeholder(**asdict(request.into)))
+        begin.restore.into.CopyFrom(_encode(request.into, wire.Placeholder))
     return begin
 
 
 def _migration_to_wire(request: NodeMigrationRequest) -> wire.BeginMove:
     addresses = request.addresses or AddressTables({}, {}, {}, {})
-    return wire.BeginMove(
+    return _encode(
+        request,
+        wire.BeginMove,
         role=request.role,
         nccl_seconds=request.nccl.total_seconds() if request.nccl else 0,
-        plan_only=request.plan_only,
         decider=request.decider.node,
         decider_address=request.decider.address,
         decider_key=request.decider.key,
-        decides=request.decides,
-        link_host=request.link_host,
-        more_link_hosts=request.more_link_hosts,
-        link_key=request.link_key,
-        former_digest=request.former_digest,
-        trust=request.trust,
         own_addresses=addresses.own,
         peer_addresses=addresses.peers,
         endpoints=addresses.endpoints,
@@ -144,39 +156,28 @@ def from_wire(begin: wire.Begin) -> NodeRequest:
     """
     if begin.WhichOneof("kind") == "take":
         take = begin.take
-        group = begin.take.group
-        return NodeTakeRequest(
-            begin.job,
-            begin.tree,
-            take.root,
-            take.stop,
-            take.force,
-            take.gpu,
-            take.plan_only,
+        return _decode(
+            take,
+            NodeTakeRequest,
+            job=begin.job,
+            tree=begin.tree,
             nccl=timedelta(seconds=take.nccl_seconds) or None,
-            shelf=take.shelf,
             previous=json.loads(take.previous or "null"),
-            group=GroupRequest(tuple(group.trees), group.host, group.key) if group.trees else None,
-            digests_connections=take.digests_connections,
+            group=_decode(take.group, GroupRequest) if take.group.trees else None,
         )
     if begin.WhichOneof("kind") == "move":
         move = begin.move
-        return NodeMigrationRequest(
-            begin.job,
-            begin.tree,
-            MigrationRole(move.role),
-            DecidingNode(move.decider, move.decider_address, move.decider_key),
-            move.plan_only,
-            move.decides,
-            move.link_host,
-            move.link_key,
-            move.trust,
-            _address_tables(move),
-            begin.operation,
+        return _decode(
+            move,
+            NodeMigrationRequest,
+            job=begin.job,
+            tree=begin.tree,
+            operation=begin.operation,
+            role=MigrationRole(move.role),
+            decider=DecidingNode(move.decider, move.decider_address, move.decider_key),
+            addresses=_address_tables(move),
             nccl=timedelta(seconds=move.nccl_seconds) or None,
-            more_link_hosts=tuple(move.more_link_hosts),
             containers=begin.protocol >= service.GPU_MIGRATION_PROTOCOL,
-            former_digest=move.former_digest,
         )
     restore = begin.restore
     request = _restore_from_wire(begin, restore)
@@ -184,20 +185,17 @@ def from_wire(begin: wire.Begin) -> NodeRequest:
 
 
 def _restore_from_wire(begin: wire.Begin, restore: wire.BeginRestore) -> NodeRestoreRequest:
-    into = restore.into
-    return NodeRestoreRequest(
+    return _decode(
+        restore,
+        NodeRestoreRequest,
         job=begin.job,
         tree=begin.tree,
-        snapshot=restore.snapshot,
         manifest=ManifestRef(restore.manifest, restore.manifest_size, peers=tuple(restore.locations)),
-        incarnation=restore.incarnation,
         record=json.loads(restore.record or "{}"),
         files=FilePolicy(restore.files),
         redirect_to=Path(restore.redirect_to) if restore.redirect_to else None,
-        trust=restore.trust,
-        plan_only=restore.plan_only,
         addresses=_address_tables(restore),
-        into=Placeholder(into.pid, into.starttime, into.tether) if restore.HasField("into") else None,
+        into=_decode(restore.into, Placeholder) if restore.HasField("into") else None,
     )
 
 
