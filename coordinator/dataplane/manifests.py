@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.snapshot.files.take.required_paths import closed_files_of
 from cw_snapshot.snapshot.images.metadata.schema import CONTAINER_SCHEMA, SCHEMA, find_problem
+from cw_snapshot.snapshot.tree_metadata import as_tree_metadata
 from cw_snapshot.storage.backends.backend import REQUEST_THREADS
 from cw_snapshot.storage.backends.layout import manifest_name
 from cw_snapshot.storage.catalog.repository import Repository
@@ -17,6 +18,7 @@ from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.read.metadata import load_metadata
 
 if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
     from cw_snapshot.storage.read.reader import TreeReader
 
 
@@ -35,21 +37,21 @@ def open_tree(repository: Repository, ref: ManifestRef) -> TreeReader:
 
     reader = TreeReader(repository, ref)
     name = manifest_name(ref.digest)
-    _check_metadata(reader.metadata, name)
+    metadata = _check_metadata(reader.metadata, name)
 
     # Each file whose content the snapshot carries must have its stream.
     file_streams = {name for name, stream in reader.streams.items() if stream.size is not None}
-    records = [*reader.metadata["files"], *closed_files_of(reader.metadata)]
+    records = [*metadata["files"], *closed_files_of(metadata)]
     carried = {file.get("carried", "") for file in records} - {""}
-    carried |= {build.stream(file) for build in stored_builds(reader.metadata) for file in build.sizes}
-    carried |= set(copies_of(reader.metadata).values())
-    absent = sorted((carried | streams_of(reader.metadata)) - file_streams)
+    carried |= {build.stream(file) for build in stored_builds(metadata) for file in build.sizes}
+    carried |= set(copies_of(metadata).values())
+    absent = sorted((carried | streams_of(metadata)) - file_streams)
     if absent:
         raise ManifestDamagedError(
             name=name, what=f"the stream {absent[0]}, which holds the content of a file, is missing"
         )
 
-    for arena in reader.metadata.get("gpu", {}).get("arenas", ()):
+    for arena in metadata.get("gpu", {}).get("arenas", ()):
         arena_name = stream_name(arena["pid"], arena["uuid"])
         stream = reader.streams.get(arena_name)
         if stream is None or stream.size != arena["bytes"]:
@@ -59,14 +61,13 @@ def open_tree(repository: Repository, ref: ManifestRef) -> TreeReader:
     return reader
 
 
-def metadata_of_tree(repository: Repository, ref: ManifestRef) -> Mapping[str, Any]:
+def metadata_of_tree(repository: Repository, ref: ManifestRef) -> TreeMetadata:
     """Return the validated metadata of one tree. Raises what `open_tree` does."""
     metadata = load_metadata(repository, ref)
-    _check_metadata(metadata, manifest_name(ref.digest))
-    return metadata
+    return _check_metadata(metadata, manifest_name(ref.digest))
 
 
-def metadata_of_trees(repository: Repository, commit: Commit) -> list[Mapping[str, Any]]:
+def metadata_of_trees(repository: Repository, commit: Commit) -> list[TreeMetadata]:
     """Return the validated metadata of each tree of a snapshot. Raises what `open_tree` does."""
     pool = ThreadPoolExecutor(REQUEST_THREADS)
     try:
@@ -75,7 +76,7 @@ def metadata_of_trees(repository: Repository, commit: Commit) -> list[Mapping[st
         pool.shutdown(cancel_futures=True)
 
 
-def _check_metadata(metadata: Mapping[str, Any], name: str) -> None:
+def _check_metadata(metadata: Mapping[str, object], name: str) -> TreeMetadata:
     schema = str(metadata.get("schema"))
     if schema not in (SCHEMA, CONTAINER_SCHEMA):
         raise UnsupportedFormatError(name=name, found=schema[:80], supported=SCHEMA)
@@ -84,3 +85,4 @@ def _check_metadata(metadata: Mapping[str, Any], name: str) -> None:
         if fault.unknown:
             raise UnsupportedFormatError(name=name, found=f"{schema} with {fault.what}", supported=SCHEMA)
         raise ManifestDamagedError(name=name, what=fault.what)
+    return as_tree_metadata(metadata)

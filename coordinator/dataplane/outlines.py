@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import logging
 from base64 import b64decode, b64encode
-from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING
 
 import msgspec
 import zstandard
@@ -20,12 +20,15 @@ from cw_snapshot.coordinator.protocol.messages.take import SocketGroup, TreeOutl
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
+
 _log = logging.getLogger(__name__)
 _MOST_BYTES = 128 << 20
 """The size limit of all outlines as JSON. Whoever can write a commit must not exhaust its reader's memory."""
 
 
-def outline_of(metadata: Mapping[str, Any], inner: Collection[tuple[str, str]] = ()) -> TreeOutline:
+def outline_of(metadata: TreeMetadata, inner: Collection[tuple[str, str]] = ()) -> TreeOutline:
     """Return a tree's outline.
 
     :param inner: the local and remote ADDRESS:PORT of TCP connections to leave out. Their other ends must be

@@ -20,6 +20,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache, partial
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.config.settings import Settings, load_settings
 from cw_snapshot.coordinator.dataplane.cache.node_cache import NodeCache
@@ -75,6 +76,11 @@ from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.encryption.keys import MasterKey
 from cw_snapshot.storage.format.compression import Compression
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.records.operation_types import (
+        OperationDetails,
+    )
 
 _log = logging.getLogger(__name__)
 _UNREACHABLE = "the coordinator can't be reached any more"
@@ -468,7 +474,7 @@ def main(arguments: Sequence[str]) -> int:
         settings = load_settings(os.environ, {})
         refuse_low_limits()
         name = f"{begin.operation}.{begin.tree}"
-        part = {"part_of": begin.operation, "tree": begin.tree}
+        part: OperationDetails = {"part_of": begin.operation, "tree": begin.tree}
         with (
             tree_lock(begin, settings),
             operation(settings, kind, begin.job, part, nodes=[worker.node], name=name) as op,

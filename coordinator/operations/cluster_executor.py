@@ -86,6 +86,9 @@ from cw_snapshot.storage.write.refusing_broker import RefusingBroker
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.caches.replication import Replication
+    from cw_snapshot.coordinator.records.operation_types import (
+        OperationDetails,
+    )
 
 
 class ClusterExecutor(Executor):
@@ -313,7 +316,7 @@ class ClusterExecutor(Executor):
 
     # -- takes --------------------------------------------------------------------------
 
-    def check_take(self, request: TakeRequest) -> dict[str, int]:
+    def check_take(self, request: TakeRequest) -> OperationDetails:
         if request.collapse:
             raise UsageError(
                 what=(

@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from cw_snapshot.coordinator.config.open_repository import repository_name
 from cw_snapshot.coordinator.config.settings import GPU_PAUSE_LIMIT, Settings
@@ -43,6 +43,9 @@ from cw_snapshot.storage.interfaces import ChunkBroker
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.caches.replication import Replication
     from cw_snapshot.coordinator.node.phases.take_report import TreeTakeReport
+    from cw_snapshot.coordinator.records.operation_types import (
+        OperationDetails,
+    )
 
 
 class ProgressSink(Protocol):
@@ -106,7 +109,7 @@ class Executor(ABC):
 
     @contextmanager
     def session(
-        self, kind: str, job: str, details: dict[str, Any] | None, progress: ProgressSink
+        self, kind: str, job: str, details: OperationDetails | None, progress: ProgressSink
     ) -> Iterator[None]:
         """For the duration of one take or restore: lock the job, keep the operation's record in :attr:`op`,
         and turn the first signal that interrupts the command into an exception.
@@ -123,7 +126,7 @@ class Executor(ABC):
                 self._held.enter_context(self._lock(job, kind))
             self._held.enter_context(interruptible())
             if details is not None:
-                common_details = {
+                common_details: OperationDetails = {
                     "repository": repository_name(self.settings),
                     "settings": self.settings.to_json(),
                 }
@@ -134,7 +137,7 @@ class Executor(ABC):
                 )
             yield
 
-    def _owner(self, job: str, details: Mapping[str, Any]) -> str:
+    def _owner(self, job: str, details: OperationDetails) -> str:
         """Return the owner of a running job, who may see the operation's record."""
         with dropping(CwError):
             if self.in_cluster:
@@ -210,7 +213,7 @@ class Executor(ABC):
     # -- takes --------------------------------------------------------------------------
 
     @abstractmethod
-    def check_take(self, request: TakeRequest) -> dict[str, int]:
+    def check_take(self, request: TakeRequest) -> OperationDetails:
         """Raise if the requested take can't be done where the job runs. Returns details for the operation's
         record.
         """

@@ -49,6 +49,9 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.caches.replication import Replication
     from cw_snapshot.coordinator.node.phases.take import TakeParticipant
     from cw_snapshot.coordinator.node.phases.take_report import TreeTakeReport
+    from cw_snapshot.coordinator.records.operation_types import (
+        OperationDetails,
+    )
 
 
 class ClusterSnapshotError(CwError):
@@ -186,7 +189,7 @@ class LocalExecutor(Executor):
 
     # -- takes --------------------------------------------------------------------------
 
-    def check_take(self, request: TakeRequest) -> dict[str, int]:
+    def check_take(self, request: TakeRequest) -> OperationDetails:
         if request.pid:
             return {"root": request.pid}
         record = self.store.running(request.job)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.signals import defer_signals
@@ -33,6 +34,11 @@ from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.write.refusing_broker import RefusingBroker
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.records.operation_types import (
+        OperationDetails,
+    )
 
 
 class OriginalRunsError(CwError):
@@ -80,7 +86,9 @@ def restore(
         "redirect_to": str(request.redirect_to) if request.redirect_to else None,
         "assume_dead": list(request.assume_dead),
     }
-    details = None if plan_only else {"snapshot": commit.snapshot, "options": options}
+    details: OperationDetails | None = (
+        None if plan_only else {"snapshot": commit.snapshot, "options": options}
+    )
     if details:
         details["owner"] = owner_of_commit(commit)
         if request.within:

@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.dataplane.dedup.groups import GROUP_SIZE, choose_groups
 from cw_snapshot.coordinator.dataplane.outlines import encode_outlines
@@ -58,6 +58,11 @@ from cw_snapshot.storage.write.broker import LocalBroker
 from cw_snapshot.storage.write.known_chunks import previous_commit, tree_of
 from cw_snapshot.storage.write.safe_commit import NodeChecks, ReliedOn, add_commit_safely, commit_safely
 
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.records.operation_types import (
+        OperationDetails,
+    )
+
 _COMMIT_BYTES_PER_TREE = 2 << 10
 """What a tree adds to a commit besides its record, at most: its objects' digests, the times of its pause, and
 the addresses of a node with a dozen interfaces.
@@ -82,7 +87,7 @@ def _attempt(
 ) -> TakeReport:
     options = {name: getattr(request, name) for name in ("stop", "name", "force", "collapse", "gpu")}
     report = TakeReport(request.job, nodes=executor.nodes, retries=attempt.earlier, notes=attempt.notes)
-    details = {**executor.check_take(request), "options": options}
+    details: OperationDetails = {**executor.check_take(request), "options": options}
     with executor.session("take", request.job, details, progress):
         assert executor.op is not None
         try:

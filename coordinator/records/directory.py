@@ -11,6 +11,7 @@ from dataclasses import fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from cw_snapshot._system.json_types import fits
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.host.json_text import indented_json
@@ -23,12 +24,14 @@ if TYPE_CHECKING:
 T = TypeVar("T", bound="DataclassInstance")
 _LOCK_TRIES = 200
 _POLL_SECONDS = 0.01
-_TYPES: dict[str, Any] = {
+_TYPES: dict[str, object] = {
     "str": str,
-    "int": int,
-    "list": list,
-    "dict": dict,
-    "float | None": float | int | None,
+    "int": int | bool,
+    "list[str]": list[str],
+    "list": list[Any],
+    "dict[str, str]": dict[str, str],
+    "dict": dict[str, Any],
+    "float | None": float | int | bool | None,
 }
 """The type that a record's field must have, by the text of its annotation. Other fields are not checked."""
 
@@ -178,21 +181,10 @@ def parse_typed(document: Any, form: type[T], path: object) -> T | None:
         return record
     for field in fields(form):
         annotation = str(field.type)
-        if not _has_type(getattr(record, field.name), annotation):
+        declared = _TYPES.get(annotation) or _TYPES.get(annotation.partition("[")[0])
+        if declared and not fits(getattr(record, field.name), declared):
             raise StateDamagedError(path=path, why=f"its field {field.name} is not of type {annotation}")
     return record
-
-
-def _has_type(value: Any, annotation: str) -> bool:
-    """Return whether a field's value fits its annotation, such as `list[str]`."""
-    outer_type = _TYPES.get(annotation.partition("[")[0], object)
-    if not isinstance(value, outer_type):
-        return False
-    if annotation == "list[str]":
-        return all(isinstance(member, str) for member in value)
-    if annotation == "dict[str, str]":
-        return all(isinstance(member, str) for member in value.values())
-    return True
 
 
 @contextmanager

@@ -8,7 +8,7 @@ from __future__ import annotations
 import platform
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from cw_snapshot.coordinator.host import caller_context, runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -19,6 +19,15 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot.kernel.procfs import boot_id
 from cw_snapshot.storage.catalog.owners import LATEST, ROOT, parse_latest
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.records.operation_types import (
+        ListedOperation,
+        OperationFigures,
+        OperationRecord,
+        ProgressRecord,
+        RecoverableNote,
+    )
 
 RECORD = "operation.json"
 RECOVERABLE = "recoverable.json"
@@ -170,27 +179,24 @@ def age_of(folder: Path) -> tuple[str, int]:
         return folder.name[:_TIME_LENGTH], 0
 
 
-def read_record(folder: Path) -> dict[str, Any]:
+def read_record(folder: Path) -> OperationRecord:
     """Return the record of an operation, empty when it can't be read."""
-    return _read(folder / RECORD)
+    return cast("OperationRecord", _read(folder / RECORD))
 
 
-def read_progress(folder: Path) -> dict[str, Any]:
+def read_progress(folder: Path) -> ProgressRecord:
     """Return what an operation last wrote to its progress file: its phase, and the bytes that each node has
     processed. Return {} if there is no such file.
     """
-    return _read(folder / PROGRESS)
+    return cast("ProgressRecord", _read(folder / PROGRESS))
 
 
-def read_recoverable(folder: Path) -> dict[str, Any]:
-    """Return what a take noted when its snapshot became recoverable: the snapshot's id (`snapshot`), the time
-    (`at`), and how many `seconds` the take needed for that. Return {} if the snapshot has not become
-    recoverable.
-    """
-    return _read(folder / RECOVERABLE)
+def read_recoverable(folder: Path) -> RecoverableNote:
+    """Return what a take noted when its snapshot became recoverable, or {} if it has not."""
+    return cast("RecoverableNote", _read(folder / RECOVERABLE))
 
 
-def _read(path: Path) -> dict[str, Any]:
+def _read(path: Path) -> object:
     with dropping(StateDamagedError):
         document = read_json(path)
         if isinstance(document, dict):
@@ -198,7 +204,7 @@ def _read(path: Path) -> dict[str, Any]:
     return {}
 
 
-def operation_of_snapshot(state_dir: Path, snapshot: str) -> dict[str, Any] | None:
+def operation_of_snapshot(state_dir: Path, snapshot: str) -> OperationRecord | None:
     """Return the record of the take that made a snapshot, if it was made here and is still kept."""
     for folder, record in _takes(state_dir):
         if snapshot_of(folder, record) == snapshot:
@@ -220,14 +226,14 @@ def last_snapshot(state_dir: Path, job: str, since: str) -> str | None:
     return None
 
 
-def snapshot_of(folder: Path, record: Mapping[str, Any]) -> str | None:
+def snapshot_of(folder: Path, record: OperationRecord) -> str | None:
     """Return the id of the snapshot that a take has made, whether durable or only recoverable; None if it has
     made none.
     """
     return record.get("result", {}).get("snapshot") or read_recoverable(folder).get("snapshot") or None
 
 
-def _takes(state_dir: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
+def _takes(state_dir: Path) -> Iterator[tuple[Path, OperationRecord]]:
     """Yield the folder and record of each take that was coordinated from this machine, newest first.
 
     The records that participants keep of their side of a take are left out, since they don't say how the
@@ -299,7 +305,7 @@ def running_restore(state_dir: Path, job: str) -> str | None:
     return None
 
 
-def summary(folder: Path) -> dict[str, Any]:
+def summary(folder: Path) -> ListedOperation:
     """Return an operation as `status --json` reports it: the record without its result, plus its progress."""
     record = read_record(folder)
     status = status_of(record)
@@ -317,7 +323,7 @@ def summary(folder: Path) -> dict[str, Any]:
         "ended": None,
         "exit_code": None,
         "message": None,
-        **shown_fields,
+        **cast("ListedOperation", shown_fields),
         "standing": status,
         "phase": record.get("phase") or progress.get("phase", ""),
         "phase_begun": progress.get("phase_begun") if status in (RUNNING, ELSEWHERE) else None,
@@ -328,12 +334,12 @@ def summary(folder: Path) -> dict[str, Any]:
     }
 
 
-def _figures(kind: object, result: Mapping[str, Any], waited: float | None) -> dict[str, Any]:
+def _figures(kind: object, result: Mapping[str, Any], waited: float | None) -> OperationFigures:
     """Return the few fields of an operation's result that lists of operations show.
 
     :param waited: for how many seconds a policy had seen the job down when a recovery began.
     """
-    figures: dict[str, Any] = {"moves": {}, "migration": None, "recovery": None}
+    figures: OperationFigures = {"moves": {}, "migration": None, "recovery": None}
     figures["pause_seconds"] = result.get("pause_seconds")
     if kind in ("migrate", "recover"):
         figures["moves"] = {

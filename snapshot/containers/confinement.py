@@ -12,14 +12,17 @@ have the same length.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel.access import lsm
 from cw_snapshot.snapshot.kernel.access.rights import SETGID, SETUID, ProcessRights
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import RightsJson
 
 # seccomp's strict and filter modes, and its flag that applies a filter to all threads (linux/seccomp.h).
 _STRICT = 1
@@ -41,7 +44,7 @@ def _cores(folder: Path, task: images.DumpedTask) -> Iterator[tuple[Path, Any]]:
         yield path, core
 
 
-def required_rights(folder: Path) -> dict[str, Any]:
+def required_rights(folder: Path) -> RightsJson:
     """Return the uids, gids and capabilities that any thread in criu's images has, as a dict for the tree's
     metadata. A container must grant all of them for the job to be restored into it.
     """
@@ -57,11 +60,14 @@ def required_rights(folder: Path) -> dict[str, Any]:
     return {"uids": sorted(uids), "gids": sorted(gids), "capabilities": capabilities}
 
 
-def check_container_rights(needed: Mapping[str, Any], granted: ProcessRights) -> list[Finding]:
+def check_container_rights(needed: RightsJson, granted: ProcessRights) -> list[Finding]:
     """Return a refusal for each id or capability that the job needs and the new container can't give."""
     lines = []
-    for kind, container_id, capability in (("uid", granted.uid, SETUID), ("gid", granted.gid, SETGID)):
-        other_ids = [job_id for job_id in needed[f"{kind}s"] if job_id != container_id]
+    for kind, job_ids, container_id, capability in (
+        ("uid", needed["uids"], granted.uid, SETUID),
+        ("gid", needed["gids"], granted.gid, SETGID),
+    ):
+        other_ids = [job_id for job_id in job_ids if job_id != container_id]
         # With CAP_SETUID or CAP_SETGID, the container could take any such id by itself.
         if not granted.permitted & capability:
             lines += [f"the job has {kind} {job_id}, the container {container_id}" for job_id in other_ids]
@@ -73,7 +79,7 @@ def check_container_rights(needed: Mapping[str, Any], granted: ProcessRights) ->
     return [Finding("container-rights", Severity.REFUSAL, what, line, fix) for line in lines]
 
 
-def check_own_capabilities(needed: Mapping[str, Any], our_rights: ProcessRights) -> list[Finding]:
+def check_own_capabilities(needed: RightsJson, our_rights: ProcessRights) -> list[Finding]:
     """Return a refusal if the job has capabilities that our criu would lack, and so could not restore."""
     lacking = needed["capabilities"] & ~our_rights.reachable
     if not lacking:

@@ -14,11 +14,11 @@ from __future__ import annotations
 
 import fcntl
 import os
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path, PurePosixPath
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot._system.libc import enter_mount_namespace
 from cw_snapshot.snapshot.containers.namespaces import REQUIRED_PRIVILEGES, Namespace, UserNamespace
@@ -34,6 +34,9 @@ from cw_snapshot.snapshot.native import plugin_dir
 from cw_snapshot.snapshot.runtimes import slurm_tasks
 from cw_snapshot.snapshot.runtimes.container import Container
 from cw_snapshot.snapshot.runtimes.injected_files import is_runtime_mount
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeContainerJson, TreeMetadata
 
 UNUSED_VOLUME_CODE = "volume-unused"
 _NS_GET_USERNS = 0xB701
@@ -98,14 +101,14 @@ def _has_proc(pid: int) -> bool:
     return False
 
 
-def paths_in_use(metadata: Mapping[str, Any]) -> list[str]:
+def paths_in_use(metadata: TreeMetadata) -> list[str]:
     """Return the files, folders, FIFOs and sockets that a tree has open, mapped or bound, or works in."""
     paths = (record["path"] for record in (*metadata["files"], *metadata.get("places", ())))
     return sorted({*paths, *metadata["directories"]})
 
 
 def check_volumes(
-    recorded: Mapping[str, Any], held: Collection[str], now: Container, root: Root
+    recorded: TreeContainerJson, held: Collection[str], now: Container, root: Root
 ) -> Iterator[Finding]:
     """Yield a finding for each volume of the job's old container that the new one lacks: a refusal if the job
     uses a path in it, else a warning.

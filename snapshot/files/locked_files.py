@@ -7,13 +7,14 @@ import os
 import struct
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Final
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
-KEY = "locked_files"
+KEY: Final = "locked_files"
 """The key in a tree's metadata for the paths of the files that the job had locked. Older snapshots
 lack it.
 """

@@ -9,9 +9,12 @@ import struct
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.snapshot.criu import images
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import FileJson
 
 VOLATILE = ("/tmp", "/run", "/dev/shm")
 """The folders whose contents are gone after a reboot, and missing on every other node."""
@@ -144,7 +147,7 @@ class FileRecord:
         }
 
     @classmethod
-    def from_json(cls, data: dict[str, Any]) -> FileRecord:
+    def from_json(cls, data: FileJson) -> FileRecord:
         return cls(**data)
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import combinations
-from typing import TypedDict
 
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
@@ -16,33 +15,13 @@ from cw_snapshot.snapshot.gpu import rdma
 from cw_snapshot.snapshot.gpu.inventory import GpuDevice
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.snapshot.gpu.nccl.bootstrap_paths import nic_filter
-from cw_snapshot.snapshot.gpu.nccl.control import NcclStatus
+from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
 from cw_snapshot.snapshot.kernel.access import roots
 from cw_snapshot.snapshot.network import netns
+from cw_snapshot.snapshot.tree_metadata import KeptLayout, NicRequirement, RailRequirement
 
 _UNCHECKED = "gpu-layout-unchecked"
 _UNKNOWN = "a link that NVML does not tell"
-
-
-class NicRequirement(TypedDict):
-    """The network interfaces of our net plugin in a process. With RDMA they carry its control connections."""
-
-    choice: str
-    """The process's CWSNAP_NET_IFNAME, or its default."""
-    ipv6: bool
-    names: list[str]
-    alive: int
-    """How many of them had a link."""
-
-
-class KeptLayout(TypedDict):
-    """What a tree with kept communicators needs of a node, besides the models of its GPUs."""
-
-    links: dict[str, str]
-    """As :func:`inventory.links` returns them."""
-    nics: list[NicRequirement]
-    rdma_ports: int
-    """How many RDMA ports the tree could open; 0 if our net plugin uses none, or if they can't be read."""
 
 
 def empty() -> KeptLayout:
@@ -132,7 +111,7 @@ def compare_nics(need: NicRequirement, here: Sequence[str]) -> list[str]:
 
 
 def compare_ports(
-    had: int, rails: Sequence[rdma.RailRequirement], here: Sequence[rdma.RdmaPort] | None
+    had: int, rails: Sequence[RailRequirement], here: Sequence[rdma.RdmaPort] | None
 ) -> list[str]:
     """Return a line if our net plugin would find another number of RDMA ports. Recreated communicators can
     cope with more ports, but a kept connection is tied to the ports (rails) that it was made with.
@@ -155,7 +134,7 @@ def compare_ports(
 
 
 def compare(
-    layout: KeptLayout, targets: Mapping[str, str], rails: Sequence[rdma.RailRequirement], root: roots.Root
+    layout: KeptLayout, targets: Mapping[str, str], rails: Sequence[RailRequirement], root: roots.Root
 ) -> tuple[list[str], list[Finding]]:
     """Return how this node differs from a tree's layout, for a job with this root folder; and warnings.
 

@@ -13,10 +13,10 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypedDict
 
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, open_path, resolve
+from cw_snapshot.snapshot.tree_metadata import RailRequirement
 
 FILES = "/dev/infiniband"
 CLASS = "/sys/class/infiniband_verbs"
@@ -66,21 +66,6 @@ class RdmaPort:
             if device_matches and port_matches:
                 return not inverted
         return inverted
-
-
-class RailRequirement(TypedDict):
-    """What a process needs of a node if it uses our net plugin over RDMA. The plugin lists the node's ports
-    anew after a restore, so their names and addresses may differ.
-    """
-
-    hca: str
-    """The process's NCCL_IB_HCA."""
-    ports: int
-    """How many ports it used. NCCL keeps that number."""
-    active: int
-    """How many of those had a link."""
-    links: list[str]
-    """Their link layers."""
 
 
 def _read(path: str, root: Root) -> bytes:

@@ -4,9 +4,9 @@ pause. A restore reads the same facts from a dump, but a container is dumped onl
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.files.container.changes_restore import RestoredChanges
@@ -21,6 +21,9 @@ from cw_snapshot.snapshot.preflight.prediction.predict import TreeSize
 from cw_snapshot.snapshot.preflight.prediction.tree_size import HUGE_BYTES
 from cw_snapshot.snapshot.restore.target import ContainerTarget
 from cw_snapshot.snapshot.runtimes.container import Container
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.migration.requirement_types import TreeRequirements
 
 
 def describe(container: Container, processes: Sequence[ProcessInfo], job: TreeSize) -> dict[str, Any]:
@@ -57,11 +60,11 @@ def unshared_bytes(job: TreeSize) -> int:
     return sum(fork.small_pages * procfs.PAGE_SIZE + fork.huge_pages * HUGE_BYTES for fork in job.forks)
 
 
-def target_for(required: Mapping[str, Any], into: Placeholder) -> ContainerTarget:
+def target_for(required: TreeRequirements, into: Placeholder) -> ContainerTarget:
     return ContainerTarget(into, required["container"], required["paths"])
 
 
-def check(required: Mapping[str, Any], target: ContainerTarget, *, trust: bool) -> list[Finding]:
+def check(required: TreeRequirements, target: ContainerTarget, *, trust: bool) -> list[Finding]:
     """Return the findings about a waiting container's image, volumes and rights.
 
     :raises ContainerUnfitError: it can't take the files that the old container has written.

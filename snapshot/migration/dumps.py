@@ -27,6 +27,7 @@ from cw_snapshot.snapshot.network import lock
 from cw_snapshot.snapshot.network.translation import real_addresses
 from cw_snapshot.snapshot.take.errors import ShadowMakerFailedError
 from cw_snapshot.snapshot.take.tree_take import TreeTake
+from cw_snapshot.snapshot.tree_metadata import as_tree_metadata
 
 
 class _MigrationDump(TreeTake):
@@ -126,7 +127,7 @@ class PreCopyDump(_MigrationDump):
         }
         copies |= {f"first/{name}": content for name, content in carried.items()}
         metadata = self._describe(self.records) | self._files.metadata() | self._files.own_files_metadata()
-        return ImageBundle(metadata, needed_images, copies)
+        return ImageBundle(as_tree_metadata(metadata), needed_images, copies)
 
 
 class FinalDump(_MigrationDump):
@@ -214,7 +215,7 @@ class FinalDump(_MigrationDump):
             self._describe(self._files.records) | files_metadata | self._namespaces.metadata(self._images)
         )
         metadata |= self._files.folder_positions | self._files.own_files_metadata()
-        return ImageBundle(metadata, read_images(self._images), carried), sockets
+        return ImageBundle(as_tree_metadata(metadata), read_images(self._images), carried), sockets
 
     def detach_paused(self) -> PausedTree:
         """Let criu finish the dump and detach. The tree stays stopped, and the packets of its connections are

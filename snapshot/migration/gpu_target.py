@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from pathlib import Path
 from time import monotonic
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.snapshot.gpu import access, monitors
 from cw_snapshot.snapshot.gpu.backend import GpuStepFailedError
@@ -21,6 +20,9 @@ from cw_snapshot.snapshot.restore.gpu_restore import (
     driver_threads,
 )
 from cw_snapshot.snapshot.take.gpu_take import PREPARE
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
 
 
 class TargetGpus:
@@ -59,7 +61,7 @@ class TargetGpus:
             self._allowed = {gpu.uuid for gpu in access.may_open([pid_inside(self._root)], gpus)}
         return [gpu for gpu in gpus if gpu.uuid in self._allowed]
 
-    def restore(self, tree: Tree, metadata: Mapping[str, Any]) -> None:
+    def restore(self, tree: Tree, metadata: TreeMetadata) -> None:
         """Copy the memory of the restored, stopped tree to the GPUs. It stays stopped, and its GPU calls
         blocked. This comes before the commit, because it is the likeliest step to fail.
         """

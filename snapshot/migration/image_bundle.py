@@ -8,11 +8,14 @@ import mmap
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.kernel.vm_io import Buffer
 from cw_snapshot.snapshot.migration.batches import BatchKind, ControlMessage
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
 
 _MAPPED_BYTES = 1 << 20
 """The size from which an image file of criu's is mmapped for sending instead of read. Such large images hold
@@ -22,7 +25,7 @@ the job's shared memory.
 
 @dataclass(frozen=True, slots=True)
 class ImageBundle:
-    metadata: dict[str, Any]
+    metadata: TreeMetadata
     images: Mapping[str, Buffer]
     """The content of criu's images, by file name."""
     carried: Mapping[str, FileContents]

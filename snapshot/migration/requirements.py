@@ -6,10 +6,10 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.files.libraries.take import predicted_copies
@@ -37,6 +37,9 @@ from cw_snapshot.snapshot.preflight.prediction import tree_size
 from cw_snapshot.snapshot.process.attributes.capture import tuning_of
 from cw_snapshot.snapshot.process.attributes.restore import RestoredTuning
 from cw_snapshot.snapshot.restore.gpu_restore import check_gpus
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.migration.requirement_types import ExclusiveFileJson, TreeRequirements
 
 _INSTEAD = "use `take --stop`, then `restore --nodes`"
 _CONNECTED = {*tcp_diag.RECEIVING, *tcp_diag.DELIVERING, tcp_diag.TcpState.CLOSE_WAIT}
@@ -113,7 +116,7 @@ def _must_exist_on_target(name: str) -> bool:
     return "\\012" not in name
 
 
-def _exclusive_files(processes: Sequence[ProcessInfo]) -> Iterator[dict[str, Any]]:
+def _exclusive_files(processes: Sequence[ProcessInfo]) -> Iterator[ExclusiveFileJson]:
     """Yield the open files that source and target can't both hold: those with exclusive locks, and FIFOs."""
     for process in processes:
         for descriptor in process.descriptors:
@@ -134,7 +137,7 @@ def _exclusive_files(processes: Sequence[ProcessInfo]) -> Iterator[dict[str, Any
 
 
 def check_target(
-    required: Mapping[str, Any],
+    required: TreeRequirements,
     addresses: AddressMap,
     criu: Criu,
     root: Root = ROOT,
@@ -160,7 +163,7 @@ def check_target(
     ]
 
 
-def _check_gpus(required: Mapping[str, Any], root: Root) -> Iterator[Finding]:
+def _check_gpus(required: TreeRequirements, root: Root) -> Iterator[Finding]:
     _, warnings = check_gpus(required, root)
     yield from warnings
     names = required["rdma_devices"]
@@ -174,7 +177,7 @@ def _check_gpus(required: Mapping[str, Any], root: Root) -> Iterator[Finding]:
         yield Finding("rdma-unchecked", Severity.WARNING, what, f"the job has {', '.join(names)}", fix)
 
 
-def _check_memory(required: Mapping[str, Any]) -> Iterator[Finding]:
+def _check_memory(required: TreeRequirements) -> Iterator[Finding]:
     tightest = min(cgroups.memory_of([os.getpid()]), key=lambda group: group.headroom)
     page_bytes = required["bytes"]
     if "container" in required:  # its pages are not charged to our cgroup
@@ -196,7 +199,7 @@ def _check_memory(required: Mapping[str, Any]) -> Iterator[Finding]:
     )
 
 
-def _check_files(required: Mapping[str, Any], root: Root) -> Iterator[Finding]:
+def _check_files(required: TreeRequirements, root: Root) -> Iterator[Finding]:
     for path in required["mapped"]:
         try:
             Path(path).stat()

@@ -12,7 +12,7 @@ from dataclasses import asdict, replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
@@ -48,6 +48,9 @@ from cw_snapshot.snapshot.process.launch import LaunchedTree
 from cw_snapshot.snapshot.restore.errors import RestoreRefusedError
 from cw_snapshot.snapshot.restore.target import ContainerTarget
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
+
+if TYPE_CHECKING:
+    pass
 
 
 class TargetStoppedWaitingError(CwError):

@@ -17,11 +17,11 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files import locked_files
@@ -34,6 +34,9 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, lstat_path, open_path
 from cw_snapshot.snapshot.reasons import cause_of
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
 
 
 class FilesNotThereError(CwError):
@@ -90,7 +93,7 @@ class TargetFiles:
         self.carried: dict[str, FileContents] = {}
 
     def decide(
-        self, records: Sequence[FileRecord], metadata: Mapping[str, Any], *, running: bool
+        self, records: Sequence[FileRecord], metadata: TreeMetadata, *, running: bool
     ) -> list[FileDecision]:
         """Decide for each of the migrating job's files whether to use this node's copy, write it or refuse.
         Nothing is changed.
@@ -121,7 +124,7 @@ class TargetFiles:
             decisions += [replace(decision, record=record) for record in (primary, *others)]
         return decisions
 
-    def _decide_like_restore(self, record: FileRecord, metadata: Mapping[str, Any]) -> FileDecision:
+    def _decide_like_restore(self, record: FileRecord, metadata: TreeMetadata) -> FileDecision:
         outputs = outputs_of(metadata["stdio"])
         locked = metadata.get(locked_files.KEY)
         (decision,) = decide_all(
@@ -134,7 +137,7 @@ class TargetFiles:
         )
         return decision
 
-    def _decide_written(self, record: FileRecord, metadata: Mapping[str, Any], running: bool) -> FileDecision:
+    def _decide_written(self, record: FileRecord, metadata: TreeMetadata, running: bool) -> FileDecision:
         """Decide about a file that the job has open for writing."""
         replaceable = False
         with suppress(OSError), open_path(record.path, self._root) as file:

@@ -10,7 +10,7 @@ import os
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.gpu import arenas
@@ -19,6 +19,9 @@ from cw_snapshot.snapshot.gpu.backend import GpuStepFailedError
 from cw_snapshot.snapshot.gpu.cuda import FIRST_FUTURE_PID, CudaBackend
 from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.restore.errors import RestoreRefusedError
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import ArenaJson, GpuProcessJson
 
 
 class NoRoomForArenasError(RestoreRefusedError):
@@ -48,7 +51,7 @@ class RestoredArenas:
     :param pairs: maps the UUID of each GPU at the take to that of its replacement, if they differ.
     """
 
-    def __init__(self, stored: Sequence[Mapping[str, Any]], pairs: Mapping[str, str]) -> None:
+    def __init__(self, stored: Sequence[ArenaJson], pairs: Mapping[str, str]) -> None:
         self._stored = stored
         self._pairs = pairs
         self._arenas: list[Arena] = []
@@ -63,7 +66,7 @@ class RestoredArenas:
         if full_cgroups:
             raise NoRoomForArenasError(evidence=[f"{needed >> 20} MiB are needed", *full_cgroups])
 
-    def pin(self, processes: Sequence[Mapping[str, int]], log: Path, limit: timedelta) -> None:
+    def pin(self, processes: Sequence[GpuProcessJson], log: Path, limit: timedelta) -> None:
         """Make the arenas, once, give them pages next to their GPUs, and pin those. From here on no page may
         be removed from their files: the GPUs would still read the old one.
 

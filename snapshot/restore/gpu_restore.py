@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.legacy.job_gpus import guess_evidence, guess_job_gpus
@@ -41,6 +41,10 @@ from cw_snapshot.snapshot.kernel.timing import GPU_UNLOCK_LIMIT, gpu_copy_limit
 from cw_snapshot.snapshot.restore.arena_restore import RestoredArenas
 from cw_snapshot.snapshot.restore.errors import RestoreRefusedError
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
+from cw_snapshot.snapshot.tree_metadata import RailRequirement
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import MetadataParts
 
 THREADS_LIMIT = timedelta(seconds=10)
 _POLL_SECONDS = 0.5
@@ -146,7 +150,7 @@ def _refuse_unfit(
         raise GpusDifferError(evidence=evidence)
 
 
-def _replacements(metadata: Mapping[str, Any], gpus_here: Sequence[GpuDevice]) -> dict[str, str]:
+def _replacements(metadata: MetadataParts, gpus_here: Sequence[GpuDevice]) -> dict[str, str]:
     """Return a map from the UUID of each GPU that the job had at the take to the UUID of the GPU that
     replaces it; empty if the job gets the same GPUs.
 
@@ -178,7 +182,7 @@ def _replacements(metadata: Mapping[str, Any], gpus_here: Sequence[GpuDevice]) -
 
 
 def _choose_gpus(
-    metadata: Mapping[str, Any], read: Callable[[], list[GpuDevice]]
+    metadata: MetadataParts, read: Callable[[], list[GpuDevice]]
 ) -> tuple[list[GpuDevice], dict[str, str]]:
     """Return the GPUs that a job may open, as `read` returns them, and its :func:`_replacements` among them.
 
@@ -211,7 +215,7 @@ def _check_rdma_devices(needed: Sequence[str], root: roots.Root) -> None:
         raise RdmaDevicesDifferError(evidence=evidence)
 
 
-def check_rails(needs: Sequence[rdma.RailRequirement], here: Sequence[rdma.RdmaPort] | None) -> list[Finding]:
+def check_rails(needs: Sequence[RailRequirement], here: Sequence[rdma.RdmaPort] | None) -> list[Finding]:
     """Check that a node with these ports suits processes that use our net plugin over RDMA. Return a warning
     if fewer have a link than at the take, or if the ports are unknown.
 
@@ -244,9 +248,7 @@ def check_rails(needs: Sequence[rdma.RailRequirement], here: Sequence[rdma.RdmaP
     return warnings
 
 
-def _check_kept_layout(
-    metadata: Mapping[str, Any], pairs: Mapping[str, str], root: roots.Root
-) -> list[Finding]:
+def _check_kept_layout(metadata: MetadataParts, pairs: Mapping[str, str], root: roots.Root) -> list[Finding]:
     """If the tree keeps its NCCL communicators, compare this node's GPUs and NICs with the old node's, and
     return warnings.
 
@@ -264,7 +266,7 @@ def _check_kept_layout(
 
 
 def check_pci_addresses(
-    metadata: Mapping[str, Any], pairs: Mapping[str, str], here: Mapping[str, str]
+    metadata: MetadataParts, pairs: Mapping[str, str], here: Mapping[str, str]
 ) -> list[Finding]:
     """Warn if a tree with NCCL gets GPUs in other slots, or may. CUDA goes on to report the old addresses
     (NVIDIA/cuda-checkpoint#48), by which a new communicator looks up its links and NICs.
@@ -286,7 +288,7 @@ def check_pci_addresses(
 
 
 def check_gpus(
-    metadata: Mapping[str, Any], root: roots.Root, read: Callable[[], list[GpuDevice]] | None = None
+    metadata: MetadataParts, root: roots.Root, read: Callable[[], list[GpuDevice]] | None = None
 ) -> tuple[dict[str, str], list[Finding]]:
     """Check that a job with this root folder gets the GPUs, the driver and the RDMA devices that it needs.
     Return a map from each of its GPUs to the one that replaces it (empty for the same GPUs), and warnings.
@@ -420,7 +422,7 @@ class GpuTreeRestore(TreeRestore):
         super().abort()
 
 
-def driver_threads(metadata: Mapping[str, Any], restored: tree.Tree) -> list[str]:
+def driver_threads(metadata: MetadataParts, restored: tree.Tree) -> list[str]:
     """Return PID:THREAD for each CUDA process of a restored tree and the driver's thread in it, in the
     metadata's order.
     """
@@ -438,6 +440,6 @@ def _host_thread(pid: int, thread: int) -> int:
     return next(int(tid) for tid in os.listdir(f"/proc/{pid}/task") if procfs.ns_pid(int(tid)) == thread)
 
 
-def restore_class(metadata: Mapping[str, Any]) -> type[TreeRestore]:
+def restore_class(metadata: MetadataParts) -> type[TreeRestore]:
     """Return the class that restores a tree with this metadata."""
     return GpuTreeRestore if "gpu" in metadata else TreeRestore

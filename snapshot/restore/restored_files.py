@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.snapshot.files import locked_files
 from cw_snapshot.snapshot.files.access import access_modes, recreated_files
@@ -32,6 +32,9 @@ from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 from cw_snapshot.snapshot.network.unix import datagram_peers
 
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
+
 
 class RestoredFiles:
     """Plans and makes the changes to files and folders that one tree needs before criu can restore it. Call
@@ -45,7 +48,7 @@ class RestoredFiles:
     """
 
     def __init__(
-        self, metadata: Mapping[str, Any], access: OwnerAccess, builds: Path | None, old: LibraryCopies
+        self, metadata: TreeMetadata, access: OwnerAccess, builds: Path | None, old: LibraryCopies
     ) -> None:
         self._old = old
         self._access = access

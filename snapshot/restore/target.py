@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot._system.libc import pidfd_getfd
 from cw_snapshot.errors import CwError, ExitCode
@@ -38,6 +38,9 @@ from cw_snapshot.snapshot.process.attributes import inherited
 from cw_snapshot.snapshot.process.launch import LaunchedTree
 from cw_snapshot.snapshot.runtimes import lookup
 
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import MetadataParts, TreeContainerJson, TreeMetadata
+
 _JOINED_NAMESPACES = ("ipc", "uts", "net", "cgroup", "pid")
 
 
@@ -52,7 +55,7 @@ class PlaceholderUnusableError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-def _check_target_kind(metadata: Mapping[str, Any], into: Placeholder | None) -> list[Finding]:
+def _check_target_kind(metadata: TreeMetadata, into: Placeholder | None) -> list[Finding]:
     """Return a refusal if a container's job would be restored on the host, or the host's job in a
     container.
     """
@@ -111,7 +114,7 @@ class RestoreTarget:
         return nullcontext()
 
     def plan_needs_trust(
-        self, metadata: Mapping[str, Any], created_files: list[FileRecord], owner: int
+        self, metadata: TreeMetadata, created_files: list[FileRecord], owner: int
     ) -> list[str]:
         """Return a line of evidence for each privilege in the tree's metadata that a restore grants only with
         `--trust`.
@@ -170,7 +173,7 @@ class ContainerTarget(RestoreTarget):
     stages = False  # the pages would be charged to our cgroup
     logs = False
 
-    def __init__(self, into: Placeholder, recorded: Mapping[str, Any], held: Sequence[str] = ()) -> None:
+    def __init__(self, into: Placeholder, recorded: TreeContainerJson, held: Sequence[str] = ()) -> None:
         super().__init__()
         self._into = into
         self._recorded = recorded
@@ -242,7 +245,7 @@ class ContainerTarget(RestoreTarget):
         yield from mount_checks.check_volumes(recorded, self._held, self.container, self.root)
 
     def plan_needs_trust(
-        self, metadata: Mapping[str, Any], created_files: list[FileRecord], owner: int
+        self, metadata: MetadataParts, created_files: list[FileRecord], owner: int
     ) -> list[str]:
         with self._step("inspecting it"):
             can_trace = any(map(preflight_checks.can_trace_us, {self._into.pid, self.container.init}))
@@ -346,7 +349,7 @@ class ContainerTarget(RestoreTarget):
                 symlink_ban.apply(pid, ban=False)
 
 
-def restore_target(metadata: Mapping[str, Any], into: Placeholder | None) -> RestoreTarget:
+def restore_target(metadata: TreeMetadata, into: Placeholder | None) -> RestoreTarget:
     """Return where a tree is to be restored: in the container in which the process `into` (the placeholder)
     waits, or on the host.
 

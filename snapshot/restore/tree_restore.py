@@ -22,7 +22,7 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
@@ -73,6 +73,9 @@ from cw_snapshot.snapshot.restore.errors import raise_if_refused as _refuse
 from cw_snapshot.snapshot.restore.restored_files import RestoredFiles
 from cw_snapshot.snapshot.restore.target import restore_target
 
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
+
 _NOWHERE = Path(os.devnull)
 
 
@@ -100,7 +103,7 @@ class TreeRestore:
 
     def __init__(
         self,
-        metadata: Mapping[str, Any],
+        metadata: TreeMetadata,
         *,
         criu: Criu,
         name: str = "",
@@ -162,7 +165,7 @@ class TreeRestore:
         goes to the job's log file.
         """
 
-    def _load_metadata(self, metadata: Mapping[str, Any]) -> None:
+    def _load_metadata(self, metadata: TreeMetadata) -> None:
         self._metadata = metadata
         self._files = RestoredFiles(metadata, self._access, self._builds, self._old)
         self._kernel = RestoredKernelFiles(metadata, self._target.root, self.owner, trust=self._trust)
@@ -314,7 +317,7 @@ class TreeRestore:
             self._staging.attach(host_pid(self.launched.init, self.launched.command))
         return self._session
 
-    def discard_images(self, metadata: Mapping[str, Any]) -> None:
+    def discard_images(self, metadata: TreeMetadata) -> None:
         """Delete criu's images, to make room for those of a later dump of the same tree. Pages that are
         already loaded for the restore stay.
         """

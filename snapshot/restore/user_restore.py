@@ -10,13 +10,13 @@ from __future__ import annotations
 import os
 import pwd
 import stat
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot._system.libc import enter_mount_namespace
 from cw_snapshot.errors import CwError, ExitCode
@@ -32,6 +32,9 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import stat_path
 from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 from cw_snapshot.snapshot.restore.gpu_restore import GpuTreeRestore, restore_class
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
 
 _UNPRIVILEGED_KINDS = {
     "reg",
@@ -64,7 +67,7 @@ class RestoreNeedsRootError(CwError):
 
 
 def restore_class_for(
-    uid: int | None, metadata: Mapping[str, Any], groups: Collection[int] = ()
+    uid: int | None, metadata: TreeMetadata, groups: Collection[int] = ()
 ) -> Callable[..., TreeRestore]:
     """Return the constructor of a tree's restore on behalf of the user `uid`: one with extra checks for an
     ordinary user, or the usual one if `uid` is None, which means root.
@@ -81,9 +84,7 @@ def restore_class_for(
 class _UserRestore(TreeRestore):
     """A restore with the checks for an ordinary user."""
 
-    def __init__(
-        self, uid: int, groups: Collection[int], metadata: Mapping[str, Any], **options: Any
-    ) -> None:
+    def __init__(self, uid: int, groups: Collection[int], metadata: TreeMetadata, **options: Any) -> None:
         # Set first, since the base class loads the metadata with them.
         self.uid = uid
         self.groups = groups
@@ -93,7 +94,7 @@ class _UserRestore(TreeRestore):
     def owner(self) -> int:
         return self.uid
 
-    def _load_metadata(self, metadata: Mapping[str, Any]) -> None:
+    def _load_metadata(self, metadata: TreeMetadata) -> None:
         owner = self._access.who
         if owner:  # after `sg`, the command may have a group that the account lacks
             self._access.who = replace(owner, groups=tuple({*owner.groups, *self.groups}))

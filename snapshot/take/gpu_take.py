@@ -50,7 +50,8 @@ from cw_snapshot.snapshot.gpu.cuda import CudaBackend, without_cuda
 from cw_snapshot.snapshot.gpu.inventory import GpuContext, GpuDevice, GpuMemoryGoneError, NoInventoryError
 from cw_snapshot.snapshot.gpu.monitors import TreeMonitors
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
-from cw_snapshot.snapshot.gpu.nccl.control import KEPT, NcclRanks, NcclStatus, can_keep
+from cw_snapshot.snapshot.gpu.nccl.control import KEPT, NcclRanks, can_keep
+from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.timing import PauseTimes, gpu_copy_limit
 from cw_snapshot.snapshot.memory.shadows.shadow_pages import TakeStream
@@ -61,6 +62,7 @@ from cw_snapshot.snapshot.preflight.job.isolation_findings import FROZEN_CODE
 from cw_snapshot.snapshot.preflight.prediction.predict import TreeSize
 from cw_snapshot.snapshot.process.guard import check_no_overlap
 from cw_snapshot.snapshot.take.tree_take import TreeTake
+from cw_snapshot.snapshot.tree_metadata import RailRequirement
 
 PREPARE = timedelta(seconds=60)
 LOCK = timedelta(seconds=30)
@@ -132,7 +134,7 @@ class GpuTreeTake(TreeTake):
     """The GPUs that the job may open, with only the job's own memory counted as used."""
     _rdma: Sequence[str] = ()
     """The RDMA devices that the job had open before its NCCL communicators were destroyed."""
-    _rails: Sequence[rdma.RailRequirement] = ()
+    _rails: Sequence[RailRequirement] = ()
     """What the processes that use our net plugin over RDMA need of a node."""
     _to_restore: Sequence[Mapping[str, int]] = ()
     _wanted: Mapping[str, int] = {}
@@ -193,7 +195,7 @@ class GpuTreeTake(TreeTake):
             )
         return sorted(findings, key=lambda finding: -finding.severity)
 
-    def _rail_requirements(self, pids: Sequence[int]) -> list[rdma.RailRequirement]:
+    def _rail_requirements(self, pids: Sequence[int]) -> list[RailRequirement]:
         """Return the distinct requirements of those processes that use our net plugin over RDMA."""
         answers = [plugin_control.rdma_rails(pid) for pid in pids]
         rails_in_use = [answer for answer in answers if answer]

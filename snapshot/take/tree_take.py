@@ -23,7 +23,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.containers.namespaces import root_of
@@ -68,6 +68,10 @@ from cw_snapshot.snapshot.take.dump_session import DumpSession
 from cw_snapshot.snapshot.take.errors import PauseExceededError, ShadowMakerFailedError, TreeChangedError
 from cw_snapshot.snapshot.take.held_namespaces import HeldNamespaces, container_of, hold_namespaces
 from cw_snapshot.snapshot.take.taken_files import TakenFiles
+from cw_snapshot.snapshot.tree_metadata import as_tree_metadata
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import ProcessJson
 
 _SPARE_ROOM = 1024
 """Extra entries in the table that records the shadows, for processes that start between preflight and the
@@ -126,7 +130,7 @@ class TreeTake:
         self._pages: ShadowPages | None = None
         self._memory: dict[int, TaskMemory] = {}
         self._files = TakenFiles(self._root_dir, goes_on=limits.pause is not None, carry_size=carry_size)
-        self._processes: list[dict[str, Any]] = []
+        self._processes: list[ProcessJson] = []
         self._threads: list[tuple[int, int]] = []
         self._root_facts: describe.RootProcessInfo | None = None
         self._preflight_codes: set[str] = set()
@@ -516,7 +520,9 @@ class TreeTake:
             self._root_facts,
             self._pages.families,
         )
-        self.notes += kernel_file_findings.after_dump(metadata, self._root_dir, self.tree.root.pid)
+        self.notes += kernel_file_findings.after_dump(
+            as_tree_metadata(metadata), self._root_dir, self.tree.root.pid
+        )
         metadata |= self._tuning.metadata(self._images)
         if self.container:  # whether we run in one ourselves means nothing to this job
             metadata["platform"].pop("container", None)

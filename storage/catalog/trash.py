@@ -22,10 +22,17 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
+from typing import Annotated
 
+from cw_snapshot._system.json_types import (
+    Count,
+    NotRequired,
+    TypedDict,
+    checked,
+)
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import Backend, StoredObject
-from cw_snapshot.storage.documents import JsonFields, encode_with_checksum, parse_object, verify_checksum
+from cw_snapshot.storage.documents import encode_with_checksum, parse_object, verify_checksum
 from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.errors import (
     ForeignObjectError,
@@ -384,6 +391,16 @@ def mark_for_deletion(
     return marked_count
 
 
+_Digests = list[Annotated[str, layout.is_digest]]
+
+
+class _TrashJson(TypedDict):
+    grace_ms: Count
+    packs: _Digests
+    manifests: _Digests
+    retired: NotRequired[_Digests]
+
+
 def decode_trash(data: Bytes, name: str, modified: float, cipher: RepositoryCipher) -> TrashEntry:
     """Parse the trash entry `name`, a list of objects that are marked for deletion. `modified` is its time in
     the store's listing.
@@ -394,28 +411,21 @@ def decode_trash(data: Bytes, name: str, modified: float, cipher: RepositoryCiph
     try:
         data = bytes(cipher.decrypt(data, name))
         document = parse_object(data)
-        fields = JsonFields(document)
-        schema = fields.text("schema")
+        schema = checked(document.get("schema"), str, "its schema")
         if schema != SCHEMA:
             raise UnsupportedFormatError(name=name, found=schema[:80], supported=SCHEMA)
         verify_checksum(document, data)
-        repository_id = fields.text("repository")
+        repository_id = checked(document.get("repository"), str, "its repository")
         if repository_id != cipher.repository_id:
             raise ForeignObjectError(name=name, found=repository_id[:80], expected=cipher.repository_id)
+        fields = checked(document, _TrashJson, "the entry")
         return TrashEntry(
             name=name,
             marked=modified,
-            grace=fields.number("grace_ms") / 1000,
-            packs=_digests(fields, "packs"),
-            manifests=_digests(fields, "manifests"),
-            retired=_digests(fields, "retired") if "retired" in document else frozenset(),
+            grace=fields["grace_ms"] / 1000,
+            packs=frozenset(fields["packs"]),
+            manifests=frozenset(fields["manifests"]),
+            retired=frozenset(fields.get("retired", ())),
         )
     except ValueError as error:
         raise TrashDamagedError(name=name, what=str(error)) from error
-
-
-def _digests(fields: JsonFields, key: str) -> frozenset[str]:
-    digests = fields.sequence(key)
-    if not all(isinstance(digest, str) and layout.is_digest(digest) for digest in digests):
-        raise ValueError(f'"{key}" names invalid objects')
-    return frozenset(digests)

@@ -9,13 +9,13 @@ from __future__ import annotations
 import secrets
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
-from typing import Any
+from typing import Annotated, Any
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from cw_snapshot._system.json_types import TypedDict, checked, hex_bytes
 from cw_snapshot.storage.documents import (
-    JsonFields,
     canonical,
     encode_with_checksum,
     parse_object,
@@ -93,6 +93,28 @@ class Argon2Cost:
     lanes: int = 4
 
 
+class _KdfJson(TypedDict):
+    algorithm: str
+    salt: Annotated[str, hex_bytes(SALT_SIZE)]
+
+
+class _Argon2Json(TypedDict):
+    """What a `_KdfJson` has besides, for a passphrase."""
+
+    lanes: Annotated[int, range(1, _MOST_LANES + 1)]
+    passes: Annotated[int, range(1, _MOST_PASSES + 1)]
+    memory_kib: Annotated[int, range(_MOST_MEMORY + 1)]
+
+
+class _KeyJson(TypedDict):
+    repository: str
+    id: Annotated[str, hex_bytes(ID_SIZE)]
+    label: str
+    created: str
+    kdf: _KdfJson
+    wrapped: Annotated[str, hex_bytes(KEY_SIZE + TAG_SIZE)]
+
+
 @dataclass(frozen=True)
 class StoredKey:
     """A parsed key object: the master key, wrapped by one passphrase or key file."""
@@ -155,21 +177,20 @@ def decode_key(data: bytes, name: str) -> StoredKey:
     """
     try:
         document = parse_object(data)
-        fields = JsonFields(document)
-        schema = fields.text("schema")
+        schema = checked(document.get("schema"), str, "its schema")
         if schema != SCHEMA:
             raise UnsupportedFormatError(name=name, found=schema[:80], supported=SCHEMA)
         verify_checksum(document, data)
-        fields.hex("wrapped", KEY_SIZE + TAG_SIZE)  # only checked here; `unwrap` reads it
-        created = datetime.fromisoformat(fields.text("created"))
+        fields = checked(document, _KeyJson, "the key")
+        created = datetime.fromisoformat(fields["created"])
         if created.tzinfo is None:
             raise ValueError("its time has no zone")
         key = StoredKey(
-            id=fields.hex("id", ID_SIZE).hex(),
-            kind=_secret_kind(name, fields.fields("kdf")),
-            label=fields.text("label")[:MAX_LABEL_LENGTH],
+            id=fields["id"],
+            kind=_secret_kind(name, fields["kdf"]),
+            label=fields["label"][:MAX_LABEL_LENGTH],
             created=created.astimezone(timezone.utc),
-            repository_id=fields.text("repository"),
+            repository_id=fields["repository"],
             document=document,
         )
         if key.id != name.rpartition("/")[2]:
@@ -179,19 +200,17 @@ def decode_key(data: bytes, name: str) -> StoredKey:
         raise KeyDamagedError(name=name, what=str(error)) from error
 
 
-def _secret_kind(name: str, kdf: JsonFields) -> str:
+def _secret_kind(name: str, kdf: _KdfJson) -> str:
     """Validate the key derivation parameters, and return the kind of secret that they are for."""
-    kdf.hex("salt", SALT_SIZE)
-    algorithm = kdf.text("algorithm")
+    algorithm = kdf["algorithm"]
     if algorithm == _KEY_FILE:
         return KeyFile.kind
     if algorithm != _PASSPHRASE:
         supported = f"{_PASSPHRASE} and {_KEY_FILE}"
         raise UnsupportedFormatError(name=name, found=algorithm[:80], supported=supported)
-    lanes = kdf.number("lanes", below=_MOST_LANES + 1)
-    passes = kdf.number("passes", below=_MOST_PASSES + 1)
-    has_zero_cost = passes == 0 or lanes == 0
-    if has_zero_cost or kdf.number("memory_kib", below=_MOST_MEMORY + 1) < _MIN_KIB_PER_LANE * lanes:
+    cost = checked(kdf, _Argon2Json, "the key.kdf")
+    # Argon2 needs at least 8 KiB for each lane (RFC 9106, section 3.1).
+    if cost["memory_kib"] < 8 * cost["lanes"]:
         raise ValueError("its passphrase hashing parameters are invalid")
     return Passphrase.kind
 

@@ -10,10 +10,11 @@ import secrets
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
-from typing import Any
+from typing import Annotated, Any
 
+from cw_snapshot._system.json_types import Count, NotRequired, TypedDict, checked
 from cw_snapshot.storage.backends.layout import FOLDERS, commit_name, is_digest
-from cw_snapshot.storage.documents import JsonFields, encode_with_checksum, parse_object, verify_checksum
+from cw_snapshot.storage.documents import encode_with_checksum, parse_object, verify_checksum
 from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.errors import (
     BadIdentityError,
@@ -182,6 +183,32 @@ def snapshot_time(snapshot: str) -> datetime:
     return datetime.fromisoformat("{}-{}-{}T{}:{}:{}+00:00".format(*match.groups()))
 
 
+_Digest = Annotated[str, is_digest]
+
+
+class _CommitNodeJson(TypedDict):
+    node: str
+    manifest: _Digest
+    size: Count
+    locations: NotRequired[_Digest | None]
+    metadata: NotRequired[_Digest | None]
+    group: NotRequired[Count | None]
+    folders: NotRequired[list[Annotated[str, FOLDERS.__contains__]] | None]
+
+
+class _CommitJson(TypedDict):
+    job: str
+    snapshot: str
+    incarnation: Count
+    created: str
+    name: NotRequired[str | None]
+    nodes: list[_CommitNodeJson]
+    groups: NotRequired[list[list[_Digest]] | None]
+    indexes: list[_Digest]
+    before: NotRequired[list[Annotated[str, is_snapshot_id]] | None]
+    summary: dict[str, Any]
+
+
 def encode_commit(commit: Commit, cipher: RepositoryCipher) -> Bytes:
     """Return the bytes of the commit object.
 
@@ -232,15 +259,14 @@ def decode_commit(data: bytes, ref: SnapshotRef, cipher: RepositoryCipher) -> Co
     try:
         data = bytes(cipher.decrypt(data, ref.name))
         document = parse_object(data)
-        fields = JsonFields(document)
-        schema = fields.text("schema")
+        schema = checked(document.get("schema"), str, "its schema")
         if schema != SCHEMA:
             raise UnsupportedFormatError(name=ref.name, found=schema[:80], supported=SCHEMA)
         verify_checksum(document, data)
-        repository_id = fields.text("repository")
+        repository_id = checked(document.get("repository"), str, "its repository")
         if repository_id != cipher.repository_id:
             raise ForeignObjectError(name=ref.name, found=repository_id[:80], expected=cipher.repository_id)
-        commit = _parse_commit(fields)
+        commit = _parse_commit(checked(document, _CommitJson, "the commit"))
         if commit.ref != ref:
             raise ValueError(f"it holds the commit {commit.ref.name} instead")
         return commit
@@ -250,65 +276,36 @@ def decode_commit(data: bytes, ref: SnapshotRef, cipher: RepositoryCipher) -> Co
         raise CommitDamagedError(name=ref.name, what=error.message) from error
 
 
-def _parse_commit(fields: JsonFields) -> Commit:
-    name = fields.optional_text("name")
+def _parse_commit(document: _CommitJson) -> Commit:
+    name = document.get("name")
     if name is not None:
         check_identity("snapshot name", name)
-    groups = [_parse_group(row) for row in fields.optional_sequence("groups")]
+    groups = [tuple(group) for group in document.get("groups") or ()]
     return Commit(
-        job=fields.text("job"),
-        snapshot=fields.text("snapshot"),
-        incarnation=fields.number("incarnation"),
-        created=datetime.strptime(fields.text("created"), _CREATED).replace(tzinfo=timezone.utc),
-        nodes=tuple(_parse_node(JsonFields(row, "a node"), groups) for row in fields.sequence("nodes")),
-        indexes=tuple(_digest(row) for row in fields.sequence("indexes")),
+        job=document["job"],
+        snapshot=document["snapshot"],
+        incarnation=document["incarnation"],
+        created=datetime.strptime(document["created"], _CREATED).replace(tzinfo=timezone.utc),
+        nodes=tuple(_parse_node(node, groups) for node in document["nodes"]),
+        indexes=tuple(document["indexes"]),
         name=name,
-        before=tuple(_snapshot_id(row) for row in fields.optional_sequence("before")),
-        summary=fields.mapping("summary"),
+        before=tuple(document.get("before") or ()),
+        summary=document["summary"],
     )
 
 
-def _parse_group(row: Any) -> tuple[str, ...]:
-    if not isinstance(row, list):
-        raise ValueError("a group is not a list")
-    return tuple(map(_digest, row))
-
-
-def _parse_node(fields: JsonFields, groups: Sequence[tuple[str, ...]]) -> NodeManifest:
-    node = fields.text("node")
-    check_identity("node name", node, MAX_NODE_LENGTH)
-    locations = fields.optional_text("locations")
-    metadata = fields.optional_text("metadata")
-    group = fields.optional_number("group")
+def _parse_node(node: _CommitNodeJson, groups: Sequence[tuple[str, ...]]) -> NodeManifest:
+    check_identity("node name", node["node"], MAX_NODE_LENGTH)
+    group = node.get("group")
     if group is not None and group >= len(groups):
         raise ValueError("a node is in a group that is not listed")
+    folders = node.get("folders")
     return NodeManifest(
-        node=node,
-        digest=_digest(fields.text("manifest")),
-        size=fields.number("size"),
-        locations=None if locations is None else _digest(locations),
-        metadata=None if metadata is None else _digest(metadata),
+        node=node["node"],
+        digest=node["manifest"],
+        size=node["size"],
+        locations=node.get("locations"),
+        metadata=node.get("metadata"),
         peers=() if group is None else groups[group],
-        folders=_parse_folders(fields),
+        folders=None if folders is None else frozenset(folders),
     )
-
-
-def _parse_folders(fields: JsonFields) -> frozenset[str] | None:
-    if not fields.has("folders"):
-        return None
-    folders = fields.sequence("folders")
-    if not all(folder in FOLDERS for folder in folders):
-        raise ValueError("a node names an invalid folder")
-    return frozenset(folders)
-
-
-def _snapshot_id(value: Any) -> str:
-    if not isinstance(value, str) or not is_snapshot_id(value):
-        raise ValueError("it names an invalid snapshot")
-    return value
-
-
-def _digest(value: Any) -> str:
-    if not isinstance(value, str) or not is_digest(value):
-        raise ValueError("it names an invalid object")
-    return value

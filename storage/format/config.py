@@ -13,10 +13,10 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Annotated, Any
 
+from cw_snapshot._system.json_types import Count, NotRequired, TypedDict, checked, hex_bytes
 from cw_snapshot.storage.documents import (
-    JsonFields,
     canonical,
     encode_with_checksum,
     parse_object,
@@ -86,6 +86,38 @@ def new_config(
     )
 
 
+class _AlgorithmJson(TypedDict):
+    algorithm: str
+
+
+class _ChunkerJson(TypedDict):
+    average: Count
+    maximum: Count
+    seed: Annotated[str, hex_bytes(8)]
+    large_average: NotRequired[Count | None]
+
+
+class _HashJson(TypedDict):
+    key: Annotated[str, hex_bytes(KEY_SIZE)]
+
+
+class _CapabilitiesJson(TypedDict):
+    conditional_writes: bool
+
+
+class _ConfigJson(TypedDict):
+    """The part of a config that an encrypted repository encrypts."""
+
+    chunker: _ChunkerJson
+    hash: _HashJson
+    capabilities: _CapabilitiesJson
+    large: NotRequired[bool | None]
+    upgraded: NotRequired[bool | None]
+
+
+_RepositoryId = Annotated[str, hex_bytes(ID_SIZE)]
+
+
 def encode_config(config: RepositoryConfig) -> bytes:
     public_fields = {"format": FORMAT, "id": config.repository_id}
     parameters: dict[str, Any] = {
@@ -120,23 +152,20 @@ def decode_config(data: bytes, name: str, unlock: Unlock) -> RepositoryConfig:
     """
     try:
         document = parse_object(data)
-        fields = JsonFields(document)
-        if fields.text("format") != FORMAT:
+        if document.get("format") != FORMAT:
             raise ValueError("it is not the config of a repository")
-        version = fields.number("version")
+        version = checked(document.get("version"), Count, "its version")
         if version not in (VERSION, ENCRYPTED_VERSION):
             supported = f"versions {VERSION} and {ENCRYPTED_VERSION}"
             raise UnsupportedFormatError(name=name, found=f"version {version}", supported=supported)
         verify_checksum(document, data)
-        repository_id = fields.hex("id", ID_SIZE).hex()
+        repository_id = checked(document.get("id"), _RepositoryId, "its id")
         master = None
         if version == ENCRYPTED_VERSION:
-            encryption = fields.fields("encryption")
-            _require_supported(
-                name, f"encryption {encryption.text('algorithm')[:40]}", f"encryption {ENCRYPTION}"
-            )
+            _require_algorithm(name, document, "encryption", ENCRYPTION)
             master = unlock(repository_id)
-            document = _decrypt(encryption.text("sealed"), RepositoryCipher(repository_id, master))
+            sealed = checked(document["encryption"].get("sealed"), str, "its encrypted part")
+            document = _decrypt(sealed, RepositoryCipher(repository_id, master))
         return _parse_config(name, document, repository_id, master)
     except ValueError as error:
         raise ConfigDamagedError(name=name, what=str(error)) from error
@@ -147,30 +176,33 @@ def _decrypt(encrypted: str, cipher: RepositoryCipher) -> dict[str, Any]:
 
 
 def _parse_config(
-    name: str, parameters: Mapping[str, Any], repository_id: str, master: bytes | None
+    name: str, document: Mapping[str, object], repository_id: str, master: bytes | None
 ) -> RepositoryConfig:
-    fields = JsonFields(parameters)
-    chunker = fields.fields("chunker")
-    hashing = fields.fields("hash")
-    _require_supported(name, f"chunker {chunker.text('algorithm')[:40]}", f"chunker {CHUNKER}")
-    _require_supported(name, f"hash {hashing.text('algorithm')[:40]}", f"hash {HASH}")
-    upgraded = fields.has("upgraded") and fields.flag("upgraded")
+    # The algorithms come first: a newer one may have other parameters, and that is no damage.
+    _require_algorithm(name, document, "chunker", CHUNKER)
+    _require_algorithm(name, document, "hash", HASH)
+    config = checked(document, _ConfigJson, "the config")
+    chunker = config["chunker"]
+    upgraded = bool(config.get("upgraded"))
     return RepositoryConfig(
         repository_id=repository_id,
         chunker=ChunkerParams(
-            average=chunker.number("average"),
-            maximum=chunker.number("maximum"),
-            seed=int.from_bytes(chunker.hex("seed", 8), "big"),
-            large_average=chunker.optional_number("large_average"),
+            average=chunker["average"],
+            maximum=chunker["maximum"],
+            seed=int(chunker["seed"], 16),
+            large_average=chunker.get("large_average"),
         ),
-        key=hashing.hex("key", KEY_SIZE),
-        conditional_writes=fields.fields("capabilities").flag("conditional_writes"),
+        key=bytes.fromhex(config["hash"]["key"]),
+        conditional_writes=config["capabilities"]["conditional_writes"],
         master=master,
-        large=upgraded or (fields.has("large") and fields.flag("large")),
+        large=upgraded or bool(config.get("large")),
         upgraded=upgraded,
     )
 
 
-def _require_supported(name: str, algorithm: str, supported: str) -> None:
+def _require_algorithm(name: str, document: Mapping[str, object], part: str, supported: str) -> None:
+    algorithm = checked(document.get(part), _AlgorithmJson, f"its {part}")["algorithm"]
     if algorithm != supported:
-        raise UnsupportedFormatError(name=name, found=algorithm, supported=supported)
+        raise UnsupportedFormatError(
+            name=name, found=f"{part} {algorithm[:40]}", supported=f"{part} {supported}"
+        )

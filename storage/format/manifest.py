@@ -21,12 +21,13 @@ import secrets
 import struct
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
 
 import zstandard
 
+from cw_snapshot._system.json_types import Count, NotRequired, TypedDict, checked
 from cw_snapshot.storage.backends.layout import is_digest, locations_name, metadata_name
-from cw_snapshot.storage.documents import JsonFields, canonical, parse_object
+from cw_snapshot.storage.documents import canonical, parse_object
 from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.errors import ForeignObjectError, ManifestDamagedError, UnsupportedFormatError
 from cw_snapshot.storage.format.chunk_ids import ID_BYTES, Ids, ids_from_bytes
@@ -185,6 +186,22 @@ def join_zero_extents(extents: Extents) -> Extents:
     return joined_extents
 
 
+class _StreamJson(TypedDict):
+    name: str
+    size: NotRequired[Count | None]
+    first: Count
+    count: Count
+
+
+class _MetadataHeaderJson(TypedDict):
+    metadata: dict[str, Any]
+
+
+class _ManifestHeaderJson(_MetadataHeaderJson):
+    streams: list[_StreamJson]
+    locations: NotRequired[Annotated[str, is_digest] | None]
+
+
 def encode_manifest(manifest: Manifest, cipher: RepositoryCipher) -> Bytes:
     """Return the bytes of the manifest object.
 
@@ -242,15 +259,13 @@ def decode_manifest(data: Bytes, name: str, cipher: RepositoryCipher) -> Manifes
     import numpy as np
 
     try:
-        fields, id_table, extent_table = _open(data, name, cipher)
+        document, id_table, extent_table = _open(data, name, cipher)
+        header = checked(document, _ManifestHeaderJson, "its header")
         chunks = ids_from_bytes(id_table)
         extents = np.frombuffer(extent_table, dtype=EXTENT)
         _check_extents(extents, len(chunks))
-        streams = _parse_streams(fields.sequence("streams"), extents)
-        locations = fields.optional_text("locations")
-        if locations is not None and not is_digest(locations):
-            raise ValueError("it names invalid locations")
-        return Manifest(fields.mapping("metadata"), streams, chunks, locations)
+        streams = _parse_streams(header["streams"], extents)
+        return Manifest(header["metadata"], streams, chunks, header.get("locations"))
     except ValueError as error:
         raise ManifestDamagedError(name=name, what=str(error)) from error
 
@@ -260,24 +275,23 @@ def decode_metadata(data: Bytes, name: str, cipher: RepositoryCipher) -> Mapping
     streams unchecked.
     """
     try:
-        fields, _, _ = _open(data, name, cipher)
-        return fields.mapping("metadata")
+        document, _, _ = _open(data, name, cipher)
+        return checked(document, _MetadataHeaderJson, "its header")["metadata"]
     except ValueError as error:
         raise ManifestDamagedError(name=name, what=str(error)) from error
 
 
-def _open(data: Bytes, name: str, cipher: RepositoryCipher) -> tuple[JsonFields, memoryview, memoryview]:
+def _open(data: Bytes, name: str, cipher: RepositoryCipher) -> tuple[object, memoryview, memoryview]:
     """Return the JSON header of a manifest of this repository, and the bytes of its ids and extents."""
     payload = _decompress(memoryview(cipher.decrypt(data, _KIND)), name)
     header, chunks, extents = _split(payload)
-    fields = JsonFields(header)
-    schema = fields.text("schema")
+    schema = checked(header.get("schema"), str, "its schema")
     if schema != SCHEMA:
         raise UnsupportedFormatError(name=name, found=schema[:80], supported=SCHEMA)
-    repository_id = fields.text("repository")
+    repository_id = checked(header.get("repository"), str, "its repository")
     if repository_id != cipher.repository_id:
         raise ForeignObjectError(name=name, found=repository_id[:80], expected=cipher.repository_id)
-    return fields, chunks, extents
+    return header, chunks, extents
 
 
 def _max_payload(frame_size: int) -> int:
@@ -339,15 +353,14 @@ def _check_extents(extents: Extents, chunk_count: int) -> None:
         raise ValueError("two extents disagree about the length of a chunk")
 
 
-def _parse_streams(table: Sequence[Any], extents: Extents) -> dict[str, ManifestStream]:
+def _parse_streams(table: Sequence[_StreamJson], extents: Extents) -> dict[str, ManifestStream]:
     streams: dict[str, ManifestStream] = {}
     next_extent = 0
     for row in table:
-        fields = JsonFields(row, "a stream")
-        name = fields.text("name")
-        size = fields.optional_number("size")
-        first = fields.number("first")
-        count = fields.number("count")
+        name = row["name"]
+        size = row.get("size")
+        first = row["first"]
+        count = row["count"]
         check_stream_name(name)
         if name in streams:
             raise ValueError(f'stream "{name}" is listed twice')

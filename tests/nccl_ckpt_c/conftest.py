@@ -16,8 +16,9 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.snapshot.gpu.nccl.control import NcclStatus, validate_status
+from cw_snapshot.snapshot.gpu.nccl.control import validate_status
 from cw_snapshot.snapshot.gpu.nccl.plugin_control import control_socket
+from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
 from tests.nccl_ckpt_c import hollow
 from tests.support import fake_nccl
 from tests.support.build import compile_cc

@@ -7,15 +7,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cw_snapshot._system.json_types import checked
 from cw_snapshot.storage.catalog.kinds import EntryKind
-from cw_snapshot.storage.documents import JsonFields
 from cw_snapshot.storage.errors import WrongKindError
 from cw_snapshot.storage.format.commit import is_snapshot_id
 from cw_snapshot.storage.write.writer import TreeWriter
 from cw_snapshot.tensors import host_memory
 from cw_snapshot.tensors.errors import HostMemoryError, NoEntryError, TensorMismatchError, TensorsDamagedError
 from cw_snapshot.tensors.host_memory import require_memory
-from cw_snapshot.tensors.layout import Piece, encode_piece, parse_piece
+from cw_snapshot.tensors.layout import Piece, PieceJson, encode_piece, parse_piece
 from cw_snapshot.tensors.series import Series, next_id
 from tests.tensors.arrays import cut, repository_in
 
@@ -104,7 +104,7 @@ _VALUES = st.recursive(
 def test_a_stored_piece_is_parsed_or_refused(changes):
     row = encode_piece(Piece("t", "int8", (4, 4), (1, 0), (2, 4))) | changes
     try:
-        piece = parse_piece(JsonFields(row))
+        piece = parse_piece(checked(row, PieceJson))
     except ValueError:
         return
     assert piece.whole.overlap(piece) == (piece if piece.nbytes else None)

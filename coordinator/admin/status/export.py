@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.protocol.messages.records import JobFields
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.images.export.folder import CriuExport
+from cw_snapshot.snapshot.tree_metadata import as_tree_metadata
 from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
@@ -115,7 +116,7 @@ def export_snapshot(
         partial_folder.mkdir(mode=0o700)
         try:
             with _open_new_folder(partial_folder) as safe_path:
-                export = CriuExport(safe_path, reader.metadata)
+                export = CriuExport(safe_path, as_tree_metadata(reader.metadata))
                 _export_tree(reader, export, threads, progress)
                 export.finish(f"{commit.job}/{commit.snapshot}, node {name}", job.get("user"))
             partial_folder.rename(folders[name])

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.admin.status.tree_document import tree_documents
 from cw_snapshot.coordinator.config.open_repository import open_repository
@@ -45,6 +45,9 @@ from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.work_folder import work_folder_of
 from cw_snapshot.snapshot.preflight.machine import machine_facts
 from cw_snapshot.snapshot.preflight.machine.machine_checks import all_checks
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.records.operation_types import OperationRecord
 
 MAX_LOG_BYTES = 8 << 20
 """Size limit of one log, in bytes. A longer log keeps its head and tail."""
@@ -305,7 +308,7 @@ _CONTENTS = {
 }
 
 
-def readme(bundle: ReportBundle, record: dict[str, Any], members: dict[str, Any]) -> str:
+def readme(bundle: ReportBundle, record: OperationRecord, members: dict[str, Any]) -> str:
     """Return the bug report's README, which lists its files and how many secrets were hidden, for review
     before sending.
     """

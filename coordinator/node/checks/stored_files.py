@@ -11,8 +11,7 @@ import logging
 import os
 import subprocess
 import sys
-from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.logs.setup import log_variables, set_up_logging
@@ -24,6 +23,9 @@ from cw_snapshot.coordinator.protocol.messages.restore import (
     with_metadata,
 )
 from cw_snapshot.errors import CwError
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
 
 _log = logging.getLogger(__name__)
 
@@ -43,7 +45,7 @@ def answer(node: str, settings: Settings, question: StoredFilesQuestion) -> Stor
     return {"refused": file_answer["refused"]}
 
 
-def _read_metadata(question: StoredFilesQuestion) -> Mapping[str, Any]:
+def _read_metadata(question: StoredFilesQuestion) -> TreeMetadata:
     from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations, NearestFirstBackend
     from cw_snapshot.coordinator.dataplane.manifests import metadata_of_tree
     from cw_snapshot.storage.catalog.repository import Repository

@@ -12,7 +12,8 @@ from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.protocol.messages.mirror import AUTO_BUDGET, mirror_budget
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.gpu.nccl.control import GRAPHS, NcclStatus, can_keep, nccl_versions
+from cw_snapshot.snapshot.gpu.nccl.control import GRAPHS, can_keep, nccl_versions
+from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
 
 _KEPT_IN_TESTS = frozenset({"2.29.7"})
 """The versions of NCCL whose communicators our tests keep."""

@@ -18,13 +18,16 @@ from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 from cw_snapshot.snapshot.restore.restored_files import RestoredFiles
 from cw_snapshot.snapshot.runtimes import lookup
+from cw_snapshot.snapshot.tree_metadata import as_tree_metadata
 
 _MOST_LINES = 16
 
 
 def answer(_node: str, settings: Settings, question: FileCheckQuestion) -> FileCheckAnswer:
     """Try the question's file policies in turn. If none fits, return why the last one is refused."""
-    metadata = {**question["metadata"], "processes": [{"uid": question["uid"]}], "sockets": []}
+    metadata = as_tree_metadata(
+        {**question["metadata"], "processes": [{"uid": question["uid"]}], "sockets": []}
+    )
     store = tree_store(settings.state_dir, question["tree"])
     root: Root = ROOT
     if "container" in metadata:

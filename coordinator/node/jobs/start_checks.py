@@ -16,6 +16,7 @@ from cw_snapshot.snapshot.runtimes import lookup
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.protocol.messages.topics import StartAnswer, StartQuestion
     from cw_snapshot.coordinator.protocol.node_requests import NodeRestoreRequest
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
 
 
 def on_node(environment: Mapping[str, str], *, gpu: bool, restored: bool = False) -> list[Finding]:
@@ -41,7 +42,7 @@ def in_container(
 
 def of_restore(
     request: NodeRestoreRequest,
-    metadata: Mapping[str, Any],
+    metadata: TreeMetadata,
     settings: Settings,
     planned: Sequence[Finding] = (),
 ) -> list[dict[str, Any]]:

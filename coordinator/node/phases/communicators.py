@@ -39,12 +39,12 @@ from cw_snapshot.snapshot.gpu.nccl.control import (
     RECREATED,
     NcclFailedError,
     NcclRanks,
-    NcclStatus,
     describe_statuses,
     nccl_versions,
     polls,
     refusals_of,
 )
+from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.process_info import gather
 from cw_snapshot.snapshot.kernel.tree import Tree

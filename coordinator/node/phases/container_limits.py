@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -20,6 +20,9 @@ from cw_snapshot.snapshot.memory.shadows.memory_watch import killed_since
 from cw_snapshot.snapshot.preflight.prediction.tree_size import HUGE_BYTES
 from cw_snapshot.storage.format.manifest import ZERO, ManifestStream
 from cw_snapshot.storage.pages import PAGE_SIZE
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
 
 _MIB = 1 << 20
 _OUR_TASKS = 2
@@ -70,7 +73,7 @@ class ContainerLimits:
         *self._memory_groups, self._machine = cgroups.memory_groups(self._folders)
         self._pids_groups = cgroups.pids_of([pid])
 
-    def check(self, streams: Mapping[str, ManifestStream], metadata: Mapping[str, Any]) -> None:
+    def check(self, streams: Mapping[str, ManifestStream], metadata: TreeMetadata) -> None:
         """Check that the container's memory and pids limits leave room for the tree to be restored.
 
         :raises ContainerTooSmallError: the tree can't fit.

@@ -77,6 +77,7 @@ from cw_snapshot.snapshot.network.translation import old_addresses, remembered, 
 from cw_snapshot.snapshot.process.attributes.inherited import DEFAULT_SETTINGS
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 from cw_snapshot.snapshot.restore.user_restore import restore_class_for
+from cw_snapshot.snapshot.tree_metadata import as_tree_metadata
 from cw_snapshot.storage.pages import PAGE_SIZE
 from cw_snapshot.storage.read.prefetch import Prefetcher
 from cw_snapshot.storage.read.reader import TreeReader
@@ -204,9 +205,11 @@ class RestoreParticipant(Participant):
         elif caller_context.identity:  # the caller's process is not known here
             inherited = DEFAULT_SETTINGS
 
-        restore_class = restore_class_for(caller_context.ordinary_uid(), reader.metadata, groups)
+        restore_class = restore_class_for(
+            caller_context.ordinary_uid(), as_tree_metadata(reader.metadata), groups
+        )
         return restore_class(
-            reader.metadata,
+            as_tree_metadata(reader.metadata),
             criu=find_criu(),
             name=self._context.name,
             limits=deadlines.restore_limits(size),
@@ -269,13 +272,15 @@ class RestoreParticipant(Participant):
         )
         volumes = [finding for finding in findings if finding.code == UNUSED_VOLUME_CODE]
         findings = [finding for finding in findings if finding.code != UNUSED_VOLUME_CODE]
-        self._start_findings = start_checks.of_restore(request, reader.metadata, self._settings, volumes)
+        self._start_findings = start_checks.of_restore(
+            request, as_tree_metadata(reader.metadata), self._settings, volumes
+        )
         if self._container_limits:
-            self._container_limits.check(reader.streams, reader.metadata)
+            self._container_limits.check(reader.streams, as_tree_metadata(reader.metadata))
         reader.check()  # before a file of the job is changed
         return {
             "owner": tree_restore.owner,
-            "uids": uids_of(reader.metadata),
+            "uids": uids_of(as_tree_metadata(reader.metadata)),
             "findings": [finding.to_json() for finding in findings],
             "start_findings": self._start_findings,
             "files": _reported(decisions),

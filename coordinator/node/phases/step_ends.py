@@ -12,7 +12,8 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceReply, QuiesceReport, RankStatus
 from cw_snapshot.coordinator.protocol.nic_choice import BUSY_REPORT
 from cw_snapshot.snapshot.findings import BETWEEN_STEPS, WITHIN_STEP, Finding, Severity
-from cw_snapshot.snapshot.gpu.nccl.control import POLL_SECONDS, NcclRanks, NcclStatus, polls
+from cw_snapshot.snapshot.gpu.nccl.control import POLL_SECONDS, NcclRanks, polls
+from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
 
 _MIB = 1 << 20
 _MOST_FREE_SHARE = 0.15

@@ -77,6 +77,7 @@ from cw_snapshot.snapshot.preflight.job.shadow_budget import GROWN, ShadowBudget
 from cw_snapshot.snapshot.preflight.prediction import tree_size
 from cw_snapshot.snapshot.preflight.prediction.predict import Prediction, TreeSize
 from cw_snapshot.snapshot.take.tree_take import TreeTake
+from cw_snapshot.snapshot.tree_metadata import as_tree_metadata
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.interfaces import ChunkBroker
@@ -479,7 +480,7 @@ class TakeParticipant(Participant):
         elif manifest.folders is not None:
             result["folders"] = sorted(manifest.folders)
         if self._sends_outline:
-            result["outline"] = self._connections.outline(self._upload.metadata)
+            result["outline"] = self._connections.outline(as_tree_metadata(self._upload.metadata))
         if group:
             result["sample"] = group.sample.hex()
 

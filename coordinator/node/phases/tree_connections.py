@@ -6,14 +6,17 @@ coordinator adds the digests up. A connection whose counters balance is *matched
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Collection, Iterable, Sequence
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.dataplane.outlines import outline_of
 from cw_snapshot.coordinator.protocol.messages.records import SocketJson
 from cw_snapshot.coordinator.protocol.messages.take import TreeOutline
 from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding
 from cw_snapshot.snapshot.network.tcp import digests
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
 
 
 class TreeConnections:
@@ -49,7 +52,7 @@ class TreeConnections:
             if not digests.is_matched(end, self.unbalanced)
         ]
 
-    def outline(self, metadata: Mapping[str, Any]) -> TreeOutline:
+    def outline(self, metadata: TreeMetadata) -> TreeOutline:
         """Return the outline of the tree that was stored with this metadata."""
         own_ends = set(self._dumped)
         within_job = {

@@ -152,14 +152,15 @@ def rescue(_node: str, settings: Settings, question: messages.RescueQuestion) ->
                 folder.writing(f"journal-{rank.rank}", in_memory=in_memory) as journal_file,
                 folder.writing(f"mirror-of-{rank.rank}", in_memory=in_memory) as mirror_file,
             ):
-                report = ask_hook(rank.pid, "rescue", [journal_file, mirror_file], _STOP_TIMEOUT)
+                reply = ask_hook(rank.pid, "rescue", [journal_file, mirror_file], _STOP_TIMEOUT)
             # The job wrote this. Unchecked, a wrong report would cost the answer of the whole node.
-            check(report, RescueReport, "Its report")
+            check(reply, RescueReport, "Its report")
+            report = cast(RescueReport, reply)
             mirrored = int(report["mirrored"]["rank"])
             (folder.path / f"mirror-of-{rank.rank}").rename(folder.path / f"mirror-{mirrored}")
             if question.get("digests"):
-                _digest_fingerprints(cast(RescueReport, report))
-            answer["reports"].append(cast(RescueReport, report))
+                _digest_fingerprints(report)
+            answer["reports"].append(report)
         except (CwError, OSError, KeyError, TypeError, ValueError) as error:
             answer["problems"].append(f"rank {rank.rank} could not be rescued: {error}")
 

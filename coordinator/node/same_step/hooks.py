@@ -10,11 +10,14 @@ import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import IO, Any
+from typing import IO, TYPE_CHECKING, Any, cast
 
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.node.same_step.hook_answers import HookReply, HookStatus
 
 REPLAY_CODE = "same-step-replay"
 _PATIENCE = timedelta(seconds=10)
@@ -44,20 +47,21 @@ class HookedRank:
 
 def ask_hook(
     pid: int, do: str, files: Sequence[IO[bytes]] = (), patience: timedelta = _PATIENCE, **values: Any
-) -> dict[str, Any]:
+) -> HookReply:
     """Send a request to a process's hook. The answer is empty if it has none.
 
     :raises CwError: it is silent, or refuses.
     """
     line = json.dumps({"do": do, **values})
     descriptors = [file.fileno() for file in files]
-    return plugin_control.request(pid, line, patience, kind="step", descriptors=descriptors) or {}
+    answer = plugin_control.request(pid, line, patience, kind="step", descriptors=descriptors)
+    return cast("HookReply", answer or {})
 
 
-def _hooked_rank(pid: int, status: dict[str, Any]) -> HookedRank:
+def _hooked_rank(pid: int, rank: int, status: HookStatus) -> HookedRank:
     return HookedRank(
         pid=pid,
-        rank=int(status["rank"]),
+        rank=int(rank),
         step=int(status["step"]),
         taken_at=int(status["taken_at"]),
         last_stop=int(status["last_stop"]),
@@ -80,8 +84,9 @@ def find_ranks(pids: Iterable[int], do: str = "status") -> tuple[list[HookedRank
         try:
             answer = ask_hook(pid, do)
             has_hook |= bool(answer)
-            if answer.get("rank") is not None:
-                ranks.append(_hooked_rank(pid, answer))
+            rank = answer.get("rank")
+            if rank is not None:
+                ranks.append(_hooked_rank(pid, rank, answer))
             elif answer.get("obstacle"):
                 problems.append(str(answer["obstacle"]))
         except (CwError, KeyError, TypeError, ValueError):

@@ -12,11 +12,11 @@ from __future__ import annotations
 import os
 import select
 import signal
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
@@ -38,6 +38,9 @@ from cw_snapshot.coordinator.records.operations.lookup import RemoteOperation
 from cw_snapshot.coordinator.records.operations.shared import SharedOperations
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.errors import CwError, ExitCode
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.records.operation_types import ListedOperation, OperationRecord
 
 _POLL = timedelta(milliseconds=200)
 _STORE_POLL = timedelta(milliseconds=500)
@@ -123,7 +126,7 @@ _JOB_STATE_AFTER_DEATH = {
 }
 
 
-def describe_outcome(record: dict[str, Any]) -> str:
+def describe_outcome(record: OperationRecord) -> str:
     """Return the outcome of a finished operation, as readable text."""
     if record["outcome"] == "ok":
         return "it succeeded"
@@ -162,7 +165,7 @@ def _open_command(folder: Path) -> Iterator[tuple[int, bool]]:
             os.close(fd)
 
 
-def _final_record(folder: Path) -> dict[str, Any]:
+def _final_record(folder: Path) -> OperationRecord:
     """Return the record of an operation that has ended.
 
     :raises OperationElsewhereError, OperationDiedError: it has no outcome, and its command is not here.
@@ -182,7 +185,7 @@ def _final_record(folder: Path) -> dict[str, Any]:
     return record
 
 
-def abort(operation: Path | RemoteOperation) -> dict[str, Any]:
+def abort(operation: Path | RemoteOperation) -> OperationRecord:
     """Send SIGTERM to the command of an operation, wait until the operation has ended, and return its record.
 
     :raises OperationEndedError, AbortedTooLateError: there is nothing to abort any more.
@@ -195,7 +198,7 @@ def abort(operation: Path | RemoteOperation) -> dict[str, Any]:
     return record
 
 
-def _abort_remote(operation: RemoteOperation) -> dict[str, Any]:
+def _abort_remote(operation: RemoteOperation) -> OperationRecord:
     record = _read_remote(operation)
     if record["outcome"] != RUNNING:
         raise OperationEndedError(operation=operation.name, outcome=describe_outcome(record))
@@ -203,14 +206,14 @@ def _abort_remote(operation: RemoteOperation) -> dict[str, Any]:
     return _wait_remote(operation)
 
 
-def _read_remote(operation: RemoteOperation) -> dict[str, Any]:
+def _read_remote(operation: RemoteOperation) -> ListedOperation:
     record = operation.shared.find(operation.name)
     if record is None:
         raise OperationNotFoundError(wanted=operation.name, more=" any more")
-    return record
+    return cast("ListedOperation", record)
 
 
-def _wait_remote(operation: RemoteOperation) -> dict[str, Any]:
+def _wait_remote(operation: RemoteOperation) -> OperationRecord:
     """Poll the store until another machine's operation has ended. A short outage of the store is waited out,
     and afterwards the command gets time to hold its key again.
     """
@@ -233,7 +236,7 @@ def _wait_remote(operation: RemoteOperation) -> dict[str, Any]:
         runtime.sleep(_STORE_POLL.total_seconds())
 
 
-def _abort_here(folder: Path) -> dict[str, Any]:
+def _abort_here(folder: Path) -> OperationRecord:
     with _open_command(folder) as (pidfd, runs):
         if not runs:
             raise OperationEndedError(operation=folder.name, outcome=describe_outcome(read_record(folder)))
@@ -260,7 +263,7 @@ def abort_remote_takes_and_migrations(settings: Settings, job: str, patience: ti
     return remote
 
 
-def _is_running_take_or_migration(record: dict[str, Any], job: str) -> bool:
+def _is_running_take_or_migration(record: Mapping[str, Any], job: str) -> bool:
     return record.get("job") == job and record["kind"] in ("take", "migrate") and status_of(record) == RUNNING
 
 
@@ -290,7 +293,7 @@ def _signal_until_exit(pidfd: int, steps: Iterable[tuple[int, float]]) -> None:
             return
 
 
-def wait(operation: Path | RemoteOperation) -> dict[str, Any]:
+def wait(operation: Path | RemoteOperation) -> OperationRecord:
     """Wait until an operation has ended, and return its record.
 
     :raises OperationElsewhereError, OperationPartError, OperationDiedError: its command can't be reached.

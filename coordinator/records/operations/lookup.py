@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -16,6 +16,11 @@ from cw_snapshot.coordinator.records.operations.shared import SharedOperations
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.catalog.owners import LATEST, parse_latest
 
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.records.operation_types import (
+        ListedOperation,
+    )
+
 
 @dataclass(frozen=True, slots=True)
 class RemoteOperation:
@@ -25,7 +30,7 @@ class RemoteOperation:
     shared: SharedOperations
 
 
-def summaries(settings: Settings, job: str | None, warn: Callable[[str], None]) -> list[dict[str, Any]]:
+def summaries(settings: Settings, job: str | None, warn: Callable[[str], None]) -> list[ListedOperation]:
     """Return a summary of each operation, or of those of `job`, oldest first. A participant's record of an
     operation is included only if the coordinator's is not.
 
@@ -102,5 +107,6 @@ def _by_age(folders: Mapping[str, Path], remote: Mapping[str, Mapping[str, Any]]
     return sorted(ages, key=lambda name: ages[name])
 
 
-def _as_summary(document: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: value for key, value in document.items() if key not in ("schema", "written")}
+def _as_summary(document: Mapping[str, Any]) -> ListedOperation:
+    shown_fields = {key: value for key, value in document.items() if key not in ("schema", "written")}
+    return cast("ListedOperation", shown_fields)

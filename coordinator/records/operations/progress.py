@@ -6,11 +6,16 @@ import json
 import os
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.records.jobs.local import now_text
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.records.operation_types import (
+        ProgressRecord,
+    )
 
 EVERY = timedelta(seconds=1)
 """The minimum interval between two writes of an operation's progress file."""
@@ -74,7 +79,7 @@ class ProgressFile:
 
     def _write(self) -> None:
         with self._lock:
-            document: dict[str, Any] = {
+            document: ProgressRecord = {
                 "schema": "cw-snapshot/operation-progress/1",
                 "phase": self.phase_name,
                 "phase_begun": self._phase_begun,

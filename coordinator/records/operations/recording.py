@@ -10,11 +10,11 @@ import logging
 import os
 import shutil
 import stat
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
@@ -40,6 +40,12 @@ from cw_snapshot.coordinator.records.operations.publisher import published
 from cw_snapshot.coordinator.records.requester import identify_requester
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.records.operation_types import (
+        OperationDetails,
+        OperationRecord,
+    )
 
 _log = logging.getLogger(__name__)
 
@@ -125,7 +131,7 @@ def operation(
     settings: Settings,
     kind: str,
     job: str,
-    details: Mapping[str, Any],
+    details: OperationDetails,
     *,
     nodes: Sequence[str] | None = None,
     name: str | None = None,
@@ -178,14 +184,14 @@ def _recorded(
     settings: Settings,
     kind: str,
     job: str,
-    details: Mapping[str, Any],
+    details: OperationDetails,
     nodes: Sequence[str] | None,
     name: str,
 ) -> Iterator[Operation]:
     """Write an operation's record before the block, and its outcome afterwards."""
     folder = make_private_dir(operations_dir(settings.state_dir) / name)
     op = Operation(name, kind, job, folder)
-    record: dict[str, Any] = {
+    record: OperationRecord = {
         "schema": "cw-snapshot/operation/1",
         "id": name,
         "kind": kind,
@@ -200,7 +206,7 @@ def _recorded(
             "boot": procfs.boot_id(),
             "space": procfs.own_pid_namespace(),
         },
-        **details,
+        **cast("OperationRecord", details),
     }
 
     # Delete first: on a full disk, that may make room for the new record.
@@ -219,7 +225,7 @@ def _recorded(
 
 
 @contextmanager
-def _outcome_recorded(op: Operation, record: dict[str, Any]) -> Iterator[None]:
+def _outcome_recorded(op: Operation, record: OperationRecord) -> Iterator[None]:
     try:
         yield
     except BaseException as error:
@@ -244,7 +250,7 @@ def _exit_code(error: BaseException) -> int:
     return int(ExitCode.ABORTED if isinstance(error, KeyboardInterrupt) else ExitCode.INTERNAL)
 
 
-def _write_outcome(op: Operation, record: dict[str, Any]) -> None:
+def _write_outcome(op: Operation, record: OperationRecord) -> None:
     """Write an operation's outcome to its record. A write error does not fail the operation: it is only noted
     in `op.unwritten`.
     """

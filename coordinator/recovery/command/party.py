@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.caches.recoverable import RecoverySources
@@ -40,6 +41,11 @@ from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.snapshot.files.restore.comparison import FilesDifferError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.commit import Commit
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.records.operation_types import (
+        OperationDetails,
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -259,7 +265,7 @@ class RecoverCommand(Party):
         if not self._operation:  # it exists already if a same-step replay was given up
             job = self.latest.job
             self.lost_job = job
-            details: dict[str, object] = {"owner": owner_of(job), "snapshot": self.commits[0].snapshot}
+            details: OperationDetails = {"owner": owner_of(job), "snapshot": self.commits[0].snapshot}
             details["lost_nodes"] = self.report.lost_nodes
             if self.request.outage:
                 incarnation_started, down_since = self.request.outage

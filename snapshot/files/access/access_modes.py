@@ -11,17 +11,20 @@ import stat
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, Final
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, FileRecord, absolute
 
-KEY = "opens"
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
+
+KEY: Final = "opens"
 """The key in a tree's metadata for a map from the path of each of the job's folders, FIFOs, devices and
 watched files to the access that the job needs (bits of access(2)). Snapshots of the first two releases lack
 it, and :data:`GIVEN` too.
 """
-GIVEN = "given_streams"
+GIVEN: Final = "given_streams"
 """The key in a tree's metadata for the paths of the files that root has opened as the job's stdin, stdout or
 stderr. A restore gives these back to the job even if its owner may not open them.
 """
@@ -146,7 +149,7 @@ def given_streams(stdio: Mapping[str, str], init: list[str] | None, inherited: s
     return sorted(paths)
 
 
-def given_streams_in_metadata(metadata: Mapping[str, Any], *, by_pid: bool) -> list[str]:
+def given_streams_in_metadata(metadata: TreeMetadata, *, by_pid: bool) -> list[str]:
     """Return, from a tree's metadata, the paths of the files that root had opened as the job's stdin, stdout
     or stderr. An older snapshot does not list them; then stdin counts, and with `by_pid` all three do.
 

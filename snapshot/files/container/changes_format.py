@@ -8,18 +8,23 @@ import stat
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, fields, replace
 from enum import StrEnum
-from typing import Any
+from typing import TYPE_CHECKING, Annotated, Final, NotRequired, TypedDict
 
+from cw_snapshot._system.json_types import Count, DocumentError, checked, closed
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE
 
-KEY = "changes"
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import MetadataParts
+
+KEY: Final = "changes"
 """The key in a tree's metadata for the summary of the files that its container has written."""
 LIST = "changes/list"
 DATA = "changes/data"
 _VERSION = 1
-_MAX_FILE_BYTES = (1 << 63) - 1
+_MOST_NANOSECONDS = (1 << 63) * 10**9
+"""The seconds of a time must fit a signed 64-bit time_t."""
 _MAX_ID = (1 << 32) - 2
 """The largest uid or gid. The next number is -1 to chown(2), which means "leave it"."""
 SET_ID = stat.S_ISUID | stat.S_ISGID
@@ -49,6 +54,45 @@ class ChangeType(StrEnum):
 
 
 FOLDERS = (ChangeType.FOLDER, ChangeType.OPAQUE)
+
+
+def _is_file_name(text: str) -> bool:
+    """Return whether `text` reaches a system call unchanged."""
+    try:
+        return "\0" not in text and os.fsdecode(os.fsencode(text)) == text
+    except UnicodeError:
+        return False
+
+
+def _is_normal_path(text: str) -> bool:
+    # normpath keeps two leading slashes, as POSIX allows.
+    has_one_leading_slash = text.startswith("/") and not text.startswith("//")
+    return has_one_leading_slash and os.path.normpath(text) == text
+
+
+_Path = Annotated[str, _is_file_name, _is_normal_path]
+_Id = Annotated[int, range(_MAX_ID + 1)]
+
+
+@closed
+class _ChangeEntryJson(TypedDict):
+    path: _Path
+    type: str
+    mode: NotRequired[Count]
+    uid: NotRequired[_Id]
+    gid: NotRequired[_Id]
+    mtime_ns: NotRequired[Annotated[int, range(-_MOST_NANOSECONDS, _MOST_NANOSECONDS)]]
+    size: NotRequired[Count]
+    target: NotRequired[Annotated[str, _is_file_name]]
+    extents: NotRequired[list[list[Count]]]
+
+
+class _ChangesSummaryJson(TypedDict):
+    areas: list[_Path]
+    held: list[_Path]
+    entries: int
+    bytes: int
+    origin: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,25 +139,22 @@ class ChangesSummary:
     version: int = _VERSION
 
     @classmethod
-    def of(cls, metadata: Mapping[str, Any]) -> ChangesSummary:
+    def of(cls, metadata: MetadataParts) -> ChangesSummary:
         """Read the summary of the container's written files from a tree's metadata. Raises
         :class:`ChangesUnreadableError`.
         """
-        match metadata[KEY]:
-            case {"version": version} if version != _VERSION:
-                raise ChangesUnreadableError(why=f"the list has version {str(version)[:20]}, not {_VERSION}")
-            case {
-                "areas": [*areas],
-                "held": [*held],
-                "entries": int(count),
-                "bytes": int(size),
-                "origin": str(origin),
-            } if all(map(_is_path, areas + held)):
-                return cls(areas, held, count, size, origin)
-        raise ChangesUnreadableError(why="its summary is malformed")
+        document = metadata[KEY]
+        version = document.get("version", _VERSION) if isinstance(document, dict) else _VERSION
+        if version != _VERSION:
+            raise ChangesUnreadableError(why=f"the list has version {str(version)[:20]}, not {_VERSION}")
+        try:
+            summary = checked(document, _ChangesSummaryJson)
+        except DocumentError as error:
+            raise ChangesUnreadableError(why="its summary is malformed") from error
+        return cls(summary["areas"], summary["held"], summary["entries"], summary["bytes"], summary["origin"])
 
 
-def streams_of(metadata: Mapping[str, Any]) -> set[str]:
+def streams_of(metadata: MetadataParts) -> set[str]:
     """Return the names under which a snapshot stores the list and the contents of the files that a tree's
     container has written. Raises :class:`ChangesUnreadableError`.
     """
@@ -161,7 +202,9 @@ def decode(text: bytes, areas: Collection[str], data_bytes: int) -> dict[str, Ch
     entries: dict[str, ChangeEntry] = {}
     for number, line in enumerate(text.splitlines(), 1):
         try:
-            entry = ChangeEntry(**json.loads(line))
+            document = json.loads(line)
+            checked(document, _ChangeEntryJson)
+            entry = ChangeEntry(**document)
             extents = tuple((offset, data_offset, length) for offset, data_offset, length in entry.extents)
             entry = replace(entry, type=ChangeType(entry.type), extents=extents)
             is_valid = _is_valid(entry, data_bytes) and _fits_earlier_entries(entry, entries, areas)
@@ -173,49 +216,18 @@ def decode(text: bytes, areas: Collection[str], data_bytes: int) -> dict[str, Ch
     return entries
 
 
-def _is_text(text: object) -> bool:
-    """Return whether `text` is a string that reaches a system call unchanged."""
-    try:
-        return isinstance(text, str) and "\0" not in text and os.fsdecode(os.fsencode(text)) == text
-    except UnicodeError:
-        return False
-
-
-def _is_path(path: Any) -> bool:
-    """Return whether `path` is absolute and normalized, and so has no ".." in it."""
-    if not _is_text(path):
-        return False
-    if path.startswith("//"):  # normpath keeps two leading slashes
-        return False
-    return bool(path.startswith("/") and os.path.normpath(path) == path)
-
-
-def _in_range(maximum: int, *numbers: object) -> bool:
-    return all(type(number) is int and 0 <= number <= maximum for number in numbers)
-
-
 def _is_valid(entry: ChangeEntry, data_bytes: int) -> bool:
-    """Check the types and ranges of an entry's fields. They come from a snapshot, which may be forged."""
-    if not _is_path(entry.path) or not _is_text(entry.target):
-        return False
+    """Return whether an entry's fields agree with each other, and with the size of the stored contents."""
     is_link = entry.type in (ChangeType.SYMLINK, ChangeType.HARDLINK)
     if bool(entry.target) != is_link:
         return False
-    # Only folders may have the set-uid and set-gid bits.
-    max_mode = 0o7777 if entry.type in FOLDERS else 0o1777
-    if not _in_range(max_mode, entry.mode):
+    # Only a folder may have a set-id bit: a snapshot must not bring a program that gains privileges.
+    highest_mode = 0o7777 if entry.type in FOLDERS else 0o1777
+    if entry.mode > highest_mode:
         return False
-    if not _in_range(_MAX_ID, entry.uid, entry.gid) or not _in_range(_MAX_FILE_BYTES, entry.size):
-        return False
-    # The seconds must fit a signed 64-bit time_t.
-    mtime_seconds = entry.mtime_ns // 10**9
-    if not _in_range((1 << 64) - 1, mtime_seconds + (1 << 63)):
-        return False
-    # Each extent must lie within both the file and the stored contents.
     return all(
-        _in_range(entry.size, offset, length, offset + length)
-        and _in_range(data_bytes, data_offset, data_offset + length)
-        for offset, data_offset, length in entry.extents
+        file_offset + length <= entry.size and data_offset + length <= data_bytes
+        for file_offset, data_offset, length in entry.extents
     )
 
 

@@ -15,7 +15,7 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
-from typing import Any, BinaryIO
+from typing import TYPE_CHECKING, BinaryIO
 
 from cw_snapshot._text import first_lines
 from cw_snapshot.errors import CwError, ExitCode
@@ -40,6 +40,9 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, as_its_user
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 from cw_snapshot.snapshot.runtimes.injected_files import is_hook_folder
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import MetadataParts
 
 _START_MARK = "trusted.cw-snapshot.begun"
 """The extended attribute with the start time of a restore that has not completed, in nanoseconds; else 0."""
@@ -66,7 +69,7 @@ class RestoredChanges:
     defined. They raise :class:`ContainerUnfitError`.
     """
 
-    def __init__(self, metadata: Mapping[str, Any], root: ContainerRoot, policy: FilePolicy) -> None:
+    def __init__(self, metadata: MetadataParts, root: ContainerRoot, policy: FilePolicy) -> None:
         self._summary = ChangesSummary.of(metadata)
         self._root = root
         self._policy = policy

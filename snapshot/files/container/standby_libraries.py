@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path, PurePosixPath
-from typing import Any
+from typing import TYPE_CHECKING, Any, Final
 
 from cw_snapshot.snapshot.files.container.changes_format import ChangesUnreadableError
 from cw_snapshot.snapshot.files.contents import FileContents
@@ -35,7 +35,10 @@ from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, as_its_user
 from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, open_path
 from cw_snapshot.snapshot.runtimes import lookup
 
-KEY = "libraries"
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
+
+KEY: Final = "libraries"
 """The key in a tree's metadata for the builds of our NCCL and RDMA libraries that the snapshot stores."""
 
 
@@ -81,7 +84,7 @@ def _are_valid_sizes(sizes: Mapping[Any, Any]) -> bool:
     return 0 < sum(sizes.values()) <= MAX_BUILD_BYTES
 
 
-def stored_builds(metadata: Mapping[str, Any]) -> list[StoredBuild]:
+def stored_builds(metadata: TreeMetadata) -> list[StoredBuild]:
     """Read and validate the list, in a tree's metadata, of the builds of our NCCL and RDMA libraries that the
     snapshot stores. Raises :class:`ChangesUnreadableError`.
     """
@@ -144,7 +147,7 @@ class RestoredStandbyLibraries:
 
     def __init__(
         self,
-        metadata: Mapping[str, Any],
+        metadata: TreeMetadata,
         records: Iterable[FileRecord],
         root: ContainerRoot,
         registry: Path | None,

@@ -10,33 +10,29 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from enum import Enum
 from itertools import islice
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import TYPE_CHECKING, Final
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, absolute
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
+from cw_snapshot.snapshot.tree_metadata import FolderPosition
 
-KEY = "folder_positions"
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
+
+KEY: Final = "folder_positions"
 """The key in a tree's metadata. Snapshots of the first three releases lack it."""
 CODE = "folder-position"
 RECORDED_NAMES = 64
 _COMPARED_NAMES = 16 * RECORDED_NAMES
 """How many names a restore reads. They are more, because the folder may have grown."""
-
-
-class FolderPosition(TypedDict):
-    """Where a descriptor of the job stands in a folder, and the names that follow."""
-
-    path: str
-    position: int
-    names: list[str]
 
 
 class NameComparison(Enum):
@@ -94,7 +90,7 @@ def compare(recorded: Sequence[str], existing: Sequence[str], now: Sequence[str]
     return NameComparison.SAME if list(compared) == list(existing) else NameComparison.UNPROVEN
 
 
-def findings(metadata: Mapping[str, Any], root: Root, *, keep: bool) -> list[Finding]:
+def findings(metadata: TreeMetadata, root: Root, *, keep: bool) -> list[Finding]:
     """Return a finding for each folder that would go on with other entries. Call it as the job's owner.
 
     :param keep: the user has chosen `--files keep`, so nothing is refused.

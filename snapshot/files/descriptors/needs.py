@@ -8,14 +8,17 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, Final
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.descriptors import locks as file_locks
 from cw_snapshot.snapshot.files.descriptors.locks import JobFileLock
 from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, absolute
 
-KEY = "node_needs"
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import SpecialFileJson, TreeMetadata
+
+KEY: Final = "node_needs"
 """The key of :class:`NodeNeeds` in a tree's metadata. Snapshots of the first two releases lack it."""
 _ESTABLISHED = 1
 _EXTERNAL = 1
@@ -31,7 +34,7 @@ class NodeNeeds:
     """
 
     locks: list[JobFileLock] = field(default_factory=list)
-    special_files: list[dict[str, Any]] = field(default_factory=list)
+    special_files: list[SpecialFileJson] = field(default_factory=list)
     """The character devices and symbolic links that the job has open, each as its `path` and `mode`."""
     deleted_in: list[str] = field(default_factory=list)
     """The folders of the deleted files that the job still holds. They must be writable, because criu
@@ -62,11 +65,11 @@ class NodeNeeds:
         return {name: need for name, need in asdict(self).items() if need}
 
 
-def from_metadata(metadata: Mapping[str, Any]) -> NodeNeeds:
+def from_metadata(metadata: TreeMetadata) -> NodeNeeds:
     """Read from a tree's metadata what its descriptors and mappings need of a node. Fields that a later
     version adds are skipped.
     """
-    document = metadata.get(KEY, {})
+    document: Mapping[str, Any] = metadata.get(KEY, {})
     known_fields = {
         known_field.name: document[known_field.name]
         for known_field in fields(NodeNeeds)
@@ -150,7 +153,7 @@ def _add_sockets(needs: NodeNeeds, entries: Sequence[Any]) -> None:
     needs.interfaces.extend(sorted(interfaces - {""}))
 
 
-def _special_files(files: Iterable[Any]) -> list[dict[str, Any]]:
+def _special_files(files: Iterable[Any]) -> list[SpecialFileJson]:
     """Return the devices and symbolic links among criu's entries of files."""
     modes = {
         absolute(file.name): file.mode for file in files if stat.S_ISCHR(file.mode) or stat.S_ISLNK(file.mode)

@@ -16,7 +16,7 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path, PurePosixPath
 from posixpath import dirname
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from cw_snapshot.snapshot.files.kinds import is_checkpoint_folder
 from cw_snapshot.snapshot.files.later.folders import MOST_DEPTH, NOBODYS, JobFolders, covers
@@ -25,7 +25,7 @@ from cw_snapshot.snapshot.files.take.required_paths import birth_time
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
-STOPPED_KEY = "stopped_ms"
+STOPPED_KEY: Final = "stopped_ms"
 """The key in a tree's metadata for a time within the pause, in milliseconds since 1970."""
 MOST_NAMES = 50_000
 MOST_NAMES_OF_FOLDER = 10_000

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
 from posixpath import dirname, join, normpath
-from typing import Any, NotRequired, TypedDict
+from typing import TYPE_CHECKING, Final, NotRequired, TypedDict
 
 from cw_snapshot.snapshot.files.records import VOLATILE
 
-VARIABLES_KEY = "path_variables"
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
+
+VARIABLES_KEY: Final = "path_variables"
 """The key in a tree's metadata for the job's environment variables whose values are paths."""
 NOBODYS = ("/", "/dev", "/var/tmp", *VOLATILE)
 """Folders that count as no job's own, because every program writes directly in them."""
@@ -77,7 +80,7 @@ def _unique_limited(paths: Iterable[str]) -> list[str]:
     return list(dict.fromkeys(paths))[:_MOST_PATHS]
 
 
-def of_tree(metadata: Mapping[str, Any]) -> JobFolders:
+def of_tree(metadata: TreeMetadata) -> JobFolders:
     """Return the folders of a tree in a snapshot."""
     commands = (process.get("cmdline", ()) for process in metadata["processes"])
     written = (dirname(file["path"]) for file in metadata["files"] if file["flags"] & os.O_ACCMODE)

@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from posixpath import dirname
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 from cw_snapshot.snapshot.files.container import areas
@@ -21,6 +21,9 @@ from cw_snapshot.snapshot.files.records import is_volatile, is_within
 from cw_snapshot.snapshot.kernel.access.credentials import call_as
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, lstat_path
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
 
 _POINTERS = ("latest", "last", "best", "latest_checkpointed_iteration.txt")
 """The names of the files and links by which training frameworks point at one of their checkpoints."""
@@ -37,7 +40,7 @@ class PostSnapshotFiles:
     def __init__(
         self,
         job: str,
-        metadata: Mapping[str, Any],
+        metadata: TreeMetadata,
         root: Root,
         owner: int,
         working: str,

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import secrets
 import stat
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 from cw_snapshot.snapshot.files.container import areas
@@ -23,11 +23,14 @@ from cw_snapshot.snapshot.files.restore.file_changes import WriteStoredFile, cre
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
+
 
 class ContainerInputCopies:
     """The copies of one restore. Call the methods in the order they are defined."""
 
-    def __init__(self, metadata: Mapping[str, Any], root: ContainerRoot, access: OwnerAccess) -> None:
+    def __init__(self, metadata: TreeMetadata, root: ContainerRoot, access: OwnerAccess) -> None:
         streams = metadata.get(small_inputs.KEY, {})
         # By id, because the path of a ConfigMap's file differs in each pod.
         self._streams = {

@@ -10,11 +10,11 @@ from __future__ import annotations
 import os
 import shutil
 import stat
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.snapshot.files.container.changes_format import SET_ID
 from cw_snapshot.snapshot.files.libraries import small_inputs
@@ -27,6 +27,9 @@ from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision, F
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 from cw_snapshot.snapshot.reasons import cause_of, with_advice
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
 
 _Version = tuple[str, int, str, int, int]
 
@@ -70,7 +73,7 @@ class LibraryCopies:
         self._input_paths: set[str] = set()
         self._job_start = 0.0
 
-    def add_metadata(self, metadata: Mapping[str, Any], records: Sequence[FileRecord]) -> None:
+    def add_metadata(self, metadata: TreeMetadata, records: Sequence[FileRecord]) -> None:
         """Remember which libraries the snapshot has copies of, according to a tree's metadata. A migration
         calls this more than once, and the copies of earlier calls stay available.
         """

@@ -8,6 +8,7 @@ data to the job.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from typing import Final
 
 from cw_snapshot.snapshot.files import databases
 from cw_snapshot.snapshot.files.libraries.selection import is_driver, is_system
@@ -15,7 +16,7 @@ from cw_snapshot.snapshot.files.records import OLD_COPY, FileRecord, primary_rec
 from cw_snapshot.snapshot.files.restore.rules import CurrentFile
 from cw_snapshot.snapshot.files.take import copy_selection
 
-KEY = "input_copies"
+KEY: Final = "input_copies"
 """The key in a tree's metadata that maps the path of each such file to the name of its stream."""
 TOTAL_BYTES = 16 << 20
 MOST_FILES = 128

@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from mmap import PROT_EXEC
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.build_ids import build_id
@@ -33,14 +33,15 @@ from cw_snapshot.snapshot.kernel.tree import TreeProcess
 # A running agent of release 56b7c01c loads this module after an upgrade, but can't load `access.owner`.
 if TYPE_CHECKING:
     from cw_snapshot.snapshot.files.access.owner import OwnerAccess
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
 
-KEY = "library_copies"
+KEY: Final = "library_copies"
 """The key in a tree's metadata that maps each copied library's path to the name under which the snapshot
 stores it.
 """
 
 
-def copies_of(metadata: Mapping[str, Any]) -> dict[str, str]:
+def copies_of(metadata: TreeMetadata) -> dict[str, str]:
     """Return, by path, the streams of all files of which a restore can give the job a private copy."""
     return {**metadata.get(small_inputs.KEY, {}), **metadata.get(KEY, {})}
 

@@ -11,13 +11,16 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, Final
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.proc_sys.cgroup_files import CgroupFile, CgroupView, of_processes
 from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, absolute
 
-KEY = "kernel_files"
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
+
+KEY: Final = "kernel_files"
 """The key in a tree's metadata for the list of the files of /proc and /sys that the job holds."""
 
 TASK_PATH = re.compile(r"/proc/(\d{1,9})(?:/task/(\d{1,9}))?(?:/(.*))?", re.ASCII | re.DOTALL)
@@ -224,7 +227,7 @@ def to_metadata(files: list[KernelFile]) -> dict[str, Any]:
     return {KEY: [to_json(file) for file in files]} if files else {}
 
 
-def from_metadata(metadata: Mapping[str, Any]) -> list[KernelFile]:
+def from_metadata(metadata: TreeMetadata) -> list[KernelFile]:
     """Read the job's files of /proc and /sys from a tree's metadata. Snapshots of older releases
     have none.
     """
@@ -232,5 +235,6 @@ def from_metadata(metadata: Mapping[str, Any]) -> list[KernelFile]:
     for fields in metadata.get(KEY, ()):
         kind = KernelFileKind(fields["kind"])
         group = CgroupFile(**fields["group"]) if "group" in fields else None
-        files.append(KernelFile(**{**fields, "kind": kind, "group": group}))
+        arguments: dict[str, Any] = {**fields, "kind": kind, "group": group}
+        files.append(KernelFile(**arguments))
     return files

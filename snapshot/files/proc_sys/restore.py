@@ -8,12 +8,12 @@ import os
 import stat
 import subprocess
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
@@ -36,6 +36,9 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.native import program
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
 
 CODE = "kernel-file"
 _REFUSALS = {
@@ -98,7 +101,7 @@ class RestoredKernelFiles:
     :param trust: `restore --trust`: the job may keep files that only root could open for it.
     """
 
-    def __init__(self, metadata: Mapping[str, Any], root: Root, owner: int, *, trust: bool) -> None:
+    def __init__(self, metadata: TreeMetadata, root: Root, owner: int, *, trust: bool) -> None:
         self._recorded = held_files.from_metadata(metadata)
         self._node = LocalKernelView(root, owner, os.getpid())
         self._trust = trust

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import PurePosixPath
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
 from cw_snapshot.snapshot.files.take import own_inputs
 from cw_snapshot.snapshot.files.take.required_paths import RequiredPath
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import lstat_path
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
 
 _GONE = "it is gone"
 
@@ -24,7 +27,7 @@ def _is_missing(path: str | PurePosixPath, root: Root) -> bool:
 
 
 def with_input_folders(
-    decisions: Sequence[FileDecision], metadata: Mapping[str, Any], root: Root
+    decisions: Sequence[FileDecision], metadata: TreeMetadata, root: Root
 ) -> tuple[list[FileDecision], list[RequiredPath]]:
     """Turn the refusal of a stored input whose folder has gone with it into a decision to recreate it.
 

@@ -14,6 +14,7 @@ import stat
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import PurePosixPath
+from typing import Final
 
 from cw_snapshot.snapshot.files.records import OLD_COPY, FileRecord, is_volatile, primary_records
 from cw_snapshot.snapshot.files.take import copy_selection
@@ -21,7 +22,7 @@ from cw_snapshot.snapshot.files.take.required_paths import PathKind, RequiredPat
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
-FOLDERS_KEY = "input_folders"
+FOLDERS_KEY: Final = "input_folders"
 """The key in a tree's metadata for the folders that a restore may recreate for these files."""
 TAKE_BYTES = 512 << 20
 """How much of these files a take stores for each tree. It reads them into memory after the pause."""

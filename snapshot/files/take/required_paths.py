@@ -13,12 +13,12 @@ import math
 import os
 import stat
 import struct
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
 from pathlib import Path, PurePosixPath
-from typing import Any
+from typing import TYPE_CHECKING, Any, Final
 
 from cw_snapshot._system.libc import LIBC
 from cw_snapshot.snapshot.criu import images
@@ -32,7 +32,10 @@ from cw_snapshot.snapshot.files.records import (
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, PathHandle, open_path, resolve
 
-TEMPORARY_KEY = "temporary"
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import FileJson, RequiredPathJson, TreeMetadata
+
+TEMPORARY_KEY: Final = "temporary"
 """The key in a tree's metadata for its TMPDIRs and closed files. Older releases ignore it."""
 _ESTABLISHED = 1
 """The state number of a connected socket (include/net/tcp_states.h). A connected unix stream socket may show
@@ -101,8 +104,9 @@ class RequiredPath:
         return {part.name: getattr(self, part.name) for part in fields(self) if part.compare}
 
     @classmethod
-    def from_json(cls, data: Mapping[str, Any]) -> RequiredPath:
-        return cls(**{**data, "need": PathKind(data["need"])})
+    def from_json(cls, data: RequiredPathJson) -> RequiredPath:
+        arguments: dict[str, Any] = {**data, "need": PathKind(data["need"])}
+        return cls(**arguments)
 
 
 def from_images(folder: Path, root: Root = ROOT) -> list[RequiredPath]:
@@ -287,19 +291,19 @@ def birth_time(file: Path | PathHandle) -> float | None:
     return seconds + nanoseconds / 1e9 if valid_fields & _STATX_BTIME else None
 
 
-def tmpdirs_of(metadata: Mapping[str, Any]) -> list[str]:
+def tmpdirs_of(metadata: TreeMetadata) -> list[str]:
     """Return the TMPDIRs of a tree's processes, without /tmp itself."""
     return list(metadata.get(TEMPORARY_KEY, {}).get("tmpdirs", ()))
 
 
-def closed_files_of(metadata: Mapping[str, Any]) -> list[dict[str, Any]]:
+def closed_files_of(metadata: TreeMetadata) -> list[FileJson]:
     """Return the records of a tree's closed temporary files, as JSON. Snapshots of release a357bd17 have them
     under `closed_files`.
     """
     return [*metadata.get("closed_files", ()), *metadata.get(TEMPORARY_KEY, {}).get("files", ())]
 
 
-def from_metadata(metadata: Mapping[str, Any]) -> list[RequiredPath]:
+def from_metadata(metadata: TreeMetadata) -> list[RequiredPath]:
     """Read from a tree's metadata the folders, FIFOs and socket paths that criu needs. Older snapshots name
     only folders and sockets.
     """

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Final
 
 from blake3 import blake3
 
@@ -24,7 +24,10 @@ from cw_snapshot.snapshot.files.take import mtimes
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import PathHandle, open_path
 
-KEY = "whole_digests"
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import MetadataParts
+
+KEY: Final = "whole_digests"
 """The key in a tree's metadata that maps paths to their hashes."""
 TIME = timedelta(seconds=20)
 """How long one take may spend on these hashes."""
@@ -52,7 +55,7 @@ def of_inputs(records: Iterable[FileRecord], root: Root, limit: timedelta) -> di
     return {path: digest for path, digest in digests.items() if digest}
 
 
-def attach(records: Iterable[FileRecord], metadata: Mapping[str, Any]) -> list[FileRecord]:
+def attach(records: Iterable[FileRecord], metadata: MetadataParts) -> list[FileRecord]:
     """Return the records with the hashes that a tree's metadata has for them."""
     digests = metadata.get(KEY, {})
     return [

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 from posixpath import basename, dirname
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot._text import first_names
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
@@ -34,6 +34,9 @@ from cw_snapshot.snapshot.kernel.access.credentials import as_ourselves
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import PathHandle, exists, open_path
 from cw_snapshot.snapshot.reasons import cause_of, with_advice
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
 
 _NAMED_FILES = 3
 _ROUNDING_SECONDS = 0.001
@@ -93,7 +96,7 @@ class RestoredTemporaryFiles:
     open it again.
     """
 
-    def __init__(self, metadata: Mapping[str, Any], access: OwnerAccess) -> None:
+    def __init__(self, metadata: TreeMetadata, access: OwnerAccess) -> None:
         records = map(FileRecord.from_json, closed_files_of(metadata))
         self._records = [record for record in records if is_volatile(record.path, tmpdirs_of(metadata))]
         began_ms = metadata.get(TEMPORARY_KEY, {}).get("began_ms", 0)

@@ -5,19 +5,17 @@
 from __future__ import annotations
 
 import os
-import re
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from typing import Any
 
+from cw_snapshot._system.json_types import DocumentError, checked
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
+from cw_snapshot.snapshot.gpu.nccl.status import FIRST_FIELDS, NEWER_FIELDS, NcclStatus
 from cw_snapshot.snapshot.kernel.procfs import PROC
-
-NcclStatus = dict[str, Any]
 
 GRAPHS = "NCCL calls in a CUDA graph"
 """One of the refusals in a rank's status. These words are part of the control socket's protocol."""
@@ -26,30 +24,6 @@ RECREATED = "recreated"
 """What a take does with the communicators, in reports and in a tree's metadata."""
 
 _KIND = "nccl"
-_ID = re.compile("[0-9a-f]{16}")
-_UNIQUE_ID = re.compile("([0-9a-f]{256})?")
-_KEY = re.compile("[0-9a-f]{16}(:[0-9]{1,9}:[0-9]{1,9})?")
-_FIELDS = {
-    "state": str,
-    "why": str,
-    "busy": bool,
-    "comms": list,
-    "counts": dict,
-    "refusals": list,
-    "verbs": bool,
-}
-_NEWER_FIELDS = {"connects": bool, "release": int, "settings": dict, "address": str}
-"""The fields that older versions of libcwnccl.so, our wrapper of NCCL, leave out when they report a rank's
-status.
-"""
-_OPTIONAL_FIELDS = {"why_no_rdma": str, "steps": dict, "keep": dict, "fabric": bool, "ranks_per_root": int}
-"""The fields that still later versions have added, each by itself."""
-_STEPS_FIELDS = {
-    **dict.fromkeys(("number", "longest_ms", "before", "after", "live"), int),
-    "stands": bool,
-    "trimmed": bool,
-    "failure": str,
-}
 POLL_SECONDS = 0.01
 _LONGEST_POLL_SECONDS = 0.2
 
@@ -65,50 +39,24 @@ class NcclFailedError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-def validate_status(answer: NcclStatus) -> NcclStatus:
+def validate_status(answer: Mapping[str, object]) -> NcclStatus:
     """Validate the status that our NCCL wrapper in a process has reported, and return its known fields. A job
     can answer anything, and parts of its answer go into commands to other processes.
 
     :raises ValueError: the answer is not a status of libcwnccl.so.
     """
-    fields = _FIELDS | _NEWER_FIELDS if "connects" in answer else _FIELDS
-    fields = fields | {name: kind for name, kind in _OPTIONAL_FIELDS.items() if name in answer}
-    with suppress(AttributeError, KeyError, TypeError):
-        if _is_status(answer, fields):
-            return {name: answer[name] for name in fields}
+    known_fields = {
+        name: answer[name] for name in NcclStatus.__annotations__ if name in answer and name != "pid"
+    }
+    required = FIRST_FIELDS
+    if "connects" in answer:
+        required |= NEWER_FIELDS
+    else:
+        known_fields = {name: value for name, value in known_fields.items() if name not in NEWER_FIELDS}
+    if answer.get("version") == 1 and required <= known_fields.keys():
+        with suppress(DocumentError):
+            return checked(known_fields, NcclStatus)
     raise ValueError("this version of cw-snapshot does not understand the answer of the job's libcwnccl.so")
-
-
-def _is_status(answer: NcclStatus, fields: Mapping[str, type]) -> bool:
-    if answer["version"] != 1:
-        return False
-    if not all(isinstance(answer[name], kind) for name, kind in fields.items()):
-        return False
-    if not all(isinstance(setting, str) for setting in answer.get("settings", {}).values()):
-        return False
-    if "steps" in answer and not _is_steps(answer["steps"]):
-        return False
-    if "keep" in answer and not _is_keep(answer["keep"]):
-        return False
-    # Keys and ids go into commands to other processes, so their form is checked too.
-    if not all(_KEY.fullmatch(key) and type(count) is int for key, count in answer["counts"].items()):
-        return False
-    return all(map(_is_communicator, answer["comms"]))
-
-
-def _is_communicator(comm: Mapping[str, Any]) -> bool:
-    has_ids = _ID.fullmatch(comm["id"]) and _UNIQUE_ID.fullmatch(comm.get("fresh") or "")
-    return bool(has_ids) and type(comm["rank"]) is type(comm["size"]) is int
-
-
-def _is_steps(steps: Mapping[str, object]) -> bool:
-    numbers = (value for value in steps.values() if isinstance(value, int))
-    typed = all(type(steps[name]) is kind for name, kind in _STEPS_FIELDS.items())
-    return typed and all(0 <= number < 1 << 64 for number in numbers)
-
-
-def _is_keep(keep: Mapping[str, object]) -> bool:
-    return type(keep["obstacle"]) is str and type(keep["released"]) is bool
 
 
 def can_keep(status: NcclStatus) -> bool:

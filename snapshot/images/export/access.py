@@ -10,20 +10,23 @@ from __future__ import annotations
 import os
 import shlex
 import stat
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.snapshot.files.access import access_modes
 from cw_snapshot.snapshot.files.records import OLD_COPY, FileRecord
 from cw_snapshot.snapshot.files.take.required_paths import RequiredPath
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
 
 _TESTS = {os.R_OK: "-r", os.W_OK: "-w", os.X_OK: "-x"}
 _PATHS_A_LINE = 256
 
 
 def lines(
-    metadata: Mapping[str, Any], files: Sequence[FileRecord], places: Sequence[RequiredPath], owner: int
+    metadata: TreeMetadata, files: Sequence[FileRecord], places: Sequence[RequiredPath], owner: int
 ) -> Iterator[str]:
     """Yield the lines of an export's `restore.sh` that check whether the job's owner may open (`may`) and
     create (`may_make`) the job's files; none if root owns the job.
@@ -53,7 +56,7 @@ def lines(
         yield shlex.join(["may_make", str(owner), path])
 
 
-def _access_needed(metadata: Mapping[str, Any], files: Sequence[FileRecord]) -> dict[str, int]:
+def _access_needed(metadata: TreeMetadata, files: Sequence[FileRecord]) -> dict[str, int]:
     """Return the bits of access(2) that the job needs, by path."""
     opens = dict(metadata.get(access_modes.KEY, {}))
     for record in files:

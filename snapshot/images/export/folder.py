@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images, orphans
@@ -43,6 +43,9 @@ from cw_snapshot.snapshot.memory import family_images
 from cw_snapshot.snapshot.network import lock as network_lock
 from cw_snapshot.snapshot.network.unix import datagram_peers
 
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
+
 
 class NotExportableError(CwError):
     """This snapshot can't be exported for plain criu: {why}.
@@ -61,7 +64,7 @@ class CriuExport:
     :param metadata: what :func:`cw_snapshot.snapshot.images.metadata.describe.metadata` wrote at the take.
     """
 
-    def __init__(self, folder: Path, metadata: Mapping[str, Any]) -> None:
+    def __init__(self, folder: Path, metadata: TreeMetadata) -> None:
         self._folder = folder
         self._metadata = metadata
         files = [FileRecord.from_json(record) for record in metadata["files"]]

@@ -10,7 +10,7 @@ import stat
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.snapshot.files.descriptors import needs
 from cw_snapshot.snapshot.files.proc_sys import open_files
@@ -19,6 +19,9 @@ from cw_snapshot.snapshot.files.take import required_paths
 from cw_snapshot.snapshot.files.take.required_paths import PathKind
 from cw_snapshot.snapshot.images.export import access
 from cw_snapshot.snapshot.images.metadata import privileges
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
 
 _PERMISSIONS = 0o7777
 _PATHS_A_LINE = 256
@@ -205,7 +208,7 @@ class ExportedTree:
 
     title: str
     """The heading for `RESTORE.md` and `restore.sh`, which names the exported job, snapshot and node."""
-    metadata: Mapping[str, Any]
+    metadata: TreeMetadata
     """The tree's metadata, as :func:`cw_snapshot.snapshot.images.metadata.describe.metadata` wrote it."""
     files: Sequence[FileRecord]
     pipes: Mapping[str, int]
@@ -274,7 +277,7 @@ def _owner_lines(files: Sequence[FileRecord], places: Sequence[required_paths.Re
     return lines
 
 
-def _lock_lines(metadata: Mapping[str, Any]) -> Iterator[str]:
+def _lock_lines(metadata: TreeMetadata) -> Iterator[str]:
     for lock in needs.from_metadata(metadata).locks:
         if lock.kind != "lease":  # criu does not wait for one
             last = lock.start + lock.length - 1 if lock.length else sys.maxsize

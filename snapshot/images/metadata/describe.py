@@ -9,11 +9,11 @@ import re
 import socket
 import struct
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.binary import Criu
@@ -31,6 +31,9 @@ from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
 from cw_snapshot.snapshot.memory.families import ForkFamily
 from cw_snapshot.snapshot.network.socket_peers import streaming_inodes
 
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import ProcessJson, TreeMetadata
+
 BEGAN = "CW_JOB_BEGAN"
 """The environment variable in which a restored job's cw-init keeps the time when the job first started, which
 /proc no longer shows.
@@ -47,7 +50,7 @@ _TCP_STATES = {1: "established", 7: "closed", 10: "listening"}
 """The names of TCP states by their numbers (include/net/tcp_states.h)."""
 
 
-def process_metadata(member: TreeProcess) -> dict[str, Any]:
+def process_metadata(member: TreeProcess) -> ProcessJson:
     """Return what the snapshot's metadata records about one running process: its name, command line,
     environment, uid, thread count and resident size. Reading them from /proc is slow, so call it before the
     pause.
@@ -65,11 +68,11 @@ def process_metadata(member: TreeProcess) -> dict[str, Any]:
     }
 
 
-def process_metadata_from_images(folder: Path, task: images.DumpedTask) -> dict[str, Any]:
+def process_metadata_from_images(folder: Path, task: images.DumpedTask) -> ProcessJson:
     """Return a process's pid, name, uid and thread count from criu's images. This is for a process that
     started after we had read the others from /proc, just before the pause.
     """
-    facts: dict[str, Any] = {"pid": task.ns_pid}
+    facts: ProcessJson = {"pid": task.ns_pid}
     if images.has_memory(folder, task.ns_pid):
         (core,) = images.load(folder / f"core-{task.ns_pid}.img", "core", "core_entry")
         comm = core.tc.comm  # bytes if the kernel truncated the name inside a character
@@ -152,7 +155,7 @@ def root_process_info(root: TreeProcess) -> RootProcessInfo:
     )
 
 
-def init_variables(metadata: Mapping[str, Any], given: Iterable[str]) -> dict[str, str]:
+def init_variables(metadata: TreeMetadata, given: Iterable[str]) -> dict[str, str]:
     """Return the environment variables for a restored job's cw-init. They keep, for later takes to read, when
     the job first started and which files the superuser opened as its standard streams.
     """
@@ -186,7 +189,7 @@ def metadata(
     folder: Path,
     tree: Tree,
     criu: Criu,
-    processes: Sequence[Mapping[str, Any]],
+    processes: Sequence[ProcessJson],
     files: Sequence[FileRecord],
     places: Iterable[RequiredPath],
     root: RootProcessInfo,

@@ -6,15 +6,18 @@ from __future__ import annotations
 
 import os
 import platform
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.snapshot.containers import namespaces
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import architecture, procfs
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import PlatformJson
 
 CAP_SYS_TIME = 25
 """The number of the capability that setting the clocks of a time namespace needs (linux/capability.h)."""
@@ -96,9 +99,9 @@ def instructions_in(cpuinfo: str) -> frozenset[str]:
     return frozenset()
 
 
-def describe_machine(criu: Criu) -> dict[str, Any]:
+def describe_machine(criu: Criu) -> PlatformJson:
     """Return the description of this machine that a snapshot stores."""
-    description: dict[str, Any] = {
+    description: PlatformJson = {
         "node": platform.node(),
         "kernel": os.uname().release,
         "machine": platform.machine(),
@@ -113,7 +116,7 @@ def describe_machine(criu: Criu) -> dict[str, Any]:
     return description
 
 
-def page_size(recorded: Mapping[str, Any]) -> str:
+def page_size(recorded: PlatformJson) -> str:
     """Return the page size in bytes of the machine that a snapshot was taken on. Snapshots from x86_64 don't
     record it, since it is always 4096 there.
     """
@@ -158,7 +161,7 @@ def _check_clocks() -> Iterator[Finding]:
         )
 
 
-def _check_container(recorded: Mapping[str, Any]) -> Iterator[Finding]:
+def _check_container(recorded: PlatformJson) -> Iterator[Finding]:
     # Older snapshots don't record a container. And a sandbox that had this same root folder had no files of
     # its own, so its job may run here.
     ran_in_other_root = recorded.get("container") not in (None, namespaces.root_identity())
@@ -173,7 +176,7 @@ def _check_container(recorded: Mapping[str, Any]) -> Iterator[Finding]:
         )
 
 
-def _check_processor(recorded: Mapping[str, Any], ignored: Collection[str]) -> Iterator[Finding]:
+def _check_processor(recorded: PlatformJson, ignored: Collection[str]) -> Iterator[Finding]:
     def refusal(code: str, what: str, evidence: str = "") -> Finding:
         return Finding(code, Severity.REFUSAL, what, evidence, "restore on a node of the same kind")
 
@@ -217,7 +220,7 @@ def _check_processor(recorded: Mapping[str, Any], ignored: Collection[str]) -> I
 
 
 def check_compatibility(
-    recorded: Mapping[str, Any], criu: Criu, ignored_flags: Collection[str] = ()
+    recorded: PlatformJson, criu: Criu, ignored_flags: Collection[str] = ()
 ) -> list[Finding]:
     """Return the refusals that keep a snapshot from being restored on this machine, such as missing CPU
     instructions or an older criu. `recorded` describes the machine on which it was taken.

@@ -11,15 +11,18 @@ from __future__ import annotations
 
 import pwd
 import stat
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.findings import Finding, Severity
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
 
 _HARMLESS = 1 << 10 | 1 << 14 | 1 << 23
 """The capabilities that a restore grants without `--trust`, since clusters give them to jobs:
@@ -37,7 +40,7 @@ class NotTrustedError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-def owner_of(metadata: Mapping[str, Any], user: str | None) -> int:
+def owner_of(metadata: TreeMetadata, user: str | None) -> int:
     """Return the uid of a job's owner: that of `user` if the name is known here, else the uid that the
     snapshot records for the tree's root process.
 
@@ -49,7 +52,7 @@ def owner_of(metadata: Mapping[str, Any], user: str | None) -> int:
     return int(metadata["processes"][0].get("uid", 0))
 
 
-def uids_of(metadata: Mapping[str, Any]) -> list[int]:
+def uids_of(metadata: TreeMetadata) -> list[int]:
     """Return the uids of a tree's tasks. Older snapshots name only the real uids of processes."""
     return sorted(
         {
@@ -93,7 +96,7 @@ def needed_by_files(created_files: Iterable[FileRecord], owner: int) -> list[str
     return lines
 
 
-def needed_by_plan(metadata: Mapping[str, Any], created_files: Iterable[FileRecord], owner: int) -> list[str]:
+def needed_by_plan(metadata: TreeMetadata, created_files: Iterable[FileRecord], owner: int) -> list[str]:
     """Return a line of evidence for each privilege in a tree's metadata that a restore grants only with
     `--trust`.
 

@@ -10,13 +10,15 @@ from contextlib import suppress
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import forks, rdma
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
-from cw_snapshot.snapshot.gpu.nccl.control import GRAPHS, NcclStatus, can_keep, refusals_of
+from cw_snapshot.snapshot.gpu.nccl.control import GRAPHS, can_keep, refusals_of
+from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
 from cw_snapshot.snapshot.images.metadata import describe
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.preflight.gpu import framework_switches, nccl_settings, network_findings
 from cw_snapshot.snapshot.preflight.job import socket_findings
+from cw_snapshot.snapshot.tree_metadata import RailRequirement
 
 _RESOLVED_BY_TEARDOWN = {"nccl", "cuda-ipc"}
 _JUDGED_BY_STATUS = {"nccl-environment"}
@@ -210,7 +212,7 @@ def multi_node_nvlink(domain: str) -> Finding:
     return Finding("multi-node-nvlink", Severity.WARNING, what, evidence, fix)
 
 
-def check_rails(needs: Sequence[rdma.RailRequirement]) -> Iterator[Finding]:
+def check_rails(needs: Sequence[RailRequirement]) -> Iterator[Finding]:
     """Yield a refusal if no RDMA port that our net plugin uses in some process has a link."""
     dead = [need for need in needs if need["ports"] and not need["active"]]
     if dead:

@@ -13,7 +13,8 @@ from typing import BinaryIO
 
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu.environment import settings_that_break_restore, settings_that_lose_job
-from cw_snapshot.snapshot.gpu.nccl.control import NcclStatus, initial_environment, settings_of
+from cw_snapshot.snapshot.gpu.nccl.control import initial_environment, settings_of
+from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
 from cw_snapshot.snapshot.kernel import procfs
 
 _FORGETS_ITS_PLUGIN = range(22700, 23003)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from cw_snapshot.snapshot.findings import Finding, Severity
-from cw_snapshot.snapshot.gpu.nccl.control import NcclStatus
+from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
 
 _LONGEST_CAUSE = 600
 

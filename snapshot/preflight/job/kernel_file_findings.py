@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.snapshot.files.proc_sys import open_files, restore
 from cw_snapshot.snapshot.files.proc_sys.local_view import LocalKernelView
@@ -18,6 +18,9 @@ from cw_snapshot.snapshot.kernel.access.roots import Root, of_process
 from cw_snapshot.snapshot.kernel.access.trusted_paths import exists
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.network.netns import network_of
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
 
 
 def findings(process: ProcessInfo) -> Iterator[Finding]:
@@ -38,7 +41,7 @@ def findings(process: ProcessInfo) -> Iterator[Finding]:
                 )
 
 
-def after_dump(metadata: Mapping[str, Any], root: Root, pid: int) -> list[Finding]:
+def after_dump(metadata: TreeMetadata, root: Root, pid: int) -> list[Finding]:
     """Return a warning for each file of /proc or /sys that a restore would refuse even in the job's present
     node and cgroup. `pid` is the job's root process.
     """

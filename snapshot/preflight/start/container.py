@@ -8,6 +8,7 @@ import os
 import re
 from collections.abc import Iterator
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from cw_snapshot.snapshot.containers import confinement, preflight_checks, stdio
 from cw_snapshot.snapshot.files.descriptors import live_findings, table
@@ -20,6 +21,9 @@ from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
 from cw_snapshot.snapshot.preflight.job import socket_findings
 from cw_snapshot.snapshot.preflight.machine import label_findings
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import RightsJson
 
 _FLAGS = re.compile(r"^flags:\s*([0-7]+)", re.MULTILINE)
 _CLOSE = (
@@ -44,7 +48,11 @@ def findings(start: StartFacts) -> Iterator[Finding]:
     assert start.container is not None
     if not start.trusted:
         yield from preflight_checks.findings(start.container.init, ())
-    needed = {"capabilities": rights.of_process(start.placeholder).permitted}
+    needed: RightsJson = {
+        "uids": [],
+        "gids": [],
+        "capabilities": rights.of_process(start.placeholder).permitted,
+    }
     yield from confinement.check_own_capabilities(needed, rights.of_process(os.getpid()))
     yield from label_findings.of_container(start.placeholder)
     for finding in refusals(_check_descriptors(start, start.container.init)):

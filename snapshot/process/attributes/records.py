@@ -4,9 +4,11 @@ drops. A field that is None means that the job has not changed that setting from
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import asdict, dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import NumaPolicyJson, ProcessTuningJson, TuningJson
 
 MAX_CPUS = 8192
 """The kernel's largest NR_CPUS."""
@@ -96,9 +98,12 @@ class Tuning:
         return asdict(self, dict_factory=_json_object)
 
     @classmethod
-    def from_json(cls, document: Mapping[str, Any]) -> Tuning:
+    def from_json(cls, document: TuningJson) -> Tuning:
         """Build this record from the `tuning` entry of a tree's metadata, which must have been validated."""
-        allocation = CpuAllocation(**{name: tuple(ids) for name, ids in document["allocation"].items()})
+        ids = document["allocation"]
+        allocation = CpuAllocation(
+            cpus=tuple(ids["cpus"]), cpu_nodes=tuple(ids["cpu_nodes"]), nodes=tuple(ids["nodes"])
+        )
         return cls(allocation, tuple(map(_process, document["processes"])))
 
 
@@ -111,11 +116,11 @@ def _json_object(fields: list[tuple[str, Any]]) -> dict[str, Any]:
     }
 
 
-def _policy(document: Mapping[str, Any]) -> NumaPolicy:
+def _policy(document: NumaPolicyJson) -> NumaPolicy:
     return NumaPolicy(document["mode"], tuple(document["nodes"]))
 
 
-def _process(document: Mapping[str, Any]) -> ProcessTuning:
+def _process(document: ProcessTuningJson) -> ProcessTuning:
     threads = (
         ThreadTuning(
             tuple(thread["tids"]),

@@ -17,7 +17,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot._system.destinations import Destination, RunArray, spans_of
 from cw_snapshot._system.libc import LIBC, check
@@ -32,6 +32,9 @@ from cw_snapshot.snapshot.process.attributes import allocations, fitting, numa_p
 from cw_snapshot.snapshot.process.attributes.capture import IOPRIO_OF_THREAD
 from cw_snapshot.snapshot.process.attributes.records import NumaPolicy, ProcessTuning, ThreadTuning, Tuning
 
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import MetadataParts
+
 WritePieces = Callable[[int, Sequence[Piece]], None]
 
 
@@ -45,7 +48,7 @@ class RestoredTuning:
         restore.
     """
 
-    def __init__(self, metadata: Mapping[str, Any], source_pid: int = 0) -> None:
+    def __init__(self, metadata: MetadataParts, source_pid: int = 0) -> None:
         try:
             self._cpus = os.sched_getaffinity(source_pid)
             nodes = allocations.nodes_of(source_pid or os.getpid())

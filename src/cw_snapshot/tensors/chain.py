@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from itertools import islice
-from typing import Any
+from typing import Annotated
 
-from cw_snapshot.storage.documents import JsonFields
+from cw_snapshot._system.json_types import Count, NotRequired, TypedDict, checked, hex_bytes
 from cw_snapshot.storage.format.commit import Commit, NodeManifest, is_snapshot_id
 
 MAX_PATCHES = 64
@@ -33,6 +33,17 @@ class Link:
     """The size of a keyframe's tensors, or of a patch."""
 
 
+class _ChainLinkJson(TypedDict):
+    state: Annotated[str, hex_bytes(_STATE_ID_BYTES)]
+    bytes: Count
+
+
+class ChainJson(TypedDict):
+    links: list[_ChainLinkJson]
+    ranks: Count
+    parent: NotRequired[Annotated[str, is_snapshot_id] | None]
+
+
 @dataclass(frozen=True)
 class Chain:
     """A keyframe, then patches."""
@@ -46,27 +57,25 @@ class Chain:
     @classmethod
     def of(cls, commit: Commit) -> Chain:
         """Return the chain of a version. Raises ValueError if its commit has none."""
-        fields = JsonFields(commit.summary).fields("chain")
+        fields = checked(commit.summary.get("chain"), ChainJson, "its chain")
         nodes = iter(commit.nodes)
-        rows = [JsonFields(row, "a link") for row in fields.sequence("links")]
-        ranks = fields.number("ranks")
+        rows = fields["links"]
+        ranks = fields["ranks"]
         has_all_manifests = ranks * len(rows) == len(commit.nodes)
         is_empty = not rows or not ranks
         if is_empty or not has_all_manifests:
             raise ValueError("its list of keyframe and patches does not match its manifests")
-        parent = fields.optional_text("parent")
-        if parent is not None and not is_snapshot_id(parent):
-            raise ValueError("its parent version is not a valid id")
+        parent = fields.get("parent")
 
         # The commit lists the manifests link by link, so each link takes the next `ranks` of them.
         links = []
         for row in rows:
-            state = row.hex("state", _STATE_ID_BYTES).hex()
-            links.append(Link(state, tuple(islice(nodes, ranks)), row.number("bytes")))
+            state = row["state"]
+            links.append(Link(state, tuple(islice(nodes, ranks)), row["bytes"]))
         return cls(tuple(links), parent)
 
-    def encode(self) -> dict[str, Any]:
-        links = [{"state": link.state, "bytes": link.nbytes} for link in self.links]
+    def encode(self) -> ChainJson:
+        links: list[_ChainLinkJson] = [{"state": link.state, "bytes": link.nbytes} for link in self.links]
         return {"links": links, "ranks": len(self.links[0].nodes), "parent": self.parent}
 
     @property

@@ -12,9 +12,14 @@ import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
-from cw_snapshot.storage.documents import JsonFields, parse_object
-from cw_snapshot.tensors.layout import Piece, Shape, parse_shape
+from cw_snapshot._system.json_types import (
+    TypedDict,
+    checked,
+)
+from cw_snapshot.storage.documents import parse_object
+from cw_snapshot.tensors.layout import NamedShapeJson, Piece, Shape
 
 FILE = ".engine-names.json"
 """Stored among a keyframe's small files. No release writes a file with a leading dot into a folder."""
@@ -28,6 +33,15 @@ _ADAPTER_NAME = re.compile(r"(\.lora_(?:embedding_)?[AB])\.(?!weight$|bias$)[^.]
 
 Part = tuple[str, Shape]
 """A tensor as an engine knows it: its name and shape."""
+
+
+class _SplitTensorJson(NamedShapeJson):
+    parts: list[NamedShapeJson]
+
+
+class _EngineNamesJson(TypedDict):
+    tensors: list[_SplitTensorJson]
+    unconverted: list[Any]
 
 
 @dataclass(frozen=True)
@@ -53,17 +67,18 @@ class EngineNames:
         """Return what a keyframe's files say. Raises ValueError for anything that `encode` does not write."""
         if FILE not in files:
             return cls()
-        fields = JsonFields(parse_object(files[FILE]))
-        if fields.text("schema") != _SCHEMA:
+        document = parse_object(files[FILE])
+        if document.get("schema") != _SCHEMA:
             raise ValueError("its table of tensor names for inference engines has a newer format")
+        fields = checked(document, _EngineNamesJson, "its table of tensor names")
         parts = {}
-        for row in map(JsonFields, fields.sequence("tensors")):
+        for row in fields["tensors"]:
             name, shape = _parse_part(row)
-            tensor_parts = [_parse_part(JsonFields(part)) for part in row.sequence("parts")]
+            tensor_parts = [_parse_part(part) for part in row["parts"]]
             if sum(math.prod(part_shape) for _, part_shape in tensor_parts) != math.prod(shape):
                 raise ValueError(f"the parts of {name[:200]!r} do not add up to the whole tensor")
             parts[name, shape] = tensor_parts
-        return cls(parts, [str(name) for name in fields.sequence("unconverted")])
+        return cls(parts, [str(name) for name in fields["unconverted"]])
 
     def parts_of(self, tensor: Piece) -> Sequence[Part]:
         return self.parts.get((tensor.name, tensor.shape), [(tensor.name, tensor.shape)])
@@ -109,5 +124,5 @@ def _encode_part(part: Part) -> dict[str, object]:
     return {"name": name, "shape": list(shape)}
 
 
-def _parse_part(fields: JsonFields) -> Part:
-    return fields.text("name"), parse_shape(fields, "shape")
+def _parse_part(fields: NamedShapeJson) -> Part:
+    return fields["name"], tuple(fields["shape"])

@@ -34,8 +34,9 @@ from typing import Any, BinaryIO, cast
 
 import numpy as np
 
+from cw_snapshot._system.json_types import TypedDict, checked
 from cw_snapshot.storage.backends.safe_open import descriptor_path
-from cw_snapshot.storage.documents import JsonFields, parse_object
+from cw_snapshot.storage.documents import parse_object
 from cw_snapshot.tensors.engine_names import EngineNames, adapter_names, is_adapter, unmerged_adapter_name
 from cw_snapshot.tensors.errors import TensorsDamagedError, UnmergedAdapterError, WeightsFolderError
 from cw_snapshot.tensors.folder_access import FolderReaders, open_own_folder
@@ -69,16 +70,23 @@ def is_small_file(name: str) -> bool:
     return bool(_FILE_NAME.fullmatch(name)) and not _WEIGHTS.fullmatch(name)
 
 
+class _VersionHeaderJson(TypedDict):
+    cw_snapshot_name: str
+    cw_snapshot_id: str
+    cw_snapshot_version: str
+    cw_snapshot_state: str
+
+
 def read_version(file: Path) -> WeightsVersion | None:
     """Return what the header says; None if there is no such file, or it is not ours."""
     with suppress(FileNotFoundError, ValueError), file.open("rb") as stream:
         match = _METADATA.match(stream.read(_LENGTH.size + _METADATA_ROOM), _LENGTH.size)
         if match:
-            fields = JsonFields(parse_object(match[1]))
-            name, id_, number, state = (
-                fields.text(f"cw_snapshot_{key}") for key in ("name", "id", "version", "state")
+            fields = checked(parse_object(match[1]), _VersionHeaderJson)
+            number = int(fields["cw_snapshot_version"]) if fields["cw_snapshot_version"] else None
+            return WeightsVersion(
+                fields["cw_snapshot_name"], fields["cw_snapshot_id"], number, fields["cw_snapshot_state"]
             )
-            return WeightsVersion(name, id_, int(number) if number else None, state)
     return None
 
 

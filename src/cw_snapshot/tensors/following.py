@@ -15,12 +15,15 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Protocol
+from typing import Any, Protocol
 
 import numpy as np
 
+from cw_snapshot._system.json_types import (
+    Count,
+    checked,
+)
 from cw_snapshot.storage.backends.backend import REQUEST_THREADS
-from cw_snapshot.storage.documents import JsonFields
 from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError
 from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.tensors.chain import Chain, Link
@@ -104,12 +107,11 @@ class VersionReader:
         self._name = f"{commit.job}/{commit.snapshot}"
         with parsing(self._name):
             self._chain = Chain.of(commit)
-            number = JsonFields(commit.summary).number("version")
+            number = checked(commit.summary.get("version"), Count, "its version")
             self.version = WeightsVersion(commit.job, commit.snapshot, number, self._chain.links[-1].state)
             self._last_entry = Entry(series.repository, commit, self._chain.links[-1].nodes)
             self.tensors = list(self._last_entry.tensors.values())
-            aliases = JsonFields(JsonFields(self._last_entry.metadata[0]).mapping("aliases"))
-            self.aliases = {name: aliases.text(name) for name in self._last_entry.metadata[0]["aliases"]}
+            self.aliases = checked(self._last_entry.metadata[0].get("aliases"), dict[str, str], "its aliases")
             """For each tied tensor, the name under which it is stored."""
             if not set(self.aliases.values()) <= self._last_entry.tensors.keys():
                 raise ValueError("a tensor is tied to another tensor that this version lacks")
@@ -222,7 +224,7 @@ class VersionReader:
         with parsing(self._name), ThreadPoolExecutor(THREADS) as pool:
             digests: list[object] = []
             for rank_metadata in self._last_entry.metadata:
-                digests += JsonFields(rank_metadata).sequence("digests")
+                digests += checked(rank_metadata.get("digests"), list[Any], "its digests")
             if len(digests) != len(self._last_entry.pieces):
                 raise ValueError("the number of checksums differs from the number of tensor shards")
             list(pool.map(check, self._last_entry.pieces, digests))

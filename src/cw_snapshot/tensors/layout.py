@@ -9,12 +9,12 @@ import math
 import re
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from cw_snapshot.storage.documents import JsonFields
+from cw_snapshot._system.json_types import NotRequired, TypedDict
 
 ByteArray = NDArray[np.uint8]
 """The elements of a piece in C order, as a flat array of bytes."""
@@ -124,35 +124,45 @@ def unwrapped_names(names: Collection[str]) -> dict[str, str]:
     return plain if len(set(plain.values())) == len(plain) else {name: name for name in names}
 
 
+_ShapeJson = Annotated[
+    list[Annotated[int, range(MAX_TENSOR_SIZE + 1)]], lambda sizes: len(sizes) <= MAX_DIMENSIONS
+]
+
+
+class NamedShapeJson(TypedDict):
+    name: str
+    shape: _ShapeJson
+
+
+class PieceJson(NamedShapeJson):
+    dtype: str
+    # Only for a part of a tensor:
+    offsets: NotRequired[_ShapeJson]
+    sizes: NotRequired[_ShapeJson | None]
+
+
 def encode_piece(piece: Piece) -> dict[str, Any]:
     box = {} if piece == piece.whole else {"offsets": list(piece.offsets), "sizes": list(piece.sizes)}
     return {"name": piece.name, "dtype": piece.dtype, "shape": list(piece.shape), **box}
 
 
-def parse_piece(fields: JsonFields) -> Piece:
+def parse_piece(fields: PieceJson) -> Piece:
     """Return the piece that `encode_piece` was given. Anything else raises ValueError."""
-    piece = Piece.of_whole(fields.text("name"), fields.text("dtype"), parse_shape(fields, "shape"))
+    piece = Piece.of_whole(fields["name"], fields["dtype"], tuple(fields["shape"]))
     if piece.dtype not in DTYPES:
         raise ValueError(f"the dtype {piece.dtype[:80]!r} is unknown")
     if math.prod(max(size, 1) for size in piece.shape) * piece.width > MAX_TENSOR_SIZE:
         raise ValueError(f"{piece.name[:80]!r} is too large")
-    if fields.optional_sequence("sizes"):
-        piece = replace(piece, offsets=parse_shape(fields, "offsets"), sizes=parse_shape(fields, "sizes"))
+    sizes = fields.get("sizes")
+    if sizes:
+        if "offsets" not in fields:
+            raise ValueError(f"a piece of {piece.name[:80]!r} has no offsets")
+        piece = replace(piece, offsets=tuple(fields["offsets"]), sizes=tuple(sizes))
         # An empty shard may begin behind the end.
         inside = all(end <= size for end, size in zip(piece._ends(), piece.shape, strict=True))
         if piece.nbytes and not inside:
             raise ValueError(f"a piece of {piece.name[:80]!r} reaches beyond its tensor")
     return piece
-
-
-def parse_shape(fields: JsonFields, key: str) -> Shape:
-    values = fields.sequence(key)
-    is_shape = len(values) <= MAX_DIMENSIONS and all(
-        type(size) is int and 0 <= size <= MAX_TENSOR_SIZE for size in values
-    )
-    if not is_shape:
-        raise ValueError(f'field "{key}" is not a tensor shape')
-    return tuple(values)
 
 
 def whole_tensors(pieces: Iterable[Piece]) -> dict[str, Piece]:

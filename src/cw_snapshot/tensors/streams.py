@@ -20,11 +20,11 @@ from typing import Any, Protocol, TypeVar
 import numpy as np
 
 from cw_snapshot._system.destinations import Destination, RunArray
+from cw_snapshot._system.json_types import Count, TypedDict, checked
 from cw_snapshot.errors import InternalError
 from cw_snapshot.storage.catalog import trash
 from cw_snapshot.storage.catalog.locations import read_locations
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.documents import JsonFields
 from cw_snapshot.storage.errors import IntegrityError, UnsupportedFormatError
 from cw_snapshot.storage.format.commit import NodeManifest, node_manifests
 from cw_snapshot.storage.format.compression import Compression
@@ -41,7 +41,7 @@ from cw_snapshot.storage.write.stream_writer import WriterSizes, least_memory
 from cw_snapshot.storage.write.writer import TreeWriter
 from cw_snapshot.tensors.errors import TensorsDamagedError
 from cw_snapshot.tensors.host_memory import free_memory, require_memory
-from cw_snapshot.tensors.layout import ByteArray, Piece, encode_piece, parse_piece
+from cw_snapshot.tensors.layout import ByteArray, Piece, PieceJson, encode_piece, parse_piece
 
 SCHEMA = "cw-snapshot/tensors/1"
 WRITER_MEMORY = 256 << 20
@@ -241,6 +241,23 @@ def parsing(entry: str) -> Iterator[None]:
         raise TensorsDamagedError(entry=entry, what=str(error)) from error
 
 
+class _PlacedPieceJson(PieceJson):
+    at: Count
+    size: Count
+
+
+class _RankMetadataJson(TypedDict):
+    values: dict[str, Any]
+    pieces: list[_PlacedPieceJson]
+
+
+class CheckpointValues(TypedDict):
+    """What one rank of a checkpoint stores besides its tensors."""
+
+    objects: dict[str, Any]
+    paths: dict[str, Any]
+
+
 class RankReader:
     """Reads one rank's manifest.
 
@@ -257,13 +274,12 @@ class RankReader:
             self._manifest = load_manifest(repository, ref)
         self._index = index.result()
         with parsing(entry):
-            fields = JsonFields(self._manifest.metadata)
-            schema = fields.text("schema")
+            schema = checked(self._manifest.metadata.get("schema"), str, "its schema")
             if schema != SCHEMA:
                 raise UnsupportedFormatError(name=entry, found=schema[:80], supported=SCHEMA)
-            self.metadata = fields.mapping("values")
-            rows = [JsonFields(row, "a piece") for row in fields.sequence("pieces")]
-            self.places = {parse_piece(row): (row.number("at"), row.number("size")) for row in rows}
+            fields = checked(self._manifest.metadata, _RankMetadataJson, "its metadata")
+            self.metadata = fields["values"]
+            self.places = {parse_piece(row): (row["at"], row["size"]) for row in fields["pieces"]}
             """For each piece, the position and size of its bytes, or of its patch, in the stream."""
             stream = self._manifest.streams.get(_STREAM)
             stored_bytes = PAGE_SIZE * int(stream.extents["pages"].sum()) if stream else 0

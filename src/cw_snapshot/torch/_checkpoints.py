@@ -34,9 +34,9 @@ from torch.distributed.checkpoint.planner import LoadItemType
 from torch.distributed.checkpoint.staging import AsyncStager
 from torch.distributed.checkpoint.storage import StorageReader, StorageWriter, WriteResult
 
+from cw_snapshot._system.json_types import checked
 from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.catalog.kinds import EntryKind
-from cw_snapshot.storage.documents import JsonFields
 from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.tensors.entries import Entry
 from cw_snapshot.tensors.errors import (
@@ -49,7 +49,7 @@ from cw_snapshot.tensors.errors import (
 from cw_snapshot.tensors.host_memory import require_memory
 from cw_snapshot.tensors.layout import ByteArray, Piece
 from cw_snapshot.tensors.series import LATEST, RepositoryLike, Series, check_keep_last
-from cw_snapshot.tensors.streams import RankManifest, parsing
+from cw_snapshot.tensors.streams import CheckpointValues, RankManifest, parsing
 from cw_snapshot.torch import _subclasses
 from cw_snapshot.torch._dcp_thread import BackgroundSave, background_save
 from cw_snapshot.torch._saves import SaveIdentity, SaveInProgress, StagedState, refuse_process_mode, saves
@@ -383,9 +383,10 @@ class Reader(StorageReader):  # type: ignore[misc]
                 chunk = dcp_metadata.ChunkStorageMetadata(torch.Size(tensor.offsets), shape)
                 properties = dcp_metadata.TensorProperties(dtype_named(tensor.dtype))
                 descriptions[name] = dcp_metadata.TensorStorageMetadata(properties, shape, [chunk])
-            for fields in map(JsonFields, entry.metadata):
-                objects.update(fields.mapping("objects"))
-                paths.update({name: _path(path) for name, path in fields.mapping("paths").items()})
+            for values in entry.metadata:
+                fields = checked(values, CheckpointValues, "its metadata")
+                objects.update(fields["objects"])
+                paths.update({name: _path(path) for name, path in fields["paths"].items()})
         descriptions.update({name: dcp_metadata.BytesStorageMetadata() for name in objects})
 
         self._which = which

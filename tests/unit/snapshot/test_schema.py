@@ -4,7 +4,7 @@ import copy
 import json
 import os
 from collections.abc import Iterator
-from dataclasses import asdict
+from dataclasses import asdict, fields
 from pathlib import Path
 from typing import Any
 
@@ -12,10 +12,26 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cw_snapshot._system.json_types import fits
+from cw_snapshot.snapshot.containers.stdio import NULL
+from cw_snapshot.snapshot.files.descriptors.locks import KINDS
+from cw_snapshot.snapshot.files.proc_sys.cgroup_files import TOP
+from cw_snapshot.snapshot.files.proc_sys.open_files import KernelFileKind
 from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.take.required_paths import PathKind
 from cw_snapshot.snapshot.images.metadata import describe
 from cw_snapshot.snapshot.images.metadata.schema import MetadataProblem, find_problem
 from cw_snapshot.snapshot.kernel import tree
+from cw_snapshot.snapshot.process.attributes.records import MAX_CPUS, MAX_NUMA_NODES
+from cw_snapshot.snapshot.tree_metadata import (
+    CgroupFileJson,
+    CpuAllocationJson,
+    FileJson,
+    FileLockJson,
+    KernelFileJson,
+    RequiredPathJson,
+    TreeContainerJson,
+)
 from tests.support.tree_facts import tree_facts
 
 GPU = {
@@ -94,3 +110,23 @@ def test_a_value_of_another_type(random: Any, value: Any) -> None:
     before, inner[key] = inner[key], value
     if type(value) is not type(before) and not isinstance(before, bool):
         assert find_problem(found)
+
+
+def test_variables_that_are_no_mapping() -> None:
+    assert find_problem(tree_facts(path_variables={"OUT": "/out"})) is None
+    assert find_problem(tree_facts(path_variables=["/out"]))
+
+
+def test_the_declared_type_admits_all_that_a_take_can_write() -> None:
+    """It lies below the modules that define these, and so can't import them."""
+    assert set(FileJson.__annotations__) == {field.name for field in fields(FileRecord)}
+    for document, field, values in (
+        (RequiredPathJson, "need", PathKind),
+        (KernelFileJson, "kind", KernelFileKind),
+        (FileLockJson, "kind", KINDS.values()),
+        (CgroupFileJson, "up", [TOP]),
+        (TreeContainerJson, "stdio", [{"file": NULL}]),
+        (CpuAllocationJson, "cpus", [[MAX_CPUS - 1]]),
+        (CpuAllocationJson, "nodes", [[MAX_NUMA_NODES - 1]]),
+    ):
+        assert all(fits(value, document.__annotations__[field]) for value in values), document

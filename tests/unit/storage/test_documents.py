@@ -7,11 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cw_snapshot.storage.documents import (
-    JsonFields,
     canonical,
     encode_with_checksum,
     parse_object,
-    unhex,
     verify_checksum,
 )
 
@@ -65,35 +63,3 @@ def test_what_is_no_object(data: bytes) -> None:
 def test_what_json_can_not_hold(value: object) -> None:
     with pytest.raises(ValueError, match=r"."):
         canonical({"a": value})
-
-
-def test_fields() -> None:
-    fields = JsonFields(
-        {"s": "x", "n": 3, "b": True, "m": {}, "l": [], "none": None, "h": "00ff", "big": 1 << 63}
-    )
-    assert (fields.text("s"), fields.number("n"), fields.flag("b")) == ("x", 3, True)
-    assert (fields.mapping("m"), fields.sequence("l"), fields.hex("h", 2)) == ({}, [], b"\x00\xff")
-    assert fields.optional_text("none") is None
-    assert fields.optional_number("absent") is None
-    for wrong in (
-        lambda: fields.text("n"),
-        lambda: fields.text("absent"),
-        lambda: fields.number("b"),
-        lambda: fields.number("big"),
-        lambda: fields.number("n", below=3),
-        lambda: fields.flag("n"),
-        lambda: fields.mapping("l"),
-        lambda: fields.sequence("m"),
-        lambda: fields.fields("s"),
-        lambda: fields.hex("h", 3),
-        lambda: fields.optional_text("n"),
-        lambda: JsonFields([]),
-    ):
-        with pytest.raises(ValueError, match=r"."):
-            wrong()
-
-
-@pytest.mark.parametrize("text", ["", "0", "0g", "0G", "AB", " a", "a\n", "\u0660\u0660"])
-def test_unhex_refuses(text: str) -> None:
-    with pytest.raises(ValueError, match="hexadecimal"):
-        unhex(text, 1)

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.host.slurm_allocation import with_allocation_labels
 from cw_snapshot.coordinator.node.phases.container_limits import ContainerLimits
@@ -16,6 +15,9 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.container.changes_restore import ContainerUnfitError
 from cw_snapshot.snapshot.migration import container_requirements
 from cw_snapshot.snapshot.migration.paused_tree import PausedProcess
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.migration.requirement_types import TreeRequirements
 
 
 class StandbyGoneError(CwError):
@@ -35,7 +37,7 @@ class ArrivalContainer:
     :raises StandbyGoneError, ContainerTooSmallError: it can't receive the tree.
     """
 
-    def __init__(self, state_dir: Path, job: str, owner: str, key: str, required: Mapping[str, Any]) -> None:
+    def __init__(self, state_dir: Path, job: str, owner: str, key: str, required: TreeRequirements) -> None:
         self._standbys = StandbyRegistry(state_dir)
         self._job = job
         self._identity = (key, owner)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from typing import TYPE_CHECKING, cast
 
 from cw_snapshot.coordinator.dataplane.page_stream import PagePath, PageStreamReceiver
 from cw_snapshot.coordinator.host.slurm_allocation import step_daemon
@@ -31,6 +32,9 @@ from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.network.routes import TreeRoutes
 from cw_snapshot.snapshot.network.translation import old_addresses
 from cw_snapshot.snapshot.preflight.prediction.calibration import cores
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.migration.requirement_types import TreeRequirements
 
 
 class DestinationParticipant(MigrationParticipant):
@@ -114,7 +118,7 @@ class DestinationParticipant(MigrationParticipant):
 
     def _check(self, addresses: AddressMap) -> None:
         request = self._request
-        required = self._source["outline"]
+        required = cast("TreeRequirements", self._source["outline"])
         ignored = self._settings.ignore_cpu_flags
         if "container" not in required:
             self._findings += check_target(required, addresses, find_criu(), ignored_flags=ignored)

@@ -23,7 +23,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.storage.documents import JsonFields, parse_object
+from cw_snapshot._system.json_types import TypedDict, checked
+from cw_snapshot.storage.documents import parse_object
 from cw_snapshot.tensors.engine_names import (
     ADAPTER_CONFIG,
     MODEL_CONFIG,
@@ -142,11 +143,15 @@ def _read_weights(file: InputFile) -> Any:
     return read_torch_file(file.whole) if is_torch_file(file.whole) else read_safetensors(file)
 
 
+class _ShardIndexJson(TypedDict):
+    weight_map: dict[str, Any]
+
+
 def _read_shards(folder: InputFolder, index: InputFile) -> Any:
     with reading_file(index.path):
         if index.size > _MAX_JSON:
             raise ValueError("it is too large for an index")
-        file_by_tensor = JsonFields(_parse_json(index.whole)).mapping("weight_map")
+        file_by_tensor = checked(_parse_json(index.whole), _ShardIndexJson, "the index")["weight_map"]
         shards = {name: _read_weights(folder.file(name)) for name in sorted(set(file_by_tensor.values()))}
         unsupported = [shard for shard in shards.values() if isinstance(shard, UnsupportedObject)]
         if unsupported:
@@ -416,6 +421,6 @@ def _ask_transformers(
             lines = process.stderr.decode(errors="replace").strip().splitlines()
             return {"error": lines[-1] if lines else f"status {process.returncode}"}
         answer = parse_object(process.stdout)
-        return answer | {"missing": JsonFields(answer).sequence("missing")}
+        return answer | {"missing": checked(answer.get("missing"), list[Any], "the field `missing`")}
     except (OSError, ValueError, subprocess.TimeoutExpired) as error:
         return {"error": str(error)}

@@ -28,14 +28,16 @@ from typing import NamedTuple
 
 import numpy as np
 
-from cw_snapshot.storage.documents import JsonFields
+from cw_snapshot._system.json_types import (
+    checked,
+)
 from cw_snapshot.storage.read.planned_copy import PlannedCopy
 from cw_snapshot.tensors.entries import Entry
 from cw_snapshot.tensors.exchange.archives import FileGap
 from cw_snapshot.tensors.exchange.boxes import BoxIndex, check_cover, cut, dense_strides, position
 from cw_snapshot.tensors.exchange.nesting import FlatState, parse_path, tag_of
 from cw_snapshot.tensors.layout import Piece
-from cw_snapshot.tensors.streams import RankReader, Route
+from cw_snapshot.tensors.streams import CheckpointValues, RankReader, Route
 
 WINDOW = 64 << 20
 """The bytes of tensors that are fetched at once."""
@@ -101,9 +103,9 @@ class StoredState:
 
         self.flat = FlatState(dict(entry.tensors))
         for values in entry.metadata:
-            fields = JsonFields(values)
-            self.flat.entries.update(fields.mapping("objects"))
-            self.flat.paths.update({name: parse_path(path) for name, path in fields.mapping("paths").items()})
+            fields = checked(values, CheckpointValues, "its metadata")
+            self.flat.entries.update(fields["objects"])
+            self.flat.paths.update({name: parse_path(path) for name, path in fields["paths"].items()})
             self.flat.outline = values.get("outline", self.flat.outline)
         for value in list(self.flat.entries.values()):
             if tag_of(value) == "subclass":  # its inner tensors mean nothing without the class

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.snapshot.gpu.nccl import bootstrap_paths
-from cw_snapshot.snapshot.gpu.nccl.control import NcclStatus
+from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
 
 pytestmark = pytest.mark.root
 

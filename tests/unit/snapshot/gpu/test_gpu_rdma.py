@@ -10,6 +10,7 @@ import pytest
 from cw_snapshot.snapshot.gpu import rdma
 from cw_snapshot.snapshot.gpu.rdma import RdmaPort
 from cw_snapshot.snapshot.restore.gpu_restore import RdmaPortsMissingError, check_rails
+from cw_snapshot.snapshot.tree_metadata import RailRequirement
 from tests.support.snapshot.gpu_rdma import lay_out_class
 
 
@@ -94,7 +95,7 @@ def test_the_syntax_of_nccl_ib_hca(hca: str, chosen: str) -> None:
     ],
 )
 def test_what_the_plugin_needs_of_a_node(here: str, verdict: str) -> None:
-    need = rdma.RailRequirement(hca="mlx5", ports=2, active=2, links=["InfiniBand"])
+    need = RailRequirement(hca="mlx5", ports=2, active=2, links=["InfiniBand"])
     ports = [
         RdmaPort(
             word.partition("-")[0], 1, "Ethernet" if "roce" in word else "InfiniBand", "down" not in word

@@ -8,7 +8,8 @@ from cw_snapshot.coordinator.protocol.messages.quiesce import wants_keeping, wit
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.gpu import kept_layout
 from cw_snapshot.snapshot.gpu.environment import for_snapshots
-from cw_snapshot.snapshot.gpu.rdma import RailRequirement, RdmaPort
+from cw_snapshot.snapshot.gpu.rdma import RdmaPort
+from cw_snapshot.snapshot.tree_metadata import NicRequirement, RailRequirement
 
 PAIRS = {"a b": "NVLink", "a c": "PCIe", "b c": "PCIe"}
 
@@ -55,7 +56,7 @@ def test_links(
     ],
 )
 def test_nics(alive: int, here: str, suits: bool) -> None:
-    need = kept_layout.NicRequirement(choice="e", ipv6=False, names=["eth0", "eth1"], alive=alive)
+    need = NicRequirement(choice="e", ipv6=False, names=["eth0", "eth1"], alive=alive)
     assert (not kept_layout.compare_nics(need, here.split())) == suits
 
 

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu.environment import for_snapshots
-from cw_snapshot.snapshot.gpu.nccl.control import NcclStatus
+from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
 from cw_snapshot.snapshot.preflight.gpu import nccl_findings, nccl_settings
 
 MAPS = """import mmap, sys

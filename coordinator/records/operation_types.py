@@ -1,0 +1,92 @@
+"""The declared types of the files in an operation's folder, and of the summary that `status` shows.
+
+Any field of a file may be missing: an unreadable file counts as empty, and older releases wrote fewer.
+"""
+
+from __future__ import annotations
+
+from typing import Any, TypedDict
+
+from cw_snapshot.coordinator.protocol.messages.records import ProcessIdentity
+
+
+class OperationDetails(TypedDict, total=False):
+    """The fields of a record that depend on the kind of operation."""
+
+    owner: str
+    """The job's owner, who may see the record."""
+    repository: str | None
+    settings: dict[str, Any]
+    options: dict[str, Any]
+    root: int
+    """The pid of the root process of a take on one machine."""
+    snapshot: str | None
+    within: str
+    """The id of the recovery that a restore belongs to."""
+    lost_nodes: list[str]
+    waited_seconds: float
+    """For how long a policy had seen the job down when a recovery began."""
+    # In a participant's record:
+    part_of: str
+    tree: int
+
+
+class OperationRecord(OperationDetails, total=False):
+    """What was asked and by whom, written before an operation begins, and again with its outcome."""
+
+    schema: str
+    id: str
+    kind: str
+    job: str
+    nodes: list[str]
+    who: dict[str, Any]
+    begun: str
+    command: ProcessIdentity
+    outcome: str
+    """`running`, `ok`, or an error's code."""
+    # Once it has ended:
+    ended: str | None
+    phase: str
+    exit_code: int | None
+    message: str | None
+    evidence: list[str]
+    fix: str
+    result: dict[str, Any]
+    """The command's report, as `--json` prints it."""
+
+
+class ProgressRecord(TypedDict, total=False):
+    schema: str
+    phase: str
+    phase_begun: str
+    written: str
+    nodes: dict[str, Any]
+
+
+class RecoverableNote(TypedDict, total=False):
+    """What a take noted when its snapshot became recoverable."""
+
+    snapshot: str
+    at: str
+    seconds: float
+    """How long the take needed for that."""
+
+
+class OperationFigures(TypedDict, total=False):
+    """The few fields of an operation's result that lists of operations show."""
+
+    pause_seconds: float | None
+    moves: dict[str, str]
+    """Each node that a tree has left, and where it went."""
+    migration: dict[str, int | None] | None
+    recovery: dict[str, Any] | None
+
+
+class ListedOperation(OperationRecord, OperationFigures, total=False):
+    """An operation as `status --json` reports it: its record without the result, and its progress."""
+
+    standing: str
+    """As `status_of` returns it."""
+    phase_begun: str | None
+    recoverable: RecoverableNote | None
+    progress: dict[str, Any]
