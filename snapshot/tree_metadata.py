@@ -113,7 +113,7 @@ class FileJson(TypedDict):
 class RequiredPathJson(TypedDict):
     path: _Path
     need: Literal["folder", "fifo", "socket", "above"]
-    made: bool
+    made: bool  # released name
     mode: NotRequired[_Id]
     uid: NotRequired[_Id]
     gid: NotRequired[_Id]

@@ -78,9 +78,7 @@ from cw_snapshot.storage.encryption.keys import MasterKey
 from cw_snapshot.storage.format.compression import Compression
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.records.operation_types import (
-        OperationDetails,
-    )
+    from cw_snapshot.coordinator.records.operation_types import OperationDetails
 
 _log = logging.getLogger(__name__)
 _UNREACHABLE = "the coordinator can't be reached any more"

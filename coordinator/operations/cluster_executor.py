@@ -86,9 +86,7 @@ from cw_snapshot.storage.write.refusing_broker import RefusingBroker
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.caches.replication import Replication
-    from cw_snapshot.coordinator.records.operation_types import (
-        OperationDetails,
-    )
+    from cw_snapshot.coordinator.records.operation_types import OperationDetails
 
 
 class ClusterExecutor(Executor):

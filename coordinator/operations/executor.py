@@ -43,9 +43,7 @@ from cw_snapshot.storage.interfaces import ChunkBroker
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.caches.replication import Replication
     from cw_snapshot.coordinator.node.phases.take_report import TreeTakeReport
-    from cw_snapshot.coordinator.records.operation_types import (
-        OperationDetails,
-    )
+    from cw_snapshot.coordinator.records.operation_types import OperationDetails
 
 
 class ProgressSink(Protocol):

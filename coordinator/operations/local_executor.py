@@ -49,9 +49,7 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.caches.replication import Replication
     from cw_snapshot.coordinator.node.phases.take import TakeParticipant
     from cw_snapshot.coordinator.node.phases.take_report import TreeTakeReport
-    from cw_snapshot.coordinator.records.operation_types import (
-        OperationDetails,
-    )
+    from cw_snapshot.coordinator.records.operation_types import OperationDetails
 
 
 class ClusterSnapshotError(CwError):

@@ -36,9 +36,7 @@ from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.write.refusing_broker import RefusingBroker
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.records.operation_types import (
-        OperationDetails,
-    )
+    from cw_snapshot.coordinator.records.operation_types import OperationDetails
 
 
 class OriginalRunsError(CwError):

@@ -59,9 +59,7 @@ from cw_snapshot.storage.write.known_chunks import previous_commit, tree_of
 from cw_snapshot.storage.write.safe_commit import NodeChecks, ReliedOn, add_commit_safely, commit_safely
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.records.operation_types import (
-        OperationDetails,
-    )
+    from cw_snapshot.coordinator.records.operation_types import OperationDetails
 
 _COMMIT_BYTES_PER_TREE = 2 << 10
 """What a tree adds to a commit besides its record, at most: its objects' digests, the times of its pause, and

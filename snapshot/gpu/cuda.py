@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import NotRequired, TypedDict
 
 from cw_snapshot.snapshot.gpu import arenas as gpu_arenas
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
@@ -69,7 +69,34 @@ _RESUME_STEPS = ("close", "restore", "back")
 _IN_A_COPY = ("checkpointing", "restoring")
 
 
-def describe(process: Mapping[str, Any]) -> str:
+class DriverOutcome(TypedDict):
+    """What cw-gpu reports about one process after a step."""
+
+    pid: int
+    thread: int
+    state: str
+    stopped: bool
+    seconds: dict[str, float]
+    """How long each call of the driver took."""
+    outcome: str
+    # Unless the outcome is `done`:
+    call: NotRequired[str]
+    result: NotRequired[int]
+    name: NotRequired[str]
+    needs_driver: NotRequired[int]
+
+
+class _GpuStepAnswer(TypedDict):
+    ok: bool
+    why: str
+    died: NotRequired[bool]
+    """Set by us, in place of an answer."""
+    step: NotRequired[str]
+    processes: NotRequired[list[DriverOutcome]]
+    arena_bytes: NotRequired[list[int]]
+
+
+def describe(process: DriverOutcome) -> str:
     """Return a line for an error message that says how a call to the GPU driver went for one process, and
     which state the process is in.
     """
@@ -80,7 +107,7 @@ def describe(process: Mapping[str, Any]) -> str:
     return f"pid {process['pid']}: {_failure(process)}; the process is {process['state']}"
 
 
-def _failure(process: Mapping[str, Any]) -> str:
+def _failure(process: DriverOutcome) -> str:
     reason = {
         "refused": process["name"],
         "late": "did not return in time",
@@ -94,7 +121,7 @@ def _failure(process: Mapping[str, Any]) -> str:
     return f"{process['call']} {reason}{reported}{needs}"
 
 
-def _refused(process: Mapping[str, Any], call: str, result: int) -> bool:
+def _refused(process: DriverOutcome, call: str, result: int) -> bool:
     """Return whether cw-gpu's answer about a process says that this call of the driver gave this error."""
     return process["outcome"] == "refused" and (process["call"], process["result"]) == (call, result)
 
@@ -194,7 +221,7 @@ class CudaBackend(GpuBackend):
         """Maps the name of each kind of GPU driver call to the total seconds spent in it. The processes make
         each call concurrently, so only the slowest one's time is added.
         """
-        self._processes: list[dict[str, Any]] = []
+        self._processes: list[DriverOutcome] = []
         self._crash_instructions: list[str] = []
         """The command lines that tell cw-gpu, our helper that calls the driver, what to do with the job if
         this process dies. They are kept so that we can send them again to a restarted cw-gpu.
@@ -204,7 +231,7 @@ class CudaBackend(GpuBackend):
             self._crash_instructions = _restore_instructions(replaced)
         self._only_prepared = False
         """Whether no step since `prepare` has changed the processes' state."""
-        self._gone: list[dict[str, Any]] = []
+        self._gone: list[DriverOutcome] = []
         """The driver's reports about the job's processes that exited while their memory was being copied back
         to the GPUs.
         """
@@ -296,12 +323,12 @@ class CudaBackend(GpuBackend):
         for line in self._crash_instructions:
             self._send(line)
 
-    def _read_answer(self) -> dict[str, Any]:
+    def _read_answer(self) -> _GpuStepAnswer:
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
         if not line.endswith(b"\n"):
             return {"ok": False, "died": True, "why": "cw-gpu has died"}
-        answer: dict[str, Any] = json.loads(line)
+        answer: _GpuStepAnswer = json.loads(line)
         return answer
 
     def _send(self, line: str) -> None:
@@ -310,7 +337,7 @@ class CudaBackend(GpuBackend):
             self._process.stdin.write(f"{line}\n".encode())
             self._process.stdin.flush()
 
-    def _add_seconds(self, processes: Sequence[Mapping[str, Any]]) -> None:
+    def _add_seconds(self, processes: Sequence[DriverOutcome]) -> None:
         """The processes make each call at the same time, so the slowest counts."""
         for call in {call for process in processes for call in process["seconds"]}:
             slowest = max(process["seconds"].get(call, 0.0) for process in processes)
@@ -347,7 +374,7 @@ class CudaBackend(GpuBackend):
             return []
         return [text for text in [answer["why"], *map(describe, processes)] if text]
 
-    def _request(self, name: str, limit: timedelta) -> dict[str, Any]:
+    def _request(self, name: str, limit: timedelta) -> _GpuStepAnswer:
         self._send(f"{name} {round(limit.total_seconds() * 1000)}")
         answer = self._read_answer()
         # Skip the answers to earlier steps, which we did not read because a signal interrupted us.

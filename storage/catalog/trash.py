@@ -24,12 +24,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Annotated
 
-from cw_snapshot._system.json_types import (
-    Count,
-    NotRequired,
-    TypedDict,
-    checked,
-)
+from cw_snapshot._system.json_types import Count, NotRequired, TypedDict, checked
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import Backend, StoredObject
 from cw_snapshot.storage.documents import encode_with_checksum, parse_object, verify_checksum

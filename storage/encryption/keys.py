@@ -15,12 +15,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from cw_snapshot._system.json_types import TypedDict, checked, hex_bytes
-from cw_snapshot.storage.documents import (
-    canonical,
-    encode_with_checksum,
-    parse_object,
-    verify_checksum,
-)
+from cw_snapshot.storage.documents import canonical, encode_with_checksum, parse_object, verify_checksum
 from cw_snapshot.storage.encryption.cipher import KEY_SIZE, SALT_SIZE, TAG_SIZE, derive_key
 from cw_snapshot.storage.errors import KeyDamagedError, UnsupportedFormatError
 

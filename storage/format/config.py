@@ -16,12 +16,7 @@ from dataclasses import dataclass, field
 from typing import Annotated, Any
 
 from cw_snapshot._system.json_types import Count, NotRequired, TypedDict, checked, hex_bytes
-from cw_snapshot.storage.documents import (
-    canonical,
-    encode_with_checksum,
-    parse_object,
-    verify_checksum,
-)
+from cw_snapshot.storage.documents import canonical, encode_with_checksum, parse_object, verify_checksum
 from cw_snapshot.storage.encryption.cipher import KEY_SIZE, RepositoryCipher
 from cw_snapshot.storage.errors import ConfigDamagedError, UnsupportedFormatError
 from cw_snapshot.storage.format.chunker import ChunkerParams, new_chunker

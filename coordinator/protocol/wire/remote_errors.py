@@ -3,13 +3,25 @@
 from __future__ import annotations
 
 import json
-from typing import Any
+from typing import NotRequired, TypedDict
 
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.errors import CwError, ExitCode, InternalError, SystemFailedError
 from cw_snapshot.errors.base import BLAME_BY_EXIT_CODE
 from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.legacy.error_codes import BLAME_BY_CODE, RETRY_BY_CODE
+
+
+class ErrorJson(TypedDict):
+    """An error as other nodes get it, and as `--json` prints it."""
+
+    code: str
+    exit_code: int
+    message: str
+    evidence: list[str]
+    fix: str
+    retry: NotRequired[str]
+    blames: NotRequired[str]
 
 
 class RemoteError(CwError):
@@ -20,7 +32,7 @@ class RemoteError(CwError):
 
     exit_code = ExitCode.INTERNAL
 
-    def __init__(self, document: dict[str, Any], node: str) -> None:
+    def __init__(self, document: ErrorJson, node: str) -> None:
         super().__init__(told=f"{node}: {document['message']}", evidence=document["evidence"])
         self.plain = str(document["message"])
         """The message without the node's name in front."""
@@ -31,21 +43,21 @@ class RemoteError(CwError):
         self.blames = _blame_of(document)
 
 
-def _retry_of(document: dict[str, Any]) -> Retry:
+def _retry_of(document: ErrorJson) -> Retry:
     # Older agents send no `retry`, so it is looked up by the error's code.
     stated = document.get("retry") or RETRY_BY_CODE.get(document["code"])
     # A newer agent may know more values.
     return Retry(stated) if stated in list(Retry) else Retry.AFTER_FIX
 
 
-def _blame_of(document: dict[str, Any]) -> Blame:
+def _blame_of(document: ErrorJson) -> Blame:
     stated = document.get("blames") or BLAME_BY_CODE.get(document["code"])
     if stated:
         return Blame(stated) if stated in list(Blame) else Blame.UNKNOWN
     # BLAME_BY_CODE has every integrity error of older agents that is not about a snapshot.
     if document["exit_code"] == ExitCode.INTEGRITY:
         return Blame.SNAPSHOT
-    return BLAME_BY_EXIT_CODE.get(document["exit_code"], Blame.UNKNOWN)
+    return BLAME_BY_EXIT_CODE.get(ExitCode(document["exit_code"]), Blame.UNKNOWN)
 
 
 class NewerProtocolError(CwError):
@@ -58,7 +70,7 @@ class NewerProtocolError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-def error_document(error: BaseException) -> dict[str, Any]:
+def error_document(error: BaseException) -> ErrorJson:
     """Return an error as JSON: the form in which it is sent to other nodes, and in which `--json`
     prints it. That form has no traceback, so an unexpected error is logged here.
     """

@@ -17,9 +17,7 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.storage.catalog.owners import LATEST, parse_latest
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.records.operation_types import (
-        ListedOperation,
-    )
+    from cw_snapshot.coordinator.records.operation_types import ListedOperation
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,9 +13,7 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.records.jobs.local import now_text
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.records.operation_types import (
-        ProgressRecord,
-    )
+    from cw_snapshot.coordinator.records.operation_types import ProgressRecord
 
 EVERY = timedelta(seconds=1)
 """The minimum interval between two writes of an operation's progress file."""

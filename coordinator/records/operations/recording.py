@@ -42,10 +42,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.records.operation_types import (
-        OperationDetails,
-        OperationRecord,
-    )
+    from cw_snapshot.coordinator.records.operation_types import OperationDetails, OperationRecord
 
 _log = logging.getLogger(__name__)
 

@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from datetime import timedelta
-from typing import Any
+from typing import Any, TypedDict
 
+from cw_snapshot._system.json_types import fits
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import caller_context, runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -36,7 +37,17 @@ _UNSHORTENED_FIELDS = (
     *("id", "kind", "job", "owner", "who", "begun", "ended", "outcome", "standing", "exit_code", "phase"),
     *("phase_begun", "snapshot", "recoverable", "pause_seconds", "migration", "recovery", "within"),
 )
-_TYPES = {"id": str, "kind": str, "job": str, "standing": str, "who": dict, "written": int}
+
+
+class _SharedOperationJson(TypedDict):
+    """The fields without which an operation in the store can't be listed."""
+
+    id: str
+    kind: str
+    job: str
+    standing: str
+    who: dict[str, object]
+    written: int
 
 
 def shorten(summary: Mapping[str, Any]) -> Document:
@@ -166,9 +177,7 @@ def _summary_for_expiry(document: Document) -> OperationSummary:
 
 
 def _is_valid(document: Document) -> bool:
-    if document.get("schema") != SCHEMA:
-        return False
-    return all(isinstance(document.get(name), field_type) for name, field_type in _TYPES.items())
+    return document.get("schema") == SCHEMA and fits(document, _SharedOperationJson)
 
 
 def _is_visible(document: Document) -> bool:

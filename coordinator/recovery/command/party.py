@@ -43,9 +43,7 @@ from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.commit import Commit
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.records.operation_types import (
-        OperationDetails,
-    )
+    from cw_snapshot.coordinator.records.operation_types import OperationDetails
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,10 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from cw_snapshot._system.json_types import (
-    TypedDict,
-    checked,
-)
+from cw_snapshot._system.json_types import TypedDict, checked
 from cw_snapshot.storage.documents import parse_object
 from cw_snapshot.tensors.layout import NamedShapeJson, Piece, Shape
 

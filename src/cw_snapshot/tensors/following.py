@@ -19,10 +19,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from cw_snapshot._system.json_types import (
-    Count,
-    checked,
-)
+from cw_snapshot._system.json_types import Count, checked
 from cw_snapshot.storage.backends.backend import REQUEST_THREADS
 from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError
 from cw_snapshot.storage.format.commit import Commit

@@ -6,12 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cw_snapshot.storage.documents import (
-    canonical,
-    encode_with_checksum,
-    parse_object,
-    verify_checksum,
-)
+from cw_snapshot.storage.documents import canonical, encode_with_checksum, parse_object, verify_checksum
 
 documents = st.dictionaries(
     st.text(max_size=8),

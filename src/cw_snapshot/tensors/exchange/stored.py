@@ -28,9 +28,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from cw_snapshot._system.json_types import (
-    checked,
-)
+from cw_snapshot._system.json_types import checked
 from cw_snapshot.storage.read.planned_copy import PlannedCopy
 from cw_snapshot.tensors.entries import Entry
 from cw_snapshot.tensors.exchange.archives import FileGap
