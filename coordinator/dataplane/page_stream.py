@@ -39,8 +39,9 @@ from typing import NamedTuple
 
 import zstandard
 
-from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE, Acceptor
+from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE
 from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection, frame_buffer
+from cw_snapshot.coordinator.protocol.keyed_server import KeyedServer
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame
 from cw_snapshot.snapshot.migration.sender import BATCH_BYTES, BatchPacker
@@ -227,7 +228,7 @@ class PageStreamSender(_StreamEnd):
     def __init__(self, host: str, key: bytes, more: Iterable[str] = ()) -> None:
         super().__init__(host)
         self._key = key
-        self._listeners: dict[socket.socket, Acceptor] = {}
+        self._servers: list[KeyedServer[EncryptedConnection]] = []
         self.ports: dict[str, int] = {}
         """The port on which we listen, by address."""
         try:
@@ -255,26 +256,27 @@ class PageStreamSender(_StreamEnd):
     def _listen(self, host: str) -> None:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         listener = self._keep(socket.create_server((host, 0), family=family, backlog=socket.SOMAXCONN))
-        acceptor: Acceptor = Acceptor(listener, lambda caller: self._shake_hands(caller, acceptor), HANDSHAKE)
-        self.ports[host] = listener.getsockname()[1]
-        self._listeners[listener] = acceptor
+        server = KeyedServer("page", listener, self._shake_hands, self._join, HANDSHAKE, hands_over=True)
+        self.ports[host] = server.port
+        self._servers.append(server)
 
     def accept(self, limit: timedelta) -> None:
         """Wait for the destination's connections. Callers without the key are turned away."""
-        with ThreadPoolExecutor(len(self._listeners)) as threads:
-            list(threads.map(lambda acceptor: acceptor.run(limit), self._listeners.values()))
+        with ThreadPoolExecutor(len(self._servers)) as threads:
+            list(threads.map(lambda server: server.run(limit), self._servers))
         with self._counting:
             if self._failure or not self._lanes:
                 raise self.fail(TimeoutError("timed out"))
-            for listener in self._listeners:
-                listener.close()
+            for server in self._servers:
+                server.listener.close()
         self._use(self._lanes)
         self._control_lane.put(self._joined[0])
         threading.Thread(target=self._watch, args=[self._joined[0].link], daemon=True).start()
 
-    def _shake_hands(self, caller: socket.socket, acceptor: Acceptor) -> None:
-        connection = EncryptedConnection(caller, self._key, _HANDLING.size, HANDSHAKE, revision=_REVISION)
-        acceptor.trust(caller)
+    def _shake_hands(self, caller: socket.socket) -> EncryptedConnection:
+        return EncryptedConnection(caller, self._key, _HANDLING.size, HANDSHAKE, revision=_REVISION)
+
+    def _join(self, caller: socket.socket, connection: EncryptedConnection) -> None:
         self._sockets.append(caller)
         place = None
         if connection.peer_revision:
@@ -287,8 +289,8 @@ class PageStreamSender(_StreamEnd):
             all_have_joined = count > 1 and self._joined.keys() == set(range(int(count)))
             if all_have_joined and not self._lanes:
                 self._lanes = [self._joined[number] for number in range(1, int(count))]
-                for listener in self._listeners:
-                    listener.shutdown(socket.SHUT_RDWR)  # ends `accept`
+                for server in self._servers:
+                    server.close()  # ends `accept`
 
     def _use(self, lanes: list[_Lane]) -> None:
         self._lanes = lanes

@@ -16,8 +16,9 @@ from contextlib import suppress
 from datetime import timedelta
 
 from cw_snapshot.coordinator.dataplane.cache.node_cache import NodeCache
-from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE, Acceptor
+from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE
 from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection
+from cw_snapshot.coordinator.protocol.keyed_server import KeyedServer, listen_on
 from cw_snapshot.errors import CwError
 
 _HELLO = struct.Struct("10s64s")
@@ -34,40 +35,35 @@ _HANDSHAKE = timedelta(seconds=3)
 _STALLED = timedelta(seconds=10)
 
 
-class CacheServer:
+class CacheServer(KeyedServer[tuple[EncryptedConnection, str]]):
     """Lets other nodes read this node's cache of snapshots over TCP, on a free port of `host`."""
 
     def __init__(self, cache: NodeCache, host: str) -> None:
         self._cache = cache
         self._secret = secrets.token_bytes(32)
-        family, *_, address = socket.getaddrinfo(host or None, 0, flags=socket.AI_PASSIVE)[0]
-        self._listener = socket.create_server(
-            address, family=family, backlog=socket.SOMAXCONN, dualstack_ipv6=family == socket.AF_INET6
-        )
-        self.port: int = self._listener.getsockname()[1]
-        self._acceptor = Acceptor(self._listener, self._serve, HANDSHAKE)
-        self._acceptor.start()
-
-    def close(self) -> None:
-        """Accept no more connections."""
-        self._listener.shutdown(socket.SHUT_RDWR)
+        super().__init__("cache", listen_on(host), self._shake_hands, self._answer_all, HANDSHAKE)
+        self.start()
 
     def key(self, job: str) -> bytes:
         """Return the key that grants access to one job's cached data, and to no other job's."""
         return hmac.digest(self._secret, job.encode(), "sha256")
 
-    def _serve(self, link: socket.socket) -> None:
-        with suppress(ValueError, struct.error, CwError):
-            version, padded_job = _HELLO.unpack(_receive(link, memoryview(bytearray(_HELLO.size))))
-            if version != _VERSION:
-                return
+    def _shake_hands(self, link: socket.socket) -> tuple[EncryptedConnection, str]:
+        version, padded_job = _HELLO.unpack(_receive(link, memoryview(bytearray(_HELLO.size))))
+        if version != _VERSION:
+            raise ConnectionError("it speaks another protocol")
+        try:
             job = padded_job.rstrip(b"\0").decode()
-            # The handshake fails unless the client has the key of the job that it has named.
-            encrypted = EncryptedConnection(link, self.key(job), _FRAME, HANDSHAKE)
-            self._acceptor.trust(link)
-            with link:
-                while True:
-                    self._answer(link, encrypted, job)
+        except ValueError:
+            raise ConnectionError("it names no job") from None
+        # The handshake fails unless the client has the key of the job that it has named.
+        return EncryptedConnection(link, self.key(job), _FRAME, HANDSHAKE), job
+
+    def _answer_all(self, link: socket.socket, client: tuple[EncryptedConnection, str]) -> None:
+        encrypted, job = client
+        with suppress(ValueError, struct.error, CwError):  # a malformed request ends the connection
+            while True:
+                self._answer(link, encrypted, job)
 
     def _answer(self, link: socket.socket, encrypted: EncryptedConnection, job: str) -> None:
         _, body = encrypted.receive()

@@ -7,10 +7,11 @@ the sender is to store the chunk, and 0 if it was claimed before.
 from __future__ import annotations
 
 import socket
-from contextlib import suppress
+from functools import partial
 
-from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE, Acceptor
+from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE
 from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection
+from cw_snapshot.coordinator.protocol.keyed_server import KeyedServer, listen_on
 from cw_snapshot.storage.format.chunk_ids import ID_BYTES
 from cw_snapshot.storage.write.claimed_chunks import ClaimedChunks
 
@@ -20,7 +21,7 @@ MAX_IDS = 4096
 """The most chunk ids in one frame."""
 
 
-class ClaimServer:
+class ClaimServer(KeyedServer[EncryptedConnection]):
     """Keeps a group's claims for one take, and answers those who have `key` on a free TCP port of `host`.
 
     :raises OSError: it can't listen there.
@@ -28,26 +29,13 @@ class ClaimServer:
 
     def __init__(self, host: str, key: bytes) -> None:
         self.claimed = ClaimedChunks()
-        self._key = key
-        family, *_, address = socket.getaddrinfo(host or None, 0, flags=socket.AI_PASSIVE)[0]
-        self._listener = socket.create_server(
-            address, family=family, dualstack_ipv6=family == socket.AF_INET6
-        )
-        self.port: int = self._listener.getsockname()[1]
-        self._acceptor = Acceptor(self._listener, self._serve, HANDSHAKE)
-        self._acceptor.start()
+        shake_hands = partial(EncryptedConnection, key=key, most=MAX_IDS * ID_BYTES, handshake=HANDSHAKE)
+        super().__init__("claim", listen_on(host), shake_hands, self._answer_all, HANDSHAKE)
+        self.start()
 
-    def _serve(self, link: socket.socket) -> None:
-        encrypted = EncryptedConnection(link, self._key, MAX_IDS * ID_BYTES, HANDSHAKE)
-        self._acceptor.trust(link)
-        with link:
-            while True:
-                kind, ids = encrypted.receive()
-                if kind != CLAIMS or len(ids) % ID_BYTES:
-                    return
-                encrypted.send(CLAIMS, self.claimed.add(bytes(ids)))
-
-    def close(self) -> None:
-        """Stop accepting connections. Those that exist are served until their trees close them."""
-        with suppress(OSError):
-            self._listener.shutdown(socket.SHUT_RDWR)
+    def _answer_all(self, _link: socket.socket, encrypted: EncryptedConnection) -> None:
+        while True:
+            kind, ids = encrypted.receive()
+            if kind != CLAIMS or len(ids) % ID_BYTES:
+                return
+            encrypted.send(CLAIMS, self.claimed.add(bytes(ids)))

@@ -39,6 +39,7 @@ from cw_snapshot.coordinator.node.mirror.live_files import (
     MirrorSettings,
     process_runs,
 )
+from cw_snapshot.coordinator.protocol.keyed_server import listen_everywhere
 from cw_snapshot.coordinator.protocol.messages import mirror as messages
 from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer
 from cw_snapshot.coordinator.records.directory import make_private_dir, read_json, write_json
@@ -83,7 +84,7 @@ def open_mirror(
             folders.remove_orphans(node, parent)
             folder = make_private_dir(folders.make_memory_folder(state_dir, node, parent) / job)
             live = make_private_dir(folder / f"live-{secrets.token_hex(8)}")
-            with _listen(0) as listener:
+            with listen_everywhere() as listener:
                 access = messages.OpenMirrorAnswer(port=listener.getsockname()[1], key=secrets.token_hex(32))
                 order = {**question, **access}
                 write_json(live / ORDER, order, durable=False)
@@ -120,13 +121,6 @@ def _memory_parent(settings: Settings) -> Path:
     return settings.cache_dir if settings.cache_dir and on_tmpfs(settings.cache_dir) else _SHARED_MEMORY
 
 
-def _listen(port: int) -> socket.socket:
-    dual_stack = socket.has_dualstack_ipv6()
-    return socket.create_server(
-        ("", port), family=socket.AF_INET6 if dual_stack else socket.AF_INET, dualstack_ipv6=dual_stack
-    )
-
-
 def _revive(state_dir: Path, live: Path) -> bool:
     """Start a folder's process again if it has died, on the port that the other node knows. Return whether it
     runs.
@@ -135,7 +129,7 @@ def _revive(state_dir: Path, live: Path) -> bool:
         if not process_runs(live):
             order = read_json(live / ORDER)
             if order:
-                with _listen(order["port"]) as listener:
+                with listen_everywhere(order["port"]) as listener:
                     _spawn(state_dir, live, listener)
         return process_runs(live)
     return False

@@ -24,12 +24,14 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from enum import IntEnum
+from functools import partial
 
 from cw_snapshot.coordinator.node.mirror.checksums import add_checksum
 from cw_snapshot.coordinator.node.mirror.folders import stamp_of_rank
 from cw_snapshot.coordinator.node.mirror.slots import NoRoomForSlotsError, SlotFiles
-from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE, Acceptor
+from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE
 from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection
+from cw_snapshot.coordinator.protocol.keyed_server import KeyedServer
 from cw_snapshot.same_step.slot import STAMP_BYTES, VersionStamp
 
 _FRAME_BYTES = 256 << 10
@@ -155,17 +157,14 @@ class VersionHolder:
     """Receives the versions of other nodes' ranks, in background threads, until `listener` is shut down."""
 
     def __init__(self, listener: socket.socket, key: bytes, files: SlotFiles) -> None:
-        self._key = key
         self._files = files
         self._changed = threading.Condition()
         self._writers: dict[int, socket.socket] = {}
-        self._acceptor = Acceptor(listener, self._serve, HANDSHAKE)
-        self._acceptor.start()
+        shake_hands = partial(EncryptedConnection, key=key, most=_FRAME_BYTES, handshake=HANDSHAKE)
+        KeyedServer("mirror", listener, shake_hands, self._serve, HANDSHAKE).start()
 
-    def _serve(self, link: socket.socket) -> None:
-        connection = EncryptedConnection(link, self._key, _FRAME_BYTES, HANDSHAKE)
-        self._acceptor.trust(link)
-        with link, suppress(struct.error), ExitStack() as opened:
+    def _serve(self, link: socket.socket, connection: EncryptedConnection) -> None:
+        with suppress(struct.error), ExitStack() as opened:
             _, pair = _expect(connection, _MirrorFrame.PAIR)
             rank, size = _PAIR.unpack(pair)
             opened.enter_context(self._only_writer(rank, link))

@@ -28,7 +28,7 @@ from datetime import timedelta
 from typing import Any
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.protocol.acceptor import Acceptor
+from cw_snapshot.coordinator.protocol.keyed_server import KeyedServer
 from cw_snapshot.coordinator.protocol.messages.probes import NicFactsAnswer, NicFactsJson
 from cw_snapshot.coordinator.protocol.messages.topics import (
     LinkListenAnswer,
@@ -58,7 +58,7 @@ _SPEED = struct.Struct("12xH14xH14x")
 """
 _SPEED_UNKNOWN_HIGH = 0xFFFF
 _IFREQ = struct.Struct("16sP16x")  # the NIC's name, and a pointer to the command
-_tests: dict[str, tuple[threading.Timer, list[socket.socket]]] = {}
+_tests: dict[str, tuple[threading.Timer, list[KeyedServer[float]]]] = {}
 """By the key of each running test: the timer that ends it, and its listeners."""
 
 
@@ -115,7 +115,7 @@ def listen(_node: str, _settings: Settings, question: LinkListenQuestion) -> Lin
     key = question["key"]
     ports = {}
     errors = {}
-    listeners = []
+    servers = []
     for nic, address in question["nics"].items():
         try:
             listener = _bound_socket(nic, address)
@@ -123,12 +123,12 @@ def listen(_node: str, _settings: Settings, question: LinkListenQuestion) -> Lin
             errors[nic] = error.strerror
             continue
         listener.listen(socket.SOMAXCONN)
-        listeners.append(listener)
-        ports[nic] = listener.getsockname()[1]
-        _serve(listener, key, question["patience"])
+        server = _start_server(listener, key, question["patience"])
+        servers.append(server)
+        ports[nic] = server.port
     timer = threading.Timer(question["seconds"], _close, [key])  # the command may die
     timer.daemon = True
-    _tests[key] = timer, listeners
+    _tests[key] = timer, servers
     timer.start()
     return {"ports": ports, "errors": errors}
 
@@ -142,11 +142,10 @@ def close(_node: str, _settings: Settings, question: LinkTestQuestion) -> NoAnsw
 def _close(key: str) -> None:
     test = _tests.pop(key, None)
     if test:
-        timer, listeners = test
+        timer, servers = test
         timer.cancel()
-        for listener in listeners:
-            with suppress(OSError):
-                listener.shutdown(socket.SHUT_RDWR)  # wakes its thread, which closes it
+        for server in servers:
+            server.close()
 
 
 def _bound_socket(nic: str, address: str) -> socket.socket:
@@ -164,20 +163,23 @@ def _bound_socket(nic: str, address: str) -> socket.socket:
     return endpoint
 
 
-def _serve(listener: socket.socket, key: str, patience: float) -> None:
-    def send(peer: socket.socket) -> None:
+def _start_server(listener: socket.socket, key: str, patience: float) -> KeyedServer[float]:
+    def check_proof(peer: socket.socket) -> float:
         deadline = time.monotonic() + patience
         nonce = os.urandom(_NONCE_BYTES)
         peer.sendall(nonce)
-        if hmac.compare_digest(_read(peer, _PROOF_BYTES, deadline), _proof(key, nonce)):
-            acceptor.trust(peer)
-            with peer:
-                block = bytes(_BLOCK_BYTES)
-                while True:
-                    _with_deadline(peer, deadline).send(block)
+        if not hmac.compare_digest(_read(peer, _PROOF_BYTES, deadline), _proof(key, nonce)):
+            raise ConnectionError("it has another key")
+        return deadline
 
-    acceptor = Acceptor(listener, send, timedelta(seconds=patience))
-    acceptor.start()
+    def send(peer: socket.socket, deadline: float) -> None:
+        block = bytes(_BLOCK_BYTES)
+        while True:
+            _with_deadline(peer, deadline).send(block)
+
+    server = KeyedServer("link test", listener, check_proof, send, timedelta(seconds=patience))
+    server.start()
+    return server
 
 
 def _proof(key: str, nonce: bytes) -> bytes:

@@ -26,12 +26,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from itertools import pairwise
 from typing import IO
 
 from cw_snapshot.coordinator.node.same_step.files import RescueFolder
-from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE, Acceptor
+from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE
 from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection
+from cw_snapshot.coordinator.protocol.keyed_server import KeyedServer, listen_everywhere
 from cw_snapshot.coordinator.protocol.messages.same_step import StoredReplayPlan
 from cw_snapshot.same_step.slot import read_stamp
 
@@ -90,31 +92,22 @@ def entry_bounds(file: IO[bytes]) -> list[int]:
 
 def offer(folder: RescueFolder, key: bytes) -> int:
     """Serve the folder's files until it is deleted, and return the port."""
-    dual_stack = socket.has_dualstack_ipv6()
-    listener = socket.create_server(
-        ("", 0), family=socket.AF_INET6 if dual_stack else socket.AF_INET, dualstack_ipv6=dual_stack
+    shake_hands = partial(
+        EncryptedConnection, key=key, most=_FRAME_BYTES, handshake=HANDSHAKE, revision=_REVISION
     )
-
-    def send(link: socket.socket) -> None:
-        connection = EncryptedConnection(link, key, _FRAME_BYTES, HANDSHAKE, revision=_REVISION)
-        acceptor.trust(link)
-        with link:
-            _answer(connection, folder)
+    server = KeyedServer("rescue", listen_everywhere(), shake_hands, partial(_answer, folder), HANDSHAKE)
 
     def stop_with_folder() -> None:
         while folder.path.exists():
             time.sleep(_CHECK_INTERVAL.total_seconds())
-        with suppress(OSError):
-            listener.shutdown(socket.SHUT_RDWR)
+        server.close()
 
-    acceptor = Acceptor(listener, send, HANDSHAKE)
-    port = int(listener.getsockname()[1])
-    acceptor.start()
+    server.start()
     threading.Thread(target=stop_with_folder, name="rescue", daemon=True).start()
-    return port
+    return server.port
 
 
-def _answer(connection: EncryptedConnection, folder: RescueFolder) -> None:
+def _answer(folder: RescueFolder, _link: socket.socket, connection: EncryptedConnection) -> None:
     """Send the file's size; then its bounds, or else its bytes and an empty frame."""
     kind, request = connection.receive()
     name_offset = _SPAN.size if kind == _RANGE else 0
