@@ -14,7 +14,6 @@ import os
 import re
 import signal
 import socket
-import sys
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from contextvars import ContextVar
@@ -27,6 +26,7 @@ from typing import Any
 import grpc
 
 from cw_snapshot._certificates import COORDINATOR
+from cw_snapshot._system.launcher import python_module
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import caller_context, runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
@@ -81,7 +81,7 @@ from cw_snapshot.snapshot.process.attributes.inherited import InheritedSettings
 from cw_snapshot.storage.backends.urls import backend_modules
 
 _log = logging.getLogger(__name__)
-_WORKER = ("-I", "-m", "cw_snapshot.coordinator.node.worker")
+_WORKER = python_module("cw_snapshot.coordinator.node.worker")
 _INHERITED_SETTINGS = re.compile(
     "SNAPSHOT_(AUDIT_|IGNORE_CPU_FLAGS|LOG_LEVEL|STRICT_START|TRUSTED_OWNERS|UPLOADS)"
 )
@@ -167,7 +167,7 @@ class Agent:
             for name, value in settings.to_environment().items()
             if _INHERITED_SETTINGS.search(name)
         }
-        self.workers = WorkerLauncher([sys.executable, *_WORKER], node, environment)
+        self.workers = WorkerLauncher(_WORKER, node, environment)
         self.calls = CallLimiter()
         self._under_way: list[wire.Begin] = []
         """The coordinator's first message (`Begin`) of each operation that is running on this node."""

@@ -9,10 +9,10 @@ from __future__ import annotations
 import json
 import os
 import signal
-import subprocess
 import sys
 from datetime import timedelta
 
+from cw_snapshot._system.launcher import HelperProcess, python_module
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.logs.setup import log_variables, set_up_logging
 from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps
@@ -34,21 +34,13 @@ class FolderPruneFailedError(CwError):
 
 def answer(node: str, _settings: Settings, question: FolderPruneQuestion) -> FolderPruneAnswer:
     """Prune the folder, and return once that is done."""
-    command = [sys.executable, "-I", "-m", __name__, node]
-    process = subprocess.run(
-        command,
-        input=json.dumps(question),
-        stdout=subprocess.PIPE,
-        text=True,
-        errors="replace",
-        check=False,
-        env={**os.environ, **log_variables()},
-    )
+    pruner = HelperProcess("folder pruner", python_module(__name__, node), env=os.environ | log_variables())
+    process = pruner.finish(json.dumps(question).encode())
     if process.returncode == 0:
         prune_answer: FolderPruneAnswer = json.loads(process.stdout)
         return prune_answer
     if process.returncode > 0 and process.stdout:
-        raise remote_errors.from_text(process.stdout, node)
+        raise remote_errors.from_text(process.stdout.decode(errors="replace"), node)
     why = f"its process ended with status {process.returncode}"
     if process.returncode == -signal.SIGALRM:
         why = f"it was not done after {question['seconds']:.0f} s"

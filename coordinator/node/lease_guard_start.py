@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from pathlib import Path
 
+from cw_snapshot._system.launcher import PIPE, HelperMode, HelperProcess, python_module
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.logs.setup import log_variables
 from cw_snapshot.coordinator.protocol.messages.records import LeaseJson
@@ -26,7 +26,7 @@ from cw_snapshot.snapshot.network.translation import old_addresses
 
 FIRST_GRANT_TIMEOUT = timedelta(seconds=8)
 """How long a new lease guard waits for a majority of witnesses to grant its lease."""
-_GUARD = ("-I", "-m", "cw_snapshot.coordinator.node.lease_guard")
+_GUARD = "cw_snapshot.coordinator.node.lease_guard"
 _FILE = "lease.json"
 
 
@@ -85,15 +85,13 @@ class LeaseGuardProcess:
             options = {"patience": FIRST_GRANT_TIMEOUT.total_seconds(), "mark": old_addresses.EXEMPT}
             json.dump(request | fds | options, request_file)
             request_file.seek(0)
-            self._process = subprocess.Popen(
-                [sys.executable, *_GUARD],
-                env={**os.environ, **log_variables()},
-                stdin=request_file,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT,
-                pass_fds=list(fds.values()),
-                cwd="/",
-                start_new_session=True,
+            self._process = HelperProcess(
+                "lease guard",
+                python_module(_GUARD),
+                HelperMode.DAEMON,
+                stdio=(request_file, PIPE, subprocess.STDOUT),
+                fds=list(fds.values()),
+                env=os.environ | log_variables(),
             )
 
     def confirm(self) -> None:

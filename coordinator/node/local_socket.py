@@ -17,12 +17,13 @@ import socket
 import struct
 import sys
 import threading
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from cw_snapshot._system.launcher import python_module
 from cw_snapshot._system.libc import LIBC, check, setns
 from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps
 from cw_snapshot.coordinator.host.trusted_paths import UntrustedPathError, check_parents, other_writers
@@ -189,7 +190,7 @@ def serve(
     :raises SocketError, UntrustedPathError: it can't listen there.
     """
     listener = listen(path)
-    command = [sys.executable, "-I", "-m", __name__, str(os.getpid()), str(int(death)), module]
+    command = python_module(__name__, os.getpid(), int(death), module)
     arguments = (listener, command, dict(environment), limits)
     threading.Thread(target=_accept, args=arguments, name=path.name, daemon=True).start()
 
@@ -225,7 +226,7 @@ def _listen(path: Path) -> socket.socket:
 
 
 def _accept(
-    listener: socket.socket, command: list[str], environment: dict[str, str], limits: SocketLimits
+    listener: socket.socket, command: Sequence[str], environment: dict[str, str], limits: SocketLimits
 ) -> None:
     # Late, because clients import this module too.
     from cw_snapshot.coordinator.node.quotas.connections import ConnectionServer

@@ -28,7 +28,6 @@ import os
 import select
 import signal
 import socket
-import subprocess
 import sys
 import threading
 import time
@@ -36,6 +35,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
+
+from cw_snapshot._system.launcher import INHERIT, NULL, HelperProcess, helper_socket
 
 SPAWNER = "spawner"
 """The first argument that turns the worker's program into the spawner, the process that forks an agent's
@@ -113,9 +114,7 @@ class WorkerLauncher:
 
         threading.Thread(target=check, name="spawner-check", daemon=True).start()
 
-    def start(
-        self, connection: socket.socket, needs: Iterable[str] = ()
-    ) -> ForkedWorker | subprocess.Popen[bytes]:
+    def start(self, connection: socket.socket, needs: Iterable[str] = ()) -> ForkedWorker | HelperProcess:
         """Start a worker process, which inherits the socket `connection` to talk to the agent.
 
         :param needs: modules that it will import. The process that forks workers keeps them loaded for later
@@ -128,7 +127,7 @@ class WorkerLauncher:
             if worker:
                 return worker
         # An upgrade is under way, or the installed release has no spawner.
-        return self._run(connection, str(connection.fileno()), self._node)
+        return self._run(connection.fileno(), str(connection.fileno()), self._node)
 
     def close(self) -> None:
         """Let the spawner, the process that forks workers, exit, as it does when this process ends. Workers
@@ -163,20 +162,16 @@ class WorkerLauncher:
 
     def _spawner(self) -> socket.socket:
         if self._requests is None:
-            self._requests, spawner_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
-            with spawner_end:
-                process = self._run(
-                    spawner_end, SPAWNER, self._node, str(spawner_end.fileno()), str(time.time_ns())
-                )
-            threading.Thread(target=process.wait, name="spawner", daemon=True).start()
+            with helper_socket(socket.SOCK_SEQPACKET) as (requests, spawner_fd):
+                spawner = self._run(spawner_fd, SPAWNER, self._node, str(spawner_fd), str(time.time_ns()))
+            self._requests = requests
+            spawner.reap_in_background()
         return self._requests
 
-    def _run(self, passed: socket.socket, *arguments: str) -> subprocess.Popen[bytes]:
-        return subprocess.Popen(
-            [*self._program, *arguments],
-            pass_fds=[passed.fileno()],
-            env=self._environment,
-            stdin=subprocess.DEVNULL,
+    def _run(self, fd: int, *arguments: str) -> HelperProcess:
+        command = [*self._program, *arguments]
+        return HelperProcess(
+            "worker", command, stdio=(NULL, INHERIT, INHERIT), fds=[fd], env=self._environment
         )
 
 

@@ -8,12 +8,12 @@ import asyncio
 import json
 import os
 import signal
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
+from cw_snapshot._system.launcher import bare_python, python_module
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
@@ -21,11 +21,11 @@ from cw_snapshot.errors import ExitCode
 
 _STDOUT = 1
 _STDERR = 2
-CLI_ARGV = (sys.executable, "-I", "-m", "cw_snapshot.cli")
+CLI_ARGV = python_module("cw_snapshot.cli")
 """The start of the argv with which the policy runner runs a `cw-snapshot` command as a subprocess."""
 _NICE = "import os, sys; os.nice(19); os.execv(sys.argv[1], sys.argv[1:])"
 """A Python program that runs its arguments at nice 19. Our container image has no nice(1)."""
-LOW_PRIORITY_CLI_ARGV = (sys.executable, "-I", "-S", "-c", _NICE, *CLI_ARGV)
+LOW_PRIORITY_CLI_ARGV = bare_python("-c", _NICE, *CLI_ARGV)
 """The start of an argv that runs a `cw-snapshot` command at nice 19. It is for verifications, drills and
 prunes, which would otherwise take CPU time from this node's jobs.
 """

@@ -15,6 +15,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot._system.launcher import python_module
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
@@ -34,8 +35,8 @@ from cw_snapshot.storage.catalog.owners import latest
 from cw_snapshot.storage.format.commit import snapshot_time
 
 SCHEMA = "cw-snapshot/policy-event/1"
-_RETENTION_ARGV = (*CLI_ARGV[:-1], "cw_snapshot.coordinator.policy.keeping")
-_WEBHOOK_ARGV = (*CLI_ARGV[:-1], "cw_snapshot.coordinator.policy.webhook")
+_RETENTION_ARGV = python_module("cw_snapshot.coordinator.policy.keeping")
+_WEBHOOK_ARGV = python_module("cw_snapshot.coordinator.policy.webhook")
 _RETENTION = "retention"
 _SNAPSHOT_FAULTS = (ExitCode.INTEGRITY, ExitCode.ABORTED, ExitCode.REFUSED)
 """The exit codes of a verification or drill that mean that the snapshot itself is bad, as opposed to, say, an

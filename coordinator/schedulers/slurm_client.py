@@ -15,6 +15,7 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any, TypeVar
 
+from cw_snapshot._system.launcher import NULL, PIPE, HelperMode, HelperProcess
 from cw_snapshot.coordinator.schedulers import slurm_output
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.coordinator.schedulers.slurm_output import SlurmJob, SlurmNode
@@ -228,14 +229,9 @@ def _cancelled_afterwards(name: str) -> Iterator[int]:
 
     Yields the watchdog's process group. salloc must run in that group, so that the watchdog can kill it too.
     """
-    watchdog = subprocess.Popen(
-        ["/bin/sh", "-c", _WATCHDOG, "sh", name],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-        env=_environment(),
-        cwd="/",
-        process_group=0,
+    command = ["/bin/sh", "-c", _WATCHDOG, "sh", name]
+    watchdog = HelperProcess(
+        "allocation watchdog", command, HelperMode.GROUP_LEADER, stdio=(PIPE, NULL, NULL), env=_environment()
     )
     last_message = b""
     try:

@@ -12,8 +12,6 @@ dump can still be aborted. At `post-restore` all sockets exist, in TCP repair mo
 
 from __future__ import annotations
 
-import os
-import signal
 import socket
 import subprocess
 from collections.abc import Mapping, Sequence
@@ -23,6 +21,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot._system.launcher import NULL, HelperMode, HelperProcess, helper_socket
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.binary import rpc
 
@@ -106,7 +105,7 @@ class CriuSession:
         *,
         what: str,
         log: Path,
-        process: subprocess.Popen[bytes] | None = None,
+        process: HelperProcess | None = None,
         death: type[CriuDiedError] = CriuDiedError,
     ) -> None:
         self._process = process
@@ -268,10 +267,7 @@ class CriuSession:
         if self._process is None:
             return
         self.died = True
-        # Kill the group: nsenter forks before it becomes criu.
-        with suppress(ProcessLookupError):
-            os.killpg(self._process.pid, signal.SIGKILL)
-        self._process.wait()
+        self._process.end_group()  # nsenter forks before it becomes criu
 
 
 def start_criu(
@@ -288,23 +284,15 @@ def start_criu(
     criu gets only `environment`, none of our variables: it would load configuration files through
     CRIU_CONFIG_FILE and HOME.
     """
-    our_end, criu_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    try:
-        process = subprocess.Popen(
-            [*command, str(criu_end.fileno())],
-            env=dict(environment),
-            pass_fds=[*pass_fds, criu_end.fileno()],
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            start_new_session=True,
-            umask=0o077,
+    with helper_socket(socket.SOCK_SEQPACKET) as (our_end, criu_fd):
+        process = HelperProcess(
+            "criu",
+            [*command, str(criu_fd)],
+            HelperMode.PRIVATE_SESSION,
+            stdio=(NULL, NULL, NULL),
+            fds=[*pass_fds, criu_fd],
+            env=environment,
         )
-    except BaseException:
-        our_end.close()
-        raise
-    finally:
-        criu_end.close()
     return CriuSession(our_end, what=what, log=log, process=process)
 
 

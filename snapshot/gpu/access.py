@@ -17,11 +17,11 @@ import os
 import re
 import stat
 import subprocess
-import sys
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 
+from cw_snapshot._system.launcher import HelperProcess, bare_python
 from cw_snapshot.snapshot.gpu.inventory import DRIVER, GpuDevice, NoInventoryError, descriptions
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.access import roots
@@ -127,9 +127,7 @@ def _allowed_by_cgroups(pid: int, fds: Sequence[int]) -> Sequence[int]:
     """Return those of `fds`, our descriptors of GPU device files, whose devices the cgroups of process `pid`
     let it read and write.
     """
-    command = [sys.executable, "-I", "-S", "-c", _ACCESS_SCRIPT, *map(str, fds)]
-    helper = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, pass_fds=fds)
-    assert helper.stdout is not None
+    helper = HelperProcess("GPU access check", bare_python("-c", _ACCESS_SCRIPT, *fds), fds=fds)
     helper.stdout.readline()  # it has started, so the job is not charged for that memory
     with suppress(OSError):  # where cgroups are read-only, the files alone decide
         cgroups.join(pid, [helper.pid])

@@ -20,6 +20,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import NotRequired, TypedDict
 
+from cw_snapshot._system.launcher import INHERIT, NULL, PIPE, HelperMode, HelperProcess
 from cw_snapshot.snapshot.gpu import arenas as gpu_arenas
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu.arenas import Arena
@@ -140,11 +141,8 @@ def without_cuda(pids: Sequence[int]) -> list[int]:
     because the driver has to start.
     """
     limit_ms = round(_QUERY_LIMIT.total_seconds() * 1000)
-    query = subprocess.run(
-        [program("cw-gpu"), "thread", "--limit", str(limit_ms), *map(str, pids)],
-        capture_output=True,
-        check=False,
-    )
+    command = [program("cw-gpu"), "thread", "--limit", str(limit_ms), *map(str, pids)]
+    query = HelperProcess("cw-gpu thread", command, stdio=(INHERIT, PIPE, PIPE)).finish()
     processes = json.loads(query.stdout)["processes"] if query.stdout else []
     return [
         process["pid"] for process in processes if process["outcome"] == "refused" and process["result"] > 0
@@ -162,18 +160,16 @@ class _ArenaGuard:
 
     def __init__(self) -> None:
         self._read_end, self.stdin = os.pipe()
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: HelperProcess | None = None
 
     def start(self, arenas: Sequence[Arena], names: Sequence[str], log: Path) -> None:
-        self._process = subprocess.Popen(
+        self._process = HelperProcess(
+            "cw-gpu guard",
             [program("cw-gpu"), "guard", "--log", log.absolute(), *gpu_arenas.arguments(arenas), *names],
-            stdin=self._read_end,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,  # it may outlive us, and our caller waits for the end of ours
-            pass_fds=gpu_arenas.descriptors(arenas),
-            start_new_session=True,
+            HelperMode.SESSION,
+            stdio=(self._read_end, PIPE, NULL),  # it may outlive us, so it must not hold our stderr
+            fds=gpu_arenas.descriptors(arenas),
         )
-        assert self._process.stdout is not None
         with self._process.stdout as output:
             if not output.readline():
                 raise GpuStepFailedError(
@@ -239,7 +235,7 @@ class CudaBackend(GpuBackend):
         """Whether cw-gpu, our helper that calls the driver, is blocked in a call because a process of the job
         is stopped by a signal. The call finishes only after that process gets a SIGCONT.
         """
-        self._process: subprocess.Popen[bytes]
+        self._process: HelperProcess
         self._start(list(map(str, pids)))
 
     @classmethod
@@ -284,13 +280,8 @@ class CudaBackend(GpuBackend):
             first_version, release = max((first_version, release), _SINCE_ON_ARM)
         fix = f"install driver {release} or newer"
         try:
-            query = subprocess.run(
-                [program("cw-gpu"), "driver"],
-                capture_output=True,
-                timeout=_QUERY_LIMIT.total_seconds(),
-                check=False,
-            )
-            answer = json.loads(query.stdout)
+            query = HelperProcess("cw-gpu driver", [program("cw-gpu"), "driver"], stdio=(INHERIT, PIPE, PIPE))
+            answer = json.loads(query.finish(seconds=_QUERY_LIMIT.total_seconds()).stdout)
         except (subprocess.TimeoutExpired, ValueError):
             return "the driver does not report its version", fix
         version = answer["cuda"]
@@ -312,19 +303,13 @@ class CudaBackend(GpuBackend):
         if self._guard:
             options += ["--guard", str(self._guard.stdin)]
             fds.append(self._guard.stdin)
-        self._process = subprocess.Popen(
-            [program("cw-gpu"), "hold", "--log", self.log, *options, *names],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            pass_fds=fds,
-            start_new_session=True,
-        )
+        command = [program("cw-gpu"), "hold", "--log", str(self.log), *options, *names]
+        self._process = HelperProcess("cw-gpu hold", command, HelperMode.SESSION, fds=fds)
         self._read_answer()
         for line in self._crash_instructions:
             self._send(line)
 
     def _read_answer(self) -> _GpuStepAnswer:
-        assert self._process.stdout is not None
         line = self._process.stdout.readline()
         if not line.endswith(b"\n"):
             return {"ok": False, "died": True, "why": "cw-gpu has died"}
@@ -332,10 +317,7 @@ class CudaBackend(GpuBackend):
         return answer
 
     def _send(self, line: str) -> None:
-        assert self._process.stdin is not None
-        with suppress(BrokenPipeError):  # the answer reports it
-            self._process.stdin.write(f"{line}\n".encode())
-            self._process.stdin.flush()
+        self._process.send(f"{line}\n".encode())  # if it has died, the answer reports that
 
     def _add_seconds(self, processes: Sequence[DriverOutcome]) -> None:
         """The processes make each call at the same time, so the slowest counts."""
@@ -463,9 +445,7 @@ class CudaBackend(GpuBackend):
             guard.close(wait=wait)
 
     def _close(self) -> None:
-        assert self._process.stdin is not None
-        with suppress(BrokenPipeError):
-            self._process.stdin.close()
+        self._process.close_stdin()
 
     def end_stopped(self) -> None:
         self._end_guard("keep", wait=False)
@@ -487,5 +467,4 @@ class CudaBackend(GpuBackend):
                     os.kill(process["pid"], signal.SIGKILL)
         self._close()
         self._process.wait()
-        assert self._process.stdout is not None
         self._process.stdout.close()

@@ -10,11 +10,11 @@ its neighbours.
 
 from __future__ import annotations
 
+import os
 import re
 import select
 import shutil
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -24,7 +24,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TypeVar
 
-from cw_snapshot._system.threads import in_daemon_thread
+from cw_snapshot._system.launcher import NULL, PIPE, HelperMode, HelperProcess, bare_python
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.gpu import nvml_queries
 
@@ -38,7 +38,7 @@ a second after a checkpoint.
 """
 _MODULE_VERSION = Path("/sys/module/nvidia/version")
 _FIELDS = "uuid,name,memory.total,memory.used,memory.free,mig.mode.current"
-_NVML = (sys.executable, "-I", "-S", nvml_queries.__file__)
+_NVML = bare_python(nvml_queries.__file__)
 _NOT_FOUND = 6
 """nvidia-smi's exit status for a GPU that does not exist (its manual, RETURN VALUE)."""
 _MOST_GPUS = 16
@@ -269,14 +269,10 @@ def nvlink_domain() -> str:
 
 def _ask_nvml(query: str) -> str:
     with suppress(OSError, subprocess.SubprocessError):
-        return subprocess.check_output(
-            _NVML,
-            input=query,
-            stderr=subprocess.DEVNULL,
-            text=True,
-            errors="replace",
-            timeout=_LIMIT.total_seconds(),
-        )
+        helper = HelperProcess("NVML query", _NVML, stdio=(PIPE, PIPE, NULL))
+        answer = helper.finish(query.encode(), _LIMIT.total_seconds())
+        if answer.returncode == 0:
+            return answer.stdout.decode(errors="replace")
     return ""
 
 
@@ -307,19 +303,12 @@ class OpenNvmlInventory:
     """
 
     def __init__(self) -> None:
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: HelperProcess | None = None
 
     def start(self) -> None:
         """Start NVML, and wait until it answers. Its process ends with ours, or at :meth:`close`."""
         with suppress(OSError):
-            self._process = subprocess.Popen(
-                _NVML,
-                bufsize=0,
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.DEVNULL,
-                start_new_session=True,
-            )
+            self._process = HelperProcess("NVML session", _NVML, HelperMode.SESSION, stdio=(PIPE, PIPE, NULL))
         self._ask("gpus", _LIMIT)
 
     def _ask(self, query: str, limit: timedelta) -> str | None:
@@ -330,15 +319,13 @@ class OpenNvmlInventory:
         self._process = None
         if process is None:
             return None
-        assert process.stdin is not None and process.stdout is not None
         answer = b""
         poll = select.poll()
         poll.register(process.stdout, select.POLLIN)
         try:
-            with suppress(BrokenPipeError):
-                process.stdin.write(f"{query}\n".encode())
+            process.send(f"{query}\n".encode())
             while poll.poll(limit.total_seconds() * 1000):
-                chunk = process.stdout.read(1 << 16)
+                chunk = os.read(process.stdout.fileno(), 1 << 16)
                 if not chunk:
                     break
                 answer += chunk
@@ -369,10 +356,10 @@ class OpenNvmlInventory:
             _end(process)
 
 
-def _end(process: subprocess.Popen[bytes]) -> None:
+def _end(process: HelperProcess) -> None:
     """Kill a process, and reap it in the background: it may hang in the driver."""
     process.kill()
-    in_daemon_thread(process.communicate)
+    process.reap_in_background()
 
 
 def attribute_to_job(

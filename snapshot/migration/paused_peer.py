@@ -11,6 +11,7 @@ from collections.abc import Collection
 from contextlib import nullcontext, suppress
 from pathlib import Path
 
+from cw_snapshot._system.launcher import INHERIT, PIPE, HelperMode, HelperProcess
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.timing import PauseTimes, TakeLimits
 from cw_snapshot.snapshot.kernel.tree import Tree
@@ -39,7 +40,7 @@ class PausedPeer:
         self._guard_log = guard_log
         self._work: WorkFolder | None = None
         self._guard: Guard | None = None
-        self._rewinder: subprocess.Popen[bytes] | None = None
+        self._rewinder: HelperProcess | None = None
         """cw-rewind, which makes the processes whose pids it reads restart their interrupted system calls."""
         self._stopped = False
         self.times = PauseTimes()
@@ -51,15 +52,15 @@ class PausedPeer:
         """
         self._tree = trees.find(self._tree.root.pid)
         self._work, self._guard = claim_tree(self._tree, self._name, self._limits.give_up, self._guard_log)
-        self._rewinder = subprocess.Popen(
-            [program("cw-rewind")], stdin=subprocess.PIPE, start_new_session=True
+        self._rewinder = HelperProcess(
+            "cw-rewind", [program("cw-rewind")], HelperMode.SESSION, stdio=(PIPE, INHERIT, INHERIT)
         )
 
     def stop(self) -> None:
         """Stop every process of the tree, and set its threads to restart the system calls that this
         interrupts, as a take does.
         """
-        assert self._rewinder is not None and self._rewinder.stdin is not None, "open() comes first"
+        assert self._rewinder is not None, "open() comes first"
         tree = self._tree = stop_guarded(self._tree, self._guard, self._limits, self.times)
         self._stopped = True
         with suppress(BrokenPipeError), self._rewinder.stdin as pids:

@@ -16,7 +16,6 @@ from __future__ import annotations
 import os
 import select
 import signal
-import subprocess
 import threading
 import time
 from collections.abc import Iterator
@@ -24,6 +23,7 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 
+from cw_snapshot._system.launcher import INHERIT, PIPE, HelperMode, HelperProcess
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
@@ -104,7 +104,7 @@ class Guard:
     def __init__(self, work: WorkFolder, kind: str, us: int, *, give_up: timedelta, log: Path) -> None:
         (work.path / GUARD_FILE).touch(mode=0o600)
         self._file = (work.path / GUARD_FILE).open("a", buffering=1)
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: HelperProcess | None = None
         self._log = log
         self._acted = False
         self._file.write(f"cw-guard 1\n{kind}\ngive-up {round(give_up.total_seconds() * 1000)}\n")
@@ -114,16 +114,10 @@ class Guard:
 
     def _start(self, folder: Path, log: Path) -> None:
         try:
-            self._process = subprocess.Popen(
-                [program("cw-guard"), "--log", log, folder],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.PIPE,
-                start_new_session=True,
-            )
+            command = [program("cw-guard"), "--log", str(log), str(folder)]
+            self._process = HelperProcess("cw-guard", command, HelperMode.SESSION, stdio=(PIPE, PIPE, PIPE))
         except OSError as error:
             raise NoGuardError(why=error.strerror) from error
-        assert self._process.stdout is not None and self._process.stderr is not None
         if self._process.stdout.readline() != b"ready\n":
             why = self._process.stderr.read().decode(errors="replace").strip()
             raise NoGuardError(why=why or f"exit status {self._process.wait()}")
@@ -134,10 +128,8 @@ class Guard:
 
     def _notify(self) -> None:
         """Wake the guard, so that it reads the file's new lines. This also serves as a heartbeat."""
-        if self._process is not None and self._process.stdin is not None:
-            with suppress(BrokenPipeError, ValueError):  # its death or dismissal changes nothing for the job
-                self._process.stdin.write(b"\n")
-                self._process.stdin.flush()
+        if self._process is not None:
+            self._process.send(b"\n")  # its death or dismissal changes nothing for the job
 
     def record_root(self, pid: int, space: int = 0) -> None:
         """Tell the guard the pid of the tree's root process; in a restore, the pid of the tree's cw-init.
@@ -237,7 +229,6 @@ class Guard:
         if self._process is None or self._acted:
             return self._acted
         output = self._process.stdout
-        assert output is not None
         if not output.closed:
             poll = select.poll()
             poll.register(output, select.POLLIN)
@@ -287,9 +278,7 @@ class Guard:
         """Let the guard exit. The operation's work folder in /dev/shm must have been removed first."""
         self._file.close()
         if self._process is not None:
-            assert self._process.stdin is not None and self._process.stdout is not None
-            with suppress(BrokenPipeError):
-                self._process.stdin.close()
+            self._process.close_stdin()
             self._process.wait()
             self.took_over()  # store the answer while the pipe is still open
             self._process.stdout.close()
@@ -416,15 +405,10 @@ def repair_job(folder: Path) -> list[str]:
     :raises JobHarmedError: when the job may have been harmed.
     :raises RepairKilledError: the guard program was killed too.
     """
-    process = subprocess.run(
-        [program("cw-guard"), "--now", folder],
-        capture_output=True,
-        text=True,
-        errors="replace",
-        check=False,
-        start_new_session=True,  # Ctrl-Z is meant for the command
-    )
-    lines = (process.stdout + process.stderr).splitlines()
+    command = [program("cw-guard"), "--now", str(folder)]
+    # In a session of its own, because Ctrl-Z is meant for the command.
+    process = HelperProcess("cw-guard", command, HelperMode.SESSION, stdio=(INHERIT, PIPE, PIPE)).finish()
+    lines = (process.stdout + process.stderr).decode(errors="replace").splitlines()
     if process.returncode < 0:
         raise RepairKilledError(how=signal.Signals(-process.returncode).name, evidence=lines)
     if process.returncode:

@@ -6,10 +6,10 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 from collections.abc import Sequence
 from contextlib import suppress
 
+from cw_snapshot._system.launcher import INHERIT, PIPE, HelperMode, HelperProcess
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.gpu import arenas as gpu_arenas
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
@@ -82,12 +82,12 @@ def _run_cw_gpu_back(pids: Sequence[int], arenas: Sequence[gpu_arenas.Arena]) ->
     fds = gpu_arenas.descriptors(arenas)
     resident_bytes = sum(int(procfs.status(pid)["VmRSS"].split()[0]) << 10 for pid in pids)
     limit = gpu_copy_limit(resident_bytes + sum(os.fstat(fd).st_size for fd in fds))
-    arguments = ["back", "--limit", str(round(limit.total_seconds() * 1000))]
-    arguments += [*gpu_arenas.arguments(arenas), *map(str, pids)]
+    command = [program("cw-gpu"), "back", "--limit", str(round(limit.total_seconds() * 1000))]
+    command += [*gpu_arenas.arguments(arenas), *map(str, pids)]
     # Ctrl-C must not interrupt a driver call. So cw-gpu gets a session of its own, and we avoid
-    # `subprocess.run`, which kills its child on KeyboardInterrupt.
-    process = subprocess.Popen(
-        [program("cw-gpu"), *arguments], stdout=subprocess.PIPE, pass_fds=fds, start_new_session=True
+    # `finish`, which kills it on KeyboardInterrupt.
+    process = HelperProcess(
+        "cw-gpu back", command, HelperMode.SESSION, stdio=(INHERIT, PIPE, INHERIT), fds=fds
     )
     output, _ = process.communicate()
     if not output:

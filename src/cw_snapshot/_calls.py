@@ -9,13 +9,12 @@ from __future__ import annotations
 import logging
 import os
 import pickle
-import subprocess
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, BinaryIO, Literal, TypeVar, Unpack, cast
 
+from cw_snapshot._system.launcher import NULL, HelperMode, HelperProcess, python_module
 from cw_snapshot._types import Job, Options, Snapshot
 from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.storage.errors import SnapshotNotFoundError
@@ -293,13 +292,12 @@ def _call(command: str, options: list[str], argument: str | None, settings: Opti
         words += ["--", argument]
 
     with _memory_file() as answer, _memory_file() as messages:
-        child = subprocess.Popen(
-            [sys.executable, "-I", "-m", "cw_snapshot._child", *words],
-            stdin=subprocess.DEVNULL,
-            stdout=answer,
-            stderr=messages,
+        child = HelperProcess(
+            command,
+            python_module("cw_snapshot._child", *words),
+            HelperMode.SESSION,  # the caller decides what Ctrl-C means
+            stdio=(NULL, answer, messages),
             env=_environment(settings),
-            start_new_session=True,  # the caller decides what Ctrl-C means
         )
         try:
             status = child.wait()

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import json
 import secrets
-import subprocess
-import sys
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
+from cw_snapshot._system.launcher import INHERIT, PIPE, HelperProcess, python_module
 from cw_snapshot.coordinator.admin.drill.isolation import empty_folders
 from cw_snapshot.coordinator.admin.drill.replay_check import check_replay
 from cw_snapshot.coordinator.cluster.agents import Cluster
@@ -78,15 +77,10 @@ def restore_on_lab(
     # Hide the host's own labs and network namespaces from the new lab.
     empty_folders([Path("/run/netns"), Path("/run/cw-snapshot")])
     arguments = ["lab", "up", "--lab", _LAB, "--nodes", str(len(commit.nodes)), "--nics", "1", "--json"]
-    lab_up = subprocess.run(
-        [sys.executable, "-I", "-m", "cw_snapshot.cli", *arguments],
-        capture_output=True,
-        text=True,
-        errors="replace",
-        check=False,
-    )
+    command = python_module("cw_snapshot.cli", *arguments)
+    lab_up = HelperProcess("lab up", command, stdio=(INHERIT, PIPE, PIPE)).finish()
     if lab_up.returncode:
-        raise NoDrillLabError(evidence=lab_up.stderr.splitlines())
+        raise NoDrillLabError(evidence=lab_up.stderr.decode(errors="replace").splitlines())
     nodes = [node["node"] for node in json.loads(lab_up.stdout)["nodes"]]
     changed_files = _restore_on(nodes, commit, repository, settings)
     return [tree_store(_FOLDER / "nodes" / node, number) for number, node in enumerate(nodes)], changed_files

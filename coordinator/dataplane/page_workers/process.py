@@ -18,11 +18,18 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Self, TypeVar, cast
 
+from cw_snapshot._system.launcher import (
+    INHERIT,
+    NULL,
+    HelperMode,
+    HelperProcess,
+    helper_socket,
+    python_module,
+)
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.page_workers.messages import (
     Assignment,
@@ -48,7 +55,7 @@ _DEFAULT_SIZE = 2 << 30
 """The least size of a stream that gets a worker, unless `page_worker_size` is set. Starting a worker costs up
 to a second of CPU time, about as much as storing half of this.
 """
-_PROGRAM = ("-I", "-m", "cw_snapshot.coordinator.dataplane.page_workers.main")
+_PROGRAM = "cw_snapshot.coordinator.dataplane.page_workers.main"
 _EXIT_SECONDS = 1.0
 
 
@@ -90,15 +97,14 @@ class PageWorker:
             for name, value in os.environ.items()
             if not name.startswith((*STORE_VARIABLES, "CW_SNAPSHOT_PASS"))
         }
-        parent_end, worker_end = socket.socketpair()
-        with parent_end, worker_end:
-            self._process = subprocess.Popen(
-                [sys.executable, *_PROGRAM, str(worker_end.fileno()), str(os.getpid()), *modules],
-                pass_fds=[worker_end.fileno(), *descriptors],
+        with helper_socket() as (parent_end, worker_fd):
+            self._process = HelperProcess(
+                "page worker",
+                python_module(_PROGRAM, worker_fd, os.getpid(), *modules),
+                HelperMode.SESSION,  # for a priority of its own
+                stdio=(NULL, NULL, INHERIT),
+                fds=[worker_fd, *descriptors],
                 env={**environment, **log_variables(), "OPENBLAS_NUM_THREADS": "1"},
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
-                start_new_session=True,  # for a priority of its own
             )
             self._connection = Connection(parent_end.detach())
 
@@ -145,8 +151,7 @@ class PageWorker:
 
     def close(self) -> None:
         """Kill the worker, and wait for its end. Idempotent."""
-        self._process.kill()
-        self._process.wait()
+        self._process.end()
         self._connection.close()
 
     def _send(self, message: object) -> None:

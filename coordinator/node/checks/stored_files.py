@@ -13,6 +13,7 @@ import subprocess
 import sys
 from typing import TYPE_CHECKING
 
+from cw_snapshot._system.launcher import HelperProcess, python_module
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.logs.setup import log_variables, set_up_logging
 from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps
@@ -32,16 +33,13 @@ _log = logging.getLogger(__name__)
 
 def answer(node: str, settings: Settings, question: StoredFilesQuestion) -> StoredFilesAnswer:
     try:
-        metadata = subprocess.check_output(
-            [sys.executable, "-I", "-m", __name__],
-            input=json.dumps(question).encode(),
-            timeout=question["seconds"],
-            env={**os.environ, **log_variables()},
-        )
+        reader = HelperProcess("metadata reader", python_module(__name__), env=os.environ | log_variables())
+        metadata = reader.finish(json.dumps(question).encode(), question["seconds"])
+        metadata.check_returncode()
     except (subprocess.SubprocessError, OSError) as error:
         _log.info("the metadata of tree %d can't be read here: %s", question["tree"], error)
         return {"refused": [], "needs_metadata": True}
-    file_answer = file_check.answer(node, settings, with_metadata(question, json.loads(metadata)))
+    file_answer = file_check.answer(node, settings, with_metadata(question, json.loads(metadata.stdout)))
     return {"refused": file_answer["refused"]}
 
 

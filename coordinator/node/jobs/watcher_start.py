@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 import os
 import subprocess
-import sys
 from collections.abc import Mapping
 from pathlib import Path
 
+from cw_snapshot._system.launcher import NULL, HelperMode, HelperProcess, python_module
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -27,7 +27,7 @@ or else that of the agent or command that starts or restores it.
 _FIRST_CHECK = 30.0
 _SHORTEST = 0.1
 _LONGEST = 86400.0
-_WATCHER = ("-I", "-m", "cw_snapshot.coordinator.node.checks.watcher")
+_WATCHER = "cw_snapshot.coordinator.node.checks.watcher"
 _NOT_PASSED = ("CW_SNAPSHOT_PASSPHRASE", "CW_SNAPSHOT_CONFIG")
 """A check opens no repository, and the file with the starter's settings may be gone by then."""
 
@@ -106,15 +106,10 @@ def _spawn(
 ) -> None:
     environment = {name: value for name, value in os.environ.items() if name not in _NOT_PASSED}
     environment |= settings.to_environment() if settings else log_variables()
-    arguments = [root_pidfd, first_wait, Path(record.status).parent, store.state_dir, record.id]
-    subprocess.run(
-        [sys.executable, *_WATCHER, *map(str, arguments)],
-        env=without_store_keys(environment, ()) | {"OPENBLAS_NUM_THREADS": "1"},
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.DEVNULL,  # whoever reads our output waits until all its writers have closed it
-        stderr=subprocess.DEVNULL,
-        pass_fds=[root_pidfd],
-        cwd="/",
-        start_new_session=True,
-        check=True,
+    environment = without_store_keys(environment, ()) | {"OPENBLAS_NUM_THREADS": "1"}
+    folder = Path(record.status).parent
+    command = python_module(_WATCHER, root_pidfd, first_wait, folder, store.state_dir, record.id)
+    watcher = HelperProcess(
+        "watcher", command, HelperMode.DAEMON, stdio=(NULL, NULL, NULL), fds=[root_pidfd], env=environment
     )
+    watcher.finish().check_returncode()  # it exits at once, and its fork watches

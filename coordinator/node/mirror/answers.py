@@ -20,14 +20,13 @@ import os
 import secrets
 import shutil
 import socket
-import subprocess
-import sys
 import threading
 import time
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from pathlib import Path
 
+from cw_snapshot._system.launcher import NULL, HelperMode, HelperProcess, python_module
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.logs.setup import log_variables
 from cw_snapshot.coordinator.node.mirror import folders
@@ -50,7 +49,7 @@ from cw_snapshot.snapshot.kernel.procfs import meminfo
 from cw_snapshot.snapshot.network.translation import old_addresses
 from cw_snapshot.storage.backends.schemes import STORE_VARIABLES
 
-_PROCESS = ("-I", "-m", "cw_snapshot.coordinator.node.mirror.process")
+_PROCESS = "cw_snapshot.coordinator.node.mirror.process"
 _SHARED_MEMORY = Path("/dev/shm")
 _SECRET_VARIABLES = ("CW_SNAPSHOT_", *STORE_VARIABLES)
 _RAN = "ran"
@@ -142,18 +141,16 @@ def _spawn(state_dir: Path, live: Path, listener: socket.socket) -> None:
         lock = os.open(live, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         opened.callback(os.close, lock)
         fcntl.flock(lock, fcntl.LOCK_EX)
-        process = subprocess.Popen(
-            [sys.executable, *_PROCESS, str(state_dir.absolute()), str(live), str(listener.fileno())],
+        process = HelperProcess(
+            "mirror",
+            python_module(_PROCESS, state_dir.absolute(), live, listener.fileno()),
+            HelperMode.DAEMON,
+            stdio=(NULL, NULL, opened.enter_context((live / LOG).open("wb"))),
+            fds=[lock, listener.fileno()],
             env={name: value for name, value in os.environ.items() if not name.startswith(_SECRET_VARIABLES)}
             | log_variables(),
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL,
-            stderr=opened.enter_context((live / LOG).open("wb")),
-            pass_fds=[lock, listener.fileno()],
-            cwd="/",
-            start_new_session=True,
         )
-    threading.Thread(target=process.wait, name="mirror", daemon=True).start()
+    process.reap_in_background()
 
 
 def keep_tending(state_dir: Path) -> None:

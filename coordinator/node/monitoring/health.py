@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import socket
 import subprocess
-import sys
 import threading
 import time
 from collections import defaultdict, deque
@@ -16,6 +15,7 @@ from collections.abc import Iterable
 from datetime import timedelta
 from typing import Any
 
+from cw_snapshot._system.launcher import INHERIT, HelperProcess, bare_python, helper_socket
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node import health_nvml
 from cw_snapshot.coordinator.node.monitoring import nic_counters
@@ -62,7 +62,7 @@ class NvmlProcess:
     """
 
     def __init__(self) -> None:
-        self._reader: tuple[subprocess.Popen[bytes], socket.socket] | None = None
+        self._reader: tuple[HelperProcess, socket.socket] | None = None
         self._received = b""
         self.asked: float | None = None
         """When the NVML process was sent the request for a reading that it has not answered yet."""
@@ -84,10 +84,9 @@ class NvmlProcess:
 
     def _exchange(self, stay: float, limit: timedelta) -> dict[str, Any]:
         if self._reader is None:
-            our_end, child_end = socket.socketpair()
-            with child_end:
-                command = [sys.executable, "-I", "-S", health_nvml.__file__]
-                process = subprocess.Popen(command, stdin=child_end.fileno(), stdout=child_end.fileno())
+            with helper_socket() as (our_end, reader_fd):
+                command = bare_python(health_nvml.__file__)
+                process = HelperProcess("GPU health reader", command, stdio=(reader_fd, reader_fd, INHERIT))
                 self._reader = process, our_end
         _, connection = self._reader
         connection.settimeout(limit.total_seconds())
@@ -109,7 +108,7 @@ class NvmlProcess:
             process, connection = self._reader
             connection.close()
             process.kill()
-            threading.Thread(target=process.wait, daemon=True).start()  # even its exit can hang
+            process.reap_in_background()  # even its exit can hang
         self._reader = None
         self._received = b""
         self.asked = None

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 
+from cw_snapshot._system.launcher import NULL, PIPE, HelperProcess, isolated_python
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.messages.checkup import MachineChecksAnswer, MachineChecksQuestion
 from cw_snapshot.errors import CwError, ExitCode
@@ -32,12 +32,10 @@ class MachineChecksError(CwError):
 
 
 def answer(_node: str, _settings: Settings, question: MachineChecksQuestion) -> MachineChecksAnswer:
-    command = [sys.executable, "-I", "-c", _PROGRAM]
+    command = isolated_python("-c", _PROGRAM)
     seconds = question["seconds"]
     try:
-        process = subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=seconds, check=False
-        )
+        process = HelperProcess("machine checks", command, stdio=(NULL, PIPE, PIPE)).finish(seconds=seconds)
     except subprocess.TimeoutExpired:
         raise MachineChecksError(why=f"the checks take longer than {seconds:g} s") from None
     if process.returncode:

@@ -8,12 +8,12 @@ import fcntl
 import secrets
 import socket
 import struct
-import subprocess
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from ipaddress import IPv6Address
 from typing import NamedTuple
 
+from cw_snapshot._system.launcher import HelperProcess
 from cw_snapshot.coordinator.protocol.messages.probes import FlowJson, ProbeStartQuestion
 from cw_snapshot.snapshot.native import program
 
@@ -178,10 +178,7 @@ class Prober:
                     sender = senders.enter_context(_open_sender(nic["name"], nic["address"], plan["dscp"]))
                     flows.append(_flow_setup(sender, flow))
                     descriptors.append(sender.fileno())
-            pipe = subprocess.PIPE
-            self._process = subprocess.Popen(
-                [program("cw-prober")], stdin=pipe, stdout=pipe, pass_fds=descriptors
-            )
+            self._process = HelperProcess("cw-prober", [program("cw-prober")], fds=descriptors)
         self._nics = len(nics)
         self._flows = len(flows)
         self._traced: dict[int, int] = {}
@@ -214,16 +211,13 @@ class Prober:
         self._process.kill()
 
     def close(self) -> None:
-        with suppress(BrokenPipeError), self._process:
-            self.kill()
+        self._process.end()
 
     def _write(self, data: bytes) -> None:
-        assert self._process.stdin
         self._process.stdin.write(data)
         self._process.stdin.flush()
 
     def _read(self, size: int) -> bytes:
-        assert self._process.stdout
         data = self._process.stdout.read(size)
         if len(data) < size:
             raise BrokenPipeError("cw-prober has ended")

@@ -12,13 +12,13 @@ import json
 import os
 import selectors
 import socket
-import subprocess
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
+from cw_snapshot._system.launcher import INHERIT, NULL, HelperMode, HelperProcess, helper_socket
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.node.quotas.slots import RateLimiter, SlotCounter, SlotLimit
@@ -201,18 +201,17 @@ class ConnectionServer:
         self._advance(connection, OPENING, connection.caller)
         try:
             with ExitStack() as undo:
-                agent_end, child_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
-                undo.enter_context(agent_end)
-                with connection.client, child_end:
-                    process = subprocess.Popen(
+                with connection.client, helper_socket(socket.SOCK_SEQPACKET) as (agent_end, child_fd):
+                    process = HelperProcess(
+                        "connection handler",
                         [*self._command, str(connection.client.fileno())],
-                        env={**self._environment, _CHANNEL: str(child_end.fileno())},
-                        stdin=subprocess.DEVNULL,
-                        pass_fds=[connection.client.fileno(), child_end.fileno()],
-                        start_new_session=True,
+                        HelperMode.SESSION,
+                        stdio=(NULL, INHERIT, INHERIT),
+                        fds=[connection.client.fileno(), child_fd],
+                        env={**self._environment, _CHANNEL: str(child_fd)},
                     )
-                undo.callback(process.wait)
-                undo.callback(process.kill)
+                undo.enter_context(agent_end)
+                undo.callback(process.end)
                 pidfd = os.pidfd_open(process.pid)
                 undo.callback(os.close, pidfd)
 

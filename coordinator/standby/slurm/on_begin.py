@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import logging
 import os
-import subprocess
-import sys
 from functools import partial
 
+from cw_snapshot._system.launcher import INHERIT, NULL, HelperProcess, python_module
 from cw_snapshot.coordinator.config import node_lists
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -24,7 +23,7 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 
 _log = logging.getLogger(__name__)
-_RESTORER = (sys.executable, "-I", "-m", "cw_snapshot.coordinator.standby.slurm.restorer")
+_RESTORER = "cw_snapshot.coordinator.standby.slurm.restorer"
 _OLD_TIME = (
     "resumed with the date or time in its first command, so it still writes to the paths of that start"
 )
@@ -125,10 +124,10 @@ def _put_back(caller: CallingTask, record: SlurmJobRecord) -> None:
 
 
 def _run_restorer(caller: CallingTask, seconds_left: int) -> None:
-    words = map(str, (caller.step.job, caller.step.step, caller.peer.uid, seconds_left))
+    command = python_module(_RESTORER, caller.step.job, caller.step.step, caller.peer.uid, seconds_left)
     environment = {**os.environ, **caller.settings.to_environment()}
     try:
-        subprocess.run([*_RESTORER, *words], env=environment, stdin=subprocess.DEVNULL, check=False)
+        HelperProcess("restorer", command, stdio=(NULL, INHERIT, INHERIT), env=environment).finish()
         runtime.sleep(2 * caller.poll_seconds)  # until the answers that were read before its end are gone
     finally:
         _restoring.discard(caller.daemon)

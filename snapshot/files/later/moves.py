@@ -17,8 +17,6 @@ import json
 import os
 import secrets
 import stat
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
@@ -26,6 +24,7 @@ from dataclasses import asdict, dataclass
 from itertools import islice
 from posixpath import basename, dirname, join
 
+from cw_snapshot._system.launcher import NULL, PIPE, HelperMode, HelperProcess, bare_python
 from cw_snapshot.snapshot.files.later import folders, undo
 from cw_snapshot.snapshot.files.later.undo import PendingMove
 from cw_snapshot.snapshot.kernel import procfs
@@ -213,18 +212,10 @@ class CheckpointMoves:
 
     def _start_undoer(self) -> None:
         """Start the process that undoes the pending moves if this one dies (:mod:`.undo`)."""
-        undoer = subprocess.Popen(
-            [sys.executable, "-I", "-S", undo.__file__],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            pass_fds=[*self._private_folder_fds.values(), *(move.origin for move in self._pending)],
-            cwd="/",
-            start_new_session=True,
-        )
-        self._opened.enter_context(undoer)
-        self._opened.callback(undoer.kill)
-        assert undoer.stdin is not None
+        command = bare_python(undo.__file__)
+        fds = [*self._private_folder_fds.values(), *(move.origin for move in self._pending)]
+        undoer = HelperProcess("undoer", command, HelperMode.DAEMON, stdio=(PIPE, NULL, NULL), fds=fds)
+        self._opened.callback(undoer.end)
         user = asdict(self._who) if self._who else None
         undoer.stdin.write(json.dumps([user, self._pending]).encode())
         undoer.stdin.flush()

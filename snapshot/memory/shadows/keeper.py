@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import subprocess
 import threading
 from collections.abc import Sequence
-from contextlib import suppress
 from datetime import timedelta
 from mmap import PAGESIZE
 from pathlib import Path
 
+from cw_snapshot._system.launcher import HelperMode, HelperProcess
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.orphans import SHADOW_COMM
@@ -43,14 +42,7 @@ class ShadowKeeper:
         self._changed = threading.Condition()
         self._writing = threading.Lock()
         self._is_ready = False
-        self._keeper = subprocess.Popen(
-            [program("cw-keeper"), *map(str, pids)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-            errors="replace",
-            start_new_session=True,
-        )
+        self._keeper = HelperProcess("cw-keeper", [program("cw-keeper"), *map(str, pids)], HelperMode.SESSION)
         self._listener = threading.Thread(target=self._listen, name="shadow keeper", daemon=True)
         self._listener.start()
         with self._changed:
@@ -60,9 +52,8 @@ class ShadowKeeper:
 
     def _listen(self) -> None:
         """Follow cw-keeper's output: `kept` once it holds the shadows, and a line for each that is gone."""
-        assert self._keeper.stdout is not None
         for line in self._keeper.stdout:
-            word, _, pid = line.strip().partition(" ")
+            word, _, pid = line.decode(errors="replace").strip().partition(" ")
             with self._changed:
                 if word == "kept":
                     self._is_ready = True
@@ -112,16 +103,13 @@ class ShadowKeeper:
         self._send(f"free {pid} {start_rounded_up:x} {end_rounded_down:x}")
 
     def _send(self, line: str) -> None:
-        assert self._keeper.stdin is not None
-        with self._writing, suppress(BrokenPipeError, ValueError):
-            self._keeper.stdin.write(f"{line}\n")
-            self._keeper.stdin.flush()
+        with self._writing:
+            self._keeper.send(f"{line}\n".encode())
 
     def close(self) -> None:
         """Kill all shadows of this take, and wait until they have exited."""
-        if self._keeper.stdin is not None and not self._keeper.stdin.closed:
-            with self._writing, suppress(BrokenPipeError):
-                self._keeper.stdin.close()
+        with self._writing:
+            self._keeper.close_stdin()
         self._keeper.wait()
         self._listener.join()
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 import time
 from datetime import UTC, datetime, timedelta
 
@@ -67,6 +66,7 @@ def drill_command(
     \b
     cw-snapshot drill latest:llama
     """
+    from cw_snapshot._system.launcher import python_module
     from cw_snapshot.coordinator.admin.drill.progress_check import DrillReport
     from cw_snapshot.coordinator.admin.drill.run import drill, isolated_command
 
@@ -76,7 +76,7 @@ def drill_command(
     # Start this same command again in namespaces of its own. Only that second run gets past this block.
     if _INSIDE not in os.environ:
         os.environ[_INSIDE] = "1"
-        words = isolated_command([sys.executable, "-I", "-m", "cw_snapshot.cli", *arguments()])
+        words = isolated_command(python_module("cw_snapshot.cli", *arguments()))
         try:
             os.execvp(words[0], words)
         except OSError as error:

@@ -31,6 +31,7 @@ from urllib.parse import urlsplit
 
 from prometheus_client import CollectorRegistry, Metric, MetricsHandler
 
+from cw_snapshot._system.launcher import INHERIT, PIPE, HelperMode, HelperProcess, python_module
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.logs.setup import log_variables, set_up_logging
 from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps
@@ -127,29 +128,27 @@ class PageServer:
         for listener in filter(None, (self._page, self._metrics)):
             listener.close()
 
-    def _start(self) -> subprocess.Popen[bytes]:
+    def _start(self) -> HelperProcess:
         page = self._page.fileno() if self._page else -1
         metrics = self._metrics.fileno() if self._metrics else -1
-        return subprocess.Popen(
-            [sys.executable, "-I", "-m", __name__, str(page), self._host, str(metrics)],
-            env={**self._environment, **log_variables()},
-            stdin=subprocess.PIPE,
-            pass_fds={page, metrics} - {-1},
-            start_new_session=True,
+        return HelperProcess(
+            "status page server",
+            python_module(__name__, page, self._host, metrics),
+            HelperMode.SESSION,
+            stdio=(PIPE, INHERIT, INHERIT),
+            fds={page, metrics} - {-1},
+            env=self._environment | log_variables(),
         )
 
     def _kill(self) -> None:
         if self._process.returncode is None:
-            with suppress(ProcessLookupError):
-                os.killpg(self._process.pid, signal.SIGKILL)
-            self._process.wait()
+            self._process.end_group()
 
     def _feed(self) -> None:
         """Write the newest settings and metrics to the server, and restart it if it dies. This runs in a
         thread, because a server that does not read must not block the runner.
         """
         while not self._closed:
-            assert self._process.stdin is not None
             with suppress(OSError, ValueError), self._process.stdin as pipe:
                 while not self._closed:
                     self._changed.clear()
@@ -193,13 +192,10 @@ class _PageCache:
 
     def _make(self) -> bytes | None:
         try:
-            process = subprocess.run(
-                [*CLI_ARGV, "report", "--html", "--output", "-"],
-                env=os.environ | json.loads(self.settings),
-                input=b"",
-                capture_output=True,
-                timeout=_RENDER_TIMEOUT,
-            )
+            command = [*CLI_ARGV, "report", "--html", "--output", "-"]
+            environment = os.environ | json.loads(self.settings)
+            report = HelperProcess("report", command, stdio=(PIPE, PIPE, PIPE), env=environment)
+            process = report.finish(seconds=_RENDER_TIMEOUT)
             policy = re.search(rb'Policy" content="([^"]+)', process.stdout)
             if process.returncode == 0 and policy:
                 self.policy = html.unescape(policy[1].decode())

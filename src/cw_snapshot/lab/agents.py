@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from cw_snapshot._system.launcher import NULL, PIPE, HelperMode, HelperProcess
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.lab import fabric, host_names, namespaces
 from cw_snapshot.lab.etcd import PREFIX
@@ -115,16 +115,15 @@ def start_missing(plan: LabTopology, folder: Path) -> list[str]:
     with ExitStack() as pipes:
         started = [(node, pipes.enter_context(_start(plan, folder, node))) for node in missing]
         for node, agent in started:
-            assert agent.stdout is not None
-            if agent.stdout.readline() != "ready\n":
+            if agent.stdout.readline() != b"ready\n":
                 log = node_folder(folder, node) / "agent.log"
                 raise AgentNotStartedError(node=node.name, evidence=[str(log), *_tail(log)])
             (node_folder(folder, node) / "agent.pid").write_text(f"{agent.pid}\n")
-            agent.returncode = 0  # it keeps running; we never wait for it
+            agent.disown()
     return [node.name for node in missing]
 
 
-def _start(plan: LabTopology, folder: Path, node: LabNode) -> subprocess.Popen[str]:
+def _start(plan: LabTopology, folder: Path, node: LabNode) -> HelperProcess:
     state_dir = node_folder(folder, node)
     state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     certificates = certificates_folder(folder)
@@ -139,24 +138,15 @@ def _start(plan: LabTopology, folder: Path, node: LabNode) -> subprocess.Popen[s
     # earlier. bash then closes their descriptors, and becomes the agent.
     redirections = " ".join(f"{fd}>&-" for fd in namespaces.inherited)
     close_locks = ["bash", "-c", f'exec "$@" {redirections}', "bash"]
+    enter_node = host_names.node_command_prefix(plan, folder, node)
     with (state_dir / "agent.log").open("a") as log:
-        return subprocess.Popen(
-            [
-                *host_names.node_command_prefix(plan, folder, node),
-                *close_locks,
-                sys.executable,
-                *_AGENT,
-                *map(str, words),
-            ],
-            pass_fds=[*namespaces.inherited],
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=log,
-            text=True,
-            errors="replace",
-            cwd="/",
-            env={**environment, **inherited_settings},
-            start_new_session=True,
+        return HelperProcess(
+            "agent",
+            [*enter_node, *close_locks, sys.executable, *_AGENT, *words],
+            HelperMode.DAEMON,
+            stdio=(NULL, PIPE, log),
+            fds=[*namespaces.inherited],
+            env=environment | inherited_settings,
         )
 
 

@@ -15,14 +15,13 @@ from __future__ import annotations
 import json
 import os
 import signal
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot._system.launcher import NULL, PIPE, HelperMode, HelperProcess, bare_python
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.lab import cross_traffic, namespaces
 from cw_snapshot.lab.topology import LabNode, LabPort, LabTopology
@@ -231,16 +230,12 @@ def degrade(
     pid = 0
     if queue_seconds:
         namespaces.run([*inside, "tc", "qdisc", "add", "dev", device, "root", *cross_traffic.QDISC.split()])
-        command = [*inside, sys.executable, "-I", "-S", cross_traffic.__file__, device, str(queue_seconds)]
-        null = subprocess.DEVNULL
-        sender = subprocess.Popen(
-            command, stdin=null, stdout=subprocess.PIPE, stderr=null, cwd="/", start_new_session=True
-        )
-        assert sender.stdout
+        command = [*inside, *bare_python(cross_traffic.__file__, device, queue_seconds)]
+        sender = HelperProcess("cross traffic", command, HelperMode.DAEMON, stdio=(NULL, PIPE, NULL))
         with sender.stdout:
             sender.stdout.readline()
         pid = sender.pid
-        sender.returncode = 0  # it keeps running; we never wait for it
+        sender.disown()
 
     mark.unlink(missing_ok=True)
     has_fault = loss or queue_seconds or cut

@@ -284,7 +284,7 @@ def main(words: Sequence[str]) -> int:
     else:
         from cw_snapshot.coordinator.node import agent
 
-        agent._WORKER = (__file__, "worker", faults)  # type: ignore[assignment]
+        agent._WORKER = (sys.executable, __file__, "worker", faults)  # type: ignore[assignment]
         cli.arguments = lambda: ["agent", *rest]
     return cli.run()
 

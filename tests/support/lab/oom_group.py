@@ -11,7 +11,7 @@ if sys.argv[1] == "agent":
     from cw_snapshot.cli import main as cli
     from cw_snapshot.coordinator.node import agent
 
-    agent._WORKER = (__file__, "worker")
+    agent._WORKER = (sys.executable, __file__, "worker")
     sys.exit(cli.run())
 
 sys.path.append(str(Path(__file__).parents[3]))

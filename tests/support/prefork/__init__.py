@@ -92,7 +92,7 @@ def using(socket: str, *, only_repeats: bool = False) -> Iterator[None]:
         return
     start = agents._start
 
-    def start_forked(*arguments: Any) -> subprocess.Popen[str]:
+    def start_forked(*arguments: Any) -> subprocess.Popen[bytes]:
         with patch.object(agents, "_AGENT", (*_client("agent"), sys.executable, *agents._AGENT)):
             process = start(*arguments)
         if (line := process.stdout.readline()) and int(line) != process.pid:

@@ -18,9 +18,9 @@ import select
 import signal
 import socket
 import sys
+import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NoReturn
@@ -157,12 +157,13 @@ def fork_spawner(agent: Sequence[str]) -> None:
     theirs.close()
     afresh = WorkerLauncher._run
 
-    def once(workers: Any, passed: socket.socket, *arguments: str) -> Any:
+    def once(workers: Any, fd: int, *arguments: str) -> Any:
         WorkerLauncher._run = afresh
-        request = marshal.dumps(([*workers._program, *arguments], workers._environment, passed.fileno()))
+        request = marshal.dumps(([*workers._program, *arguments], workers._environment, fd))
         with ours:
-            socket.send_fds(ours, [request], [passed.fileno()])
-        return SimpleNamespace(wait=partial(os.waitpid, pid, 0))
+            socket.send_fds(ours, [request], [fd])
+        reaper = threading.Thread(target=os.waitpid, args=(pid, 0), daemon=True)
+        return SimpleNamespace(reap_in_background=reaper.start)
 
     WorkerLauncher._run = once
 

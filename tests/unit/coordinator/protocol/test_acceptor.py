@@ -24,6 +24,7 @@ from cw_snapshot.coordinator.node import server
 from cw_snapshot.coordinator.node.monitoring import link_probe
 from cw_snapshot.coordinator.protocol import acceptor
 from cw_snapshot.coordinator.protocol.acceptor import Acceptor
+from cw_snapshot.coordinator.protocol.keyed_server import KeyedServer, listen_on
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.lab import certificates
 from tests.support.engine import eventually
@@ -96,6 +97,26 @@ def test_the_address_with_the_most_clients_makes_room() -> None:
         eventually("few threads", lambda: len(set(threading.enumerate()) - before) <= PLACES + 1)
         oldest.sendall(b"key\n")
         assert oldest.recv(1) == b"+"
+
+
+def test_a_keyed_server_serves_only_clients_with_the_key(caplog: pytest.LogCaptureFixture) -> None:
+    def authenticate(link: socket.socket) -> bytes:
+        links.append(link)  # so that only the server closes it, and no garbage collection
+        if link.recv(1) != b"k":
+            raise ConnectionError("it has another key")
+        return b"welcome"
+
+    def answer_to(key: bytes) -> bytes:
+        with socket.create_connection((HOST, keyed.port), 30) as link, link.makefile("rb") as answer:
+            link.sendall(key)
+            return answer.read()
+
+    links: list[socket.socket] = []
+    caplog.set_level("INFO", "cw_snapshot")
+    with closing(KeyedServer("test", listen_on(HOST), authenticate, socket.socket.sendall, NEVER)) as keyed:
+        keyed.start()
+        assert [answer_to(b"x"), answer_to(b"k")] == [b"", b"welcome"]
+    assert f"the test server refuses {HOST}: ConnectionError('it has another key')" in caplog.messages
 
 
 def test_a_move(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import socket
-import subprocess
 from contextlib import nullcontext
 from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
+from cw_snapshot._system.launcher import HelperMode, HelperProcess
 from cw_snapshot.snapshot.criu.binary import rpc
 from cw_snapshot.snapshot.criu.session import CriuDiedError, CriuSession, CriuTimeoutError
 from cw_snapshot.snapshot.take.dump_session import DumpSession
@@ -20,7 +20,7 @@ SHORT = timedelta(milliseconds=50)
 @pytest.mark.parametrize("may_attach", [True, False])
 @pytest.mark.parametrize("dies", [True, False])
 def test_giving_up_fails(tmp_path: Path, dies: bool, may_attach: bool) -> None:
-    process = subprocess.Popen(["sleep", "1000"], start_new_session=True)
+    process = HelperProcess("criu", ["sleep", "1000"], HelperMode.SESSION)
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
         session = CriuSession(ours, what="dump the job", log=tmp_path / "log", process=process)
@@ -37,7 +37,7 @@ def test_giving_up_fails(tmp_path: Path, dies: bool, may_attach: bool) -> None:
         assert session.died
         assert process.wait(10) == -9
     finally:
-        process.kill()
+        process.end()
         ours.close()
         theirs.close()
 

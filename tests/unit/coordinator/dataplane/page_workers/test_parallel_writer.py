@@ -101,7 +101,7 @@ def test_without_a_process_or_memory_for_it_the_stream_stays_here(
 
     files = {"large": os.urandom(2 * MIB)}
     refs = [store_files(writer_for(repository, 400 * MIB), tmp_path, files)]
-    monkeypatch.setattr(subprocess, "Popen", refuse)
+    monkeypatch.setattr(subprocess.Popen, "__init__", refuse)
     refs.append(store_files(writer_for(repository), tmp_path, files))
     assert [TreeReader(repository, ref).read_files(["large"]) for ref in refs] == [files, files]
     assert not tasks
