@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 
+from cw_snapshot._system.launcher import HelperProcess
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.architecture import call_number
@@ -54,19 +55,14 @@ def run(calls: Sequence[InjectedCall], limit: timedelta) -> str:
     if not calls:
         return ""
     code_addresses = {tid: _code_address(tid) for tid in {call.tid for call in calls}}
+    request = "\n".join(_request_line(call, code_addresses[call.tid]) for call in calls)
+    command = [program("cw-call"), str(procfs.namespace(calls[0].tid, "pid"))]
     try:
-        process = subprocess.run(
-            [program("cw-call"), str(procfs.namespace(calls[0].tid, "pid"))],
-            input="\n".join(_request_line(call, code_addresses[call.tid]) for call in calls),
-            stdout=subprocess.PIPE,
-            text=True,
-            errors="replace",
-            timeout=limit.total_seconds(),
-            check=True,
-        )
+        process = HelperProcess("cw-call", command).finish(request.encode(), limit.total_seconds())
+        process.check_returncode()
     except subprocess.SubprocessError as error:
         raise InjectedCallFailedError(why=str(error).rstrip(".")) from error
-    return process.stdout.partition("\n")[0]
+    return process.stdout.decode(errors="replace").partition("\n")[0]
 
 
 def _code_address(tid: int) -> int:

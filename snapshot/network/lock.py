@@ -15,11 +15,11 @@ one of our processes dies.
 from __future__ import annotations
 
 import hashlib
-import subprocess
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from cw_snapshot._system.launcher import INHERIT, PIPE, HelperProcess
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel.net import conntrack, nft, tcp_diag
@@ -276,10 +276,11 @@ def close_silently(table: str, pids: Iterable[int]) -> None:
     :raises NetworkLockFailedError: some of the sockets may remain.
     """
     command = [program("cw-guard"), "--silence", table, *map(str, pids)]
-    process = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
+    process = HelperProcess("cw-guard", command, stdio=(INHERIT, PIPE, PIPE)).finish()
     if process.returncode:
         raise NetworkLockFailedError(
-            why=process.stderr.strip() or f"cw-guard: exit status {process.returncode}"
+            why=process.stderr.decode(errors="replace").strip()
+            or f"cw-guard: exit status {process.returncode}"
         )
 
 

@@ -15,6 +15,7 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from cw_snapshot._system.launcher import INHERIT, PIPE, HelperProcess
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.proc_sys import open_files as held_files
@@ -178,7 +179,8 @@ class RestoredKernelFiles:
             stub_address = min(executable, key=lambda mapping: not mapping.name.startswith("/")).start
             command = [program("cw-reopen"), str(pid), str(stub_address), *arguments]
             try:
-                subprocess.run(command, check=True, capture_output=True, timeout=limit.total_seconds())
+                helper = HelperProcess("cw-reopen", command, stdio=(INHERIT, PIPE, PIPE))
+                helper.finish(seconds=limit.total_seconds()).check_returncode()
             except subprocess.SubprocessError as error:
                 errors = os.fsdecode(getattr(error, "stderr", None) or b"").splitlines()
                 raise KernelFileNotOpenedError(pid=ns_pid, evidence=errors or [str(error)]) from error

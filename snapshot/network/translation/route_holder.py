@@ -7,10 +7,10 @@ from __future__ import annotations
 import os
 import shutil
 import socket
-import subprocess
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from cw_snapshot._system.launcher import INHERIT, PIPE, HelperProcess
 from cw_snapshot.snapshot.kernel.net import nft
 from cw_snapshot.snapshot.native import program, with_library
 from cw_snapshot.snapshot.network.translation import reserved_ports, route_records, route_rules
@@ -60,11 +60,12 @@ class RouteHolder:
                 stack.callback(os.close, fds[-1])
             command = [program("cw-routes"), self.table, str(self._folder), *map(str, fds)]
             command = with_library("libnftables.so.1", command)
-            process = subprocess.run(
-                command, pass_fds=fds, env={}, capture_output=True, text=True, errors="replace", check=False
-            )
+            process = HelperProcess(
+                "cw-routes", command, stdio=(INHERIT, PIPE, PIPE), fds=fds, env={}
+            ).finish()
         if process.returncode:
-            raise OSError(process.stderr.strip() or f"cw-routes: exit status {process.returncode}")
+            complaint = process.stderr.decode(errors="replace").strip()
+            raise OSError(complaint or f"cw-routes: exit status {process.returncode}")
 
     def _send(self, commands: str) -> bool:
         """Send nft commands to cw-routes, the process that owns the tree's table, and return whether it has

@@ -144,7 +144,7 @@ class HelperProcess(subprocess.Popen[bytes]):
                 stdout, stderr = self.communicate(request, seconds)
             finally:
                 self.kill()
-        return subprocess.CompletedProcess(self._name, self.returncode, stdout, stderr)
+        return subprocess.CompletedProcess(self.args, self.returncode, stdout, stderr)
 
     def end(self) -> None:
         """Kill it, wait for it, and close its pipes. Idempotent."""

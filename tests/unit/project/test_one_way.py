@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
-import re
+from functools import cache
 from pathlib import Path
 
 PROJECT = Path(__file__).parents[3]
 
 
-def files_with(pattern: str) -> set[str]:
+@cache
+def sources() -> dict[str, str]:
     folders = ("coordinator", "snapshot", "storage", "src")
     paths = (path for folder in folders for path in (PROJECT / folder).rglob("*.py"))
-    return {str(path.relative_to(PROJECT)) for path in paths if re.search(pattern, path.read_text())}
+    return {str(path.relative_to(PROJECT)): path.read_text() for path in paths}
+
+
+def files_with(*texts: str) -> set[str]:
+    return {name for name, source in sources().items() if any(text in source for text in texts)}
 
 
 def test_only_the_launcher_starts_helpers() -> None:
-    runs_our_program = r"subprocess\.\w+\(\s*\[?\*?(program\(|python_module|\w+_python\(|CLI_ARGV)"
-    starters = files_with(rf"Popen\(|start_new_session|sys\.executable,|{runs_our_program}")
+    starters = files_with("Popen(", "start_new_session", "sys.executable,")
+    name_our_programs = files_with(
+        'program("cw-', "python_module(", "isolated_python(", "bare_python(", "CLI_ARGV"
+    )
+    starters |= name_our_programs & files_with("subprocess.run(", "subprocess.check_", "subprocess.call(")
     # The GPU check starts standalone programs, which play the part of a user's job.
     assert {name for name in starters if "/gpu_check/" not in name} == {
         "src/cw_snapshot/_system/launcher.py",
@@ -25,6 +33,7 @@ def test_only_the_launcher_starts_helpers() -> None:
         "snapshot/runtimes/containerd.py",
         "src/cw_snapshot/cli/entry.py",
         "coordinator/policy/subprocesses.py",  # needs asyncio's processes, and also runs users' hooks
+        "snapshot/gpu/inventory.py",  # runs nvidia-smi, or our script in its place
         "snapshot/process/launch.py",  # starts a user's job, in that job's folder
         "src/cw_snapshot/lab/agents.py",  # uses the launcher, but tests replace Python's options
         "src/cw_snapshot/lab/etcd.py",  # not our program
@@ -33,4 +42,4 @@ def test_only_the_launcher_starts_helpers() -> None:
 
 
 def test_only_the_keyed_server_trusts_clients() -> None:
-    assert files_with(r"\.trust\(") == {"coordinator/protocol/keyed_server.py"}
+    assert files_with(".trust(") == {"coordinator/protocol/keyed_server.py"}
