@@ -8,7 +8,16 @@ A large tensor that outlives its step, and that the glue updates in place from t
 average (`lerp_`, `mul_` and `add_`, `AveragedModel`). It is rescued like a parameter. The step in which the
 hook finds it is a stop. The glue may also write the weights from the weights alone, as `clamp_` does.
 
-@T replay first_run note stop ban guard rescue donor
+Terms (more in docs/internals/same-step.md):
+
+    replay     after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    first run  the run of those steps before the death, which the journal has recorded
+    note       what the journal has of one call: a key that identifies the call, and its result
+    stop       a step that a replay can't skip, and must compute
+    ban        no step of the job can be skipped, so the hook turns itself off
+    guard      `with log.guard:` swallows an error of the hook's own, and bans the job
+    rescue     saving a surviving rank's journals and weights after a death, from another thread
+    donor      a surviving rank that supplies the weights for a replay
 
 `JournalingMode._follow` sorts each operator into the first case that fits:
 

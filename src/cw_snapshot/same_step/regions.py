@@ -4,7 +4,18 @@ The first run journals a note for each region. Its key identifies the inputs, an
 and side effects. A replay compares the key, and rebuilds the results without the call. A side effect that a
 note can't hold makes the step a stop, which a replay must compute.
 
-@T replay first_run tainted hollow proof rescue watch kept_tensor ban guard
+Terms (more in docs/internals/same-step.md):
+
+    replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    first run    the run of those steps before the death, which the journal has recorded
+    tainted      computed from the weights, so that a replay lacks the values; the opposite is clean
+    hollow       a placeholder without values, which a replay has for a tainted tensor
+    proof        the computed steps that end a replay, which must match the journal
+    rescue       saving a surviving rank's journals and weights after a death, from another thread
+    watch        compares the script's Python objects before and after a region
+    kept tensor  any tensor besides weights, optimizer state, buffers and gradients, such as a metric
+    ban          no step of the job can be skipped, so the hook turns itself off
+    guard        `with log.guard:` swallows an error of the hook's own, and bans the job
 
 Start at `RegionRunner.run`. `_describe` makes a note's value, and `_skip` reverses that. There are two side
 paths:

@@ -7,7 +7,12 @@ would run it in a replay, and wait for ranks that skip it. So the ranks compare 
 Other collectives, such as a broadcast or those of a smaller group, run in a replay too. A rank hands its
 tainted tensors to them as `ExportedValues` says, so the receivers get true values.
 
-@T replay tainted stop gate
+Terms (more in docs/internals/same-step.md):
+
+    replay   after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    tainted  computed from the weights, so that a replay lacks the values; the opposite is clean
+    stop     a step that a replay can't skip, and must compute
+    gate     the barrier at each optimizer step, where a rank sends its record of the step to a peer
 """
 
 from __future__ import annotations

@@ -3,7 +3,15 @@
 A schedule's `step` is one region, with all its passes and transfers. That is right only while a call leaves
 nothing behind that a later call or the script would miss after a replay.
 
-@T replay region tainted hollow proof gate kept_tensor
+Terms (more in docs/internals/same-step.md):
+
+    replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    region       a heavy call that a replay skips whole, such as a forward or backward pass
+    tainted      computed from the weights, so that a replay lacks the values; the opposite is clean
+    hollow       a placeholder without values, which a replay has for a tainted tensor
+    proof        the computed steps that end a replay, which must match the journal
+    gate         the barrier at each optimizer step, where a rank sends its record of the step to a peer
+    kept tensor  any tensor besides weights, optimizer state, buffers and gradients, such as a metric
 
 `marks.py` lists the `cw_*` attributes of storages.
 

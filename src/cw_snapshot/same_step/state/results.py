@@ -3,7 +3,11 @@
 To notice quickly that Python's or NumPy's global generator has advanced, the hook compares the memory of
 these objects. That depends on how CPython and NumPy lay them out.
 
-@T replay tainted hollow
+Terms (more in docs/internals/same-step.md):
+
+    replay   after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    tainted  computed from the weights, so that a replay lacks the values; the opposite is clean
+    hollow   a placeholder without values, which a replay has for a tainted tensor
 
 A small result is journaled with its values. A large result is journaled only with its shape and type, and
 becomes tainted. Its *place*, the offset and layout in its storage, is noted so that `reads_after_step.py` can

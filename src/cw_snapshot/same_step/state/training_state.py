@@ -3,7 +3,17 @@
 An entry is a dict with one parameter, under the key "", and the parts of its optimizer state. A file of
 tensors has for each entry a pickled header and the tensors' bytes. It ends with the entries' offsets.
 
-@T replay region glue tainted hollow rescue donor mirror fingerprint
+Terms (more in docs/internals/same-step.md):
+
+    replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    region       a heavy call that a replay skips whole, such as a forward or backward pass
+    glue         the script's code between regions, which a replay runs
+    tainted      computed from the weights, so that a replay lacks the values; the opposite is clean
+    hollow       a placeholder without values, which a replay has for a tainted tensor
+    rescue       saving a surviving rank's journals and weights after a death, from another thread
+    donor        a surviving rank that supplies the weights for a replay
+    mirror       copies a rank's own state to a second node; the copy after one step is a version
+    fingerprint  a checksum of samples of one parameter; equal fingerprints show replicas
 
 `TrainingState` finds and marks this state (`taint`), follows writes to it between optimizer steps, takes its
 `fingerprints`, and has `save` for a donor and `load` for a replay. Buffers may differ between ranks, so they
