@@ -57,37 +57,37 @@ def check_replay(
     stores = [tree_store(folder, tree) for tree, folder in enumerate(state_dirs)]
     with ExitStack() as files:
         mirrored = any(whole_slots(state_dir, job.id) for state_dir in state_dirs)
-        undisturbed = _ask_for_checksums(job.id, stores, files, hold=True, at_version=mirrored)
-        if not _await_checksums(job.id, stores, undisturbed):
+        undisturbed_files = _ask_for_checksums(job.id, stores, files, hold=True, at_version=mirrored)
+        if not _await_checksums(job.id, stores, undisturbed_files):
             return DrilledReplay(reason="the job has made no further step")
-        if mirrored and not _await_copies(job.id, state_dirs, undisturbed):
+        if mirrored and not _await_copies(job.id, state_dirs, undisturbed_files):
             return DrilledReplay(reason="the mirror has not copied the last step's state to other nodes")
 
         # Lose the last tree, and rescue the training state from the others.
         stop(stores[-1], job.id, timedelta())
         drop_live(state_dirs[-1], job.id)  # a node's memory dies with it
-        replay = SameStepRecovery(job.id, cluster, job.nodes)
-        replay.report = report = DrilledReplay()
-        replay.rescue([(node, tree) for tree, node in enumerate(job.nodes[:-1])], job.restored_from)
-        replay.begin_copy(job.nodes)
+        recovery = SameStepRecovery(job.id, cluster, job.nodes)
+        recovery.report = report = DrilledReplay()
+        recovery.rescue([(node, tree) for tree, node in enumerate(job.nodes[:-1])], job.restored_from)
+        recovery.begin_copy(job.nodes)
         if report.reason:
             return report
 
         for store in stores[:-1]:
             stop(store, job.id, timedelta())
         restore()
-        replayed = _ask_for_checksums(job.id, stores, files, hold=False)
-        replay.hand_over(job)
+        replayed_files = _ask_for_checksums(job.id, stores, files, hold=False)
+        recovery.hand_over(job)
         try:
-            replay.await_proof(job, lambda: False)
+            recovery.await_proof(job, lambda: False)
         except ReplayBrokenError as error:
             return DrilledReplay(reason=str(error))
         if not report.skipped_steps:  # a rollback, so there is no replay to compare
             return report
 
-        for rank, file in undisturbed.items():
+        for rank, file in undisturbed_files.items():
             expected = _read_checksums(file)
-            difference = first_difference(expected, _read_checksums(replayed.get(rank)))
+            difference = first_difference(expected, _read_checksums(replayed_files.get(rank)))
             if difference:
                 reasons = [f"on rank {rank}, {difference}", report.reason]
                 return DrilledReplay(reason="; ".join(filter(None, reasons)))

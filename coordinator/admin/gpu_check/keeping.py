@@ -81,9 +81,9 @@ class KeepSteps:
         for step, work, skip_reason in steps:
             runner.do(step.value, work, skip_reason)
 
-    def _parallel_step(self, name: KeepStepName, nodes: Sequence[str] | None, old_driver: str) -> _Step:
+    def _parallel_step(self, name: KeepStepName, nodes: Sequence[str] | None, no_driver: str) -> _Step:
         work = partial(parallel.take_and_compare, self._runner, nodes, _KEEP, self._take)
-        return name, work, old_driver or parallel.lacking(self._runner, nodes)
+        return name, work, no_driver or parallel.lacking(self._runner, nodes)
 
     def _command(self, settings: Sequence[str], mib: int = 0) -> list[str]:
         """Return the job's command. NCCL's log is on, since the steps read there which transport it uses."""

@@ -214,7 +214,7 @@ class DriverSteps:
         training = Training("rescue", ["env", f"CWSNAP_SAME_STEP_WAIT_S={_RESCUE_SECONDS}", *command], 2)
         self._do(
             "same step: NCCL's error is held, then told",
-            partial(self._check_error_is_held, training),
+            partial(self._check_error_is_delayed, training),
             self._no_nccl,
         )
         self._replays("same step", mirrored=False)
@@ -236,7 +236,7 @@ class DriverSteps:
             skip_reason = "needs a torch that sees two GPUs"
         self._do(f"{title}: replay on GPUs", partial(run, device="cuda"), skip_reason)
 
-    def _check_error_is_held(self, training: Training, facts: Facts) -> None:
+    def _check_error_is_delayed(self, training: Training, facts: Facts) -> None:
         self._jobs.use(training)
         log = self._jobs.output()
         self._jobs.stop()

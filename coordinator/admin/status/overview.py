@@ -197,29 +197,29 @@ class _OverviewReader:
         settings = self._settings
         cluster_store = open_store(self._settings)
         self._health = cluster_store.health() if cluster_store.shared else None
-        store = JobRecords.of(settings)
+        job_records = JobRecords.of(settings)
         local_documents = LocalPolicyState(settings.state_dir)
-        documents = cluster_documents(settings) if self._store_usable else None
+        leaders_documents = cluster_documents(settings) if self._store_usable else None
         if cluster_store.shared:
             self._has_leader = False
             self._in_kubernetes = kubernetes_api(settings) is not None
             self._warnings += filter(None, [unimported_warning(settings.state_dir)])
             with self._noting_errors("the leading policy runner"):
-                self._has_leader = bool(documents and current_leader(cluster_store))
+                self._has_leader = bool(leaders_documents and current_leader(cluster_store))
 
         self._read_operations()
-        names = {*store.index.jobs(), *store.index.recent(), *filter(None, self._jobs)}
+        names = {*job_records.index.jobs(), *job_records.index.recent(), *filter(None, self._jobs)}
         active = set[str]()
         if on_nodes:
             with self._noting_errors("jobs on nodes"):
-                active = {job.id for job in store.cluster.active()}
-                names |= active | set(store.cluster.recent())
-        for name in sorted(name for name in names if self._knows(store, name, on_nodes=on_nodes)):
+                active = {job.id for job in job_records.cluster.active()}
+                names |= active | set(job_records.cluster.recent())
+        for name in sorted(name for name in names if self._knows(job_records, name, on_nodes=on_nodes)):
             job = self._job(name)
             with self._noting_errors(f"job {name}"):
-                self._read_job_record(store, job, active=name in active)
+                self._read_job_record(job_records, job, active=name in active)
             with self._noting_errors(f"policy history of {name}"):
-                source = documents if name in self._leaders_jobs else local_documents
+                source = leaders_documents if name in self._leaders_jobs else local_documents
                 if source:
                     self._read_policy_state(job, source)
 
@@ -228,7 +228,7 @@ class _OverviewReader:
         with self._noting_errors("history of recoveries"):
             self._recoveries = read_recoveries(cluster_store) if self._store_usable else []
         with self._noting_errors("history of prunes"):
-            self._prune_failure = read_stats(documents or local_documents, REPOSITORY).message
+            self._prune_failure = read_stats(leaders_documents or local_documents, REPOSITORY).message
         return self
 
     @property
@@ -338,10 +338,10 @@ class _OverviewReader:
             log_unexpected(error, file_only=True)
             self._unread.append(f"{what}: {remote_status.describe_error(error)}")
 
-    def _knows(self, store: JobRecords, name: str, *, on_nodes: bool) -> bool:
+    def _knows(self, job_records: JobRecords, name: str, *, on_nodes: bool) -> bool:
         """Return whether a job has a record. A damaged record counts, so that the page reports it."""
         try:
-            return store.knows(name) or (on_nodes and store.cluster.find(name) is not None)
+            return job_records.knows(name) or (on_nodes and job_records.cluster.find(name) is not None)
         except InvalidNameError as error:
             log_dropped(error)
             return False
@@ -355,9 +355,9 @@ class _OverviewReader:
     def _job(self, name: str) -> JobOverview:
         return self._jobs.setdefault(name, JobOverview(name))
 
-    def _read_job_record(self, store: JobRecords, job: JobOverview, *, active: bool) -> None:
+    def _read_job_record(self, job_records: JobRecords, job: JobOverview, *, active: bool) -> None:
         job.state = "unknown"
-        record: ClusterJob | JobRecord | None = store.on_nodes(job.id)
+        record: ClusterJob | JobRecord | None = job_records.on_nodes(job.id)
         if isinstance(record, ClusterJob):
             job.nodes = [*dict.fromkeys(map(str, record.nodes))]
             job.loss = JobLoss(suspects=job.nodes)  # until its nodes have answered
@@ -367,7 +367,7 @@ class _OverviewReader:
             job.should_run = active and should_run(record)
             if not (record.stopped or record.stop_asked):
                 self._healable.add(job.id)
-            migration = store.cluster.open_migration(job.id)
+            migration = job_records.cluster.open_migration(job.id)
             if record.stopped:
                 job.state = "ended"
             elif migration is None or migration.verdict:
@@ -379,7 +379,7 @@ class _OverviewReader:
                     f"job {job.id}: a migration is unfinished; run `cw-snapshot settle {job.id}`"
                 )
         else:
-            view = store.find(job.id)
+            view = job_records.find(job.id)
             record = view.record
             failed = view.exit_code and not view.signal
             job.state = "failed" if failed else view.state.value

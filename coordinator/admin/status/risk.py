@@ -163,7 +163,7 @@ def assess_risk(job: JobOverview, now: float, *, runner: bool, schedule_note: st
         else:
             doubts.append(finding.what)
 
-    loss, level, problem = _unsaved_work(job, now, runner=runner)
+    unsaved_seconds, level, problem = _unsaved_work(job, now, runner=runner)
     if problem:
         reasons = risks if level is RiskLevel.RISK else doubts
         reasons.append(problem)
@@ -175,8 +175,8 @@ def assess_risk(job: JobOverview, now: float, *, runner: bool, schedule_note: st
         risks.append("the policy runner is not running")
 
     if risks:
-        return Risk(job, RiskLevel.RISK, risks + doubts, loss)
-    return Risk(job, RiskLevel.WATCH if doubts else RiskLevel.SAFE, doubts, loss)
+        return Risk(job, RiskLevel.RISK, risks + doubts, unsaved_seconds)
+    return Risk(job, RiskLevel.WATCH if doubts else RiskLevel.SAFE, doubts, unsaved_seconds)
 
 
 def _unsaved_work(job: JobOverview, now: float, *, runner: bool) -> tuple[float | None, RiskLevel, str]:
@@ -186,20 +186,20 @@ def _unsaved_work(job: JobOverview, now: float, *, runner: bool) -> tuple[float 
     if job.started is None:
         return None, RiskLevel.SAFE, ""
     saved_until = saved_at(job)
-    loss = max(0.0, now - (saved_until or job.started))
+    unsaved_seconds = max(0.0, now - (saved_until or job.started))
     due = _next_snapshot_deadline(job.stats, job.started, saved_until)
     if saved_until is None:
         if job.restored_from:
             return None, RiskLevel.RISK, "the snapshot that the job was restored from is gone or damaged"
         is_on_schedule = due is not None and now <= due
         if runner and is_on_schedule:
-            return loss, RiskLevel.WATCH, "waiting for its first snapshot"
-        return loss, RiskLevel.RISK, "no good snapshot of this run"
+            return unsaved_seconds, RiskLevel.WATCH, "waiting for its first snapshot"
+        return unsaved_seconds, RiskLevel.RISK, "no good snapshot of this run"
     if saved_until > now + _SLACK:
         return None, RiskLevel.RISK, "its snapshot is dated in the future: a clock is wrong"
     if due is not None and now > due:
-        return loss, RiskLevel.RISK, "its next snapshot is overdue"
-    return loss, RiskLevel.SAFE, ""
+        return unsaved_seconds, RiskLevel.RISK, "its next snapshot is overdue"
+    return unsaved_seconds, RiskLevel.SAFE, ""
 
 
 def _failures(job: JobOverview) -> list[str]:

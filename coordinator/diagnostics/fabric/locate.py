@@ -136,29 +136,29 @@ def find_suspects(
             return
 
         # The usual rate is that of the rest of the fabric: one that is bad all over has no link to name.
-        share = _bad_share_without_worst(remainder, floor, least_score)
-        usual_rate = min(0.5, max(floor, 2 * share))
-        may_name_link = suspects_so_far < MAX_SUSPECTS and share < 0.5
+        bad_share = _bad_share_without_worst(remainder, floor, least_score)
+        usual_rate = min(0.5, max(floor, 2 * bad_share))
+        may_name_link = suspects_so_far < MAX_SUSPECTS and bad_share < 0.5
         strong = may_name_link and bool(remainder.scores(usual_rate).max() >= _ENOUGH)
         rate = usual_rate if strong else floor
         scores = remainder.scores(rate)
         if strong:
-            best, together, instead = _best_link(remainder, rate)
+            best, only_in_best, only_in_rival = _best_link(remainder, rate)
         else:
             best = int(scores.argmax())
-            together = []
-            instead = []
+            only_in_best = []
+            only_in_rival = []
 
         # A rival gets nearly as high a score as the best link from that link's own flows.
         rest = remainder.without(best)
         explained = scores - rest.scores(rate)
         rivals = np.flatnonzero(explained > scores[best] - _MARGIN)
         rivals_by_score = rivals[np.argsort(-explained[rivals], kind="stable")].tolist()
-        ranked = [*dict.fromkeys([best, *rivals_by_score, *together, *instead])]
-        is_unrivalled = len(ranked) == 1 and not together
+        ranked = [*dict.fromkeys([best, *rivals_by_score, *only_in_best, *only_in_rival])]
+        is_unrivalled = len(ranked) == 1 and not only_in_best
         certain = strong and is_unrivalled and bool(scores[best] >= _ENOUGH)
 
-        rest = reduce(_Remainder.without, together, rest)
+        rest = reduce(_Remainder.without, only_in_best, rest)
         flows = remainder.flows & ~rest.flows
         remainder = rest
         yield SuspectLinks(ranked, strong, certain, flows, int(probes[flows].sum()), int(bad[flows].sum()))

@@ -235,7 +235,7 @@ class FabricAnalysis:
         for symptom in symptoms:
             self._examine(symptom, suspicions)
         doubts = suspicions.doubts
-        marks = suspicions.marks
+        suspected_links = suspicions.marks
         if flows.sent.any() and (flows.hops < 0).all():
             doubts = [
                 InconclusiveFinding(
@@ -243,13 +243,13 @@ class FabricAnalysis:
                 )
             ]
         if "queue" in symptoms:
-            doubts += self._standing_queues(marks)
+            doubts += self._standing_queues(suspected_links)
 
         probes_of = link_totals(table.paths, flows.sent, link_count)
         lost = link_totals(table.paths, flows.lost, link_count)
         seen = probes_of >= LEAST_PROBES
         unseen = np.setdiff1d(
-            np.flatnonzero(~seen & (table.kinds != LinkKind.GROUP)), np.array([*marks], np.int64)
+            np.flatnonzero(~seen & (table.kinds != LinkKind.GROUP)), np.array([*suspected_links], np.int64)
         )
         unseen_nic_links = unseen[unseen < 2 * len(flows.nics)].tolist()
         node_of_unseen_link = {
@@ -280,7 +280,7 @@ class FabricAnalysis:
             unseen_nodes=set(node_of_unseen_link.values()),
             untraced=table.untraced,
             silent=self.silent,
-            drawn=list(self._drawn(marks, seen.tolist())),
+            drawn=list(self._drawn(suspected_links, seen.tolist())),
             suspect_flows=suspicions.flows,
             nodes=frozenset(nic.node for nic in flows.nics),
             affected=suspicions.affected,
@@ -405,8 +405,8 @@ class FabricAnalysis:
             )
         return "; ".join(parts)
 
-    def _standing_queues(self, marks: dict[int, bool]) -> Iterator[InconclusiveFinding]:
-        """Yield a doubt for each NIC whose round trips are slow, and add its two links to `marks`.
+    def _standing_queues(self, suspected_links: dict[int, bool]) -> Iterator[InconclusiveFinding]:
+        """Yield a doubt for each NIC whose round trips are slow, and add its two links to `suspected_links`.
 
         A queue of constant length on a NIC's link makes no probe later than the others. It shows only in
         round trips, which have no direction.
@@ -418,8 +418,8 @@ class FabricAnalysis:
         is_slow = (slow_peers > 1) & (slow_peers >= _SLOW_SHARE * peers)
         for nic in np.flatnonzero(is_slow).tolist()[:MAX_CANDIDATES]:
             links = (nic, nic_count + nic)
-            if marks.keys().isdisjoint(links):
-                marks |= dict.fromkeys(links, False)
+            if suspected_links.keys().isdisjoint(links):
+                suspected_links |= dict.fromkeys(links, False)
                 what = (
                     f"even the fastest round trips of {self.flows.nics[nic]} are {_LATE} longer than others"
                 )
@@ -465,20 +465,20 @@ class FabricAnalysis:
                     "or the NIC's driver gives none"
                 )
 
-    def _drawn(self, marks: Mapping[int, bool], seen: list[bool]) -> Iterator[DrawnLink]:
+    def _drawn(self, suspected_links: Mapping[int, bool], seen: list[bool]) -> Iterator[DrawnLink]:
         ends = self.table.ends
         tiers = self.table.tiers[self.table.ends]
         is_drawn = (tiers >= 0).all(axis=1)
         if is_drawn.sum() > MAX_DRAWN:
-            is_drawn &= np.isin(ends, ends[list(marks)]).any(axis=1)
+            is_drawn &= np.isin(ends, ends[list(suspected_links)]).any(axis=1)
         # Suspects come first, so that the limit drops other links.
-        numbers = sorted(np.flatnonzero(is_drawn).tolist(), key=lambda number: number not in marks)[
+        numbers = sorted(np.flatnonzero(is_drawn).tolist(), key=lambda number: number not in suspected_links)[
             :MAX_DRAWN
         ]
         for number in numbers:
             link = self._link(number)
             heights = (int(tiers[number, 0]), int(tiers[number, 1]))
-            if number in marks:
-                yield DrawnLink(link, heights, "faulty" if marks[number] else "candidate")
+            if number in suspected_links:
+                yield DrawnLink(link, heights, "faulty" if suspected_links[number] else "candidate")
             else:
                 yield DrawnLink(link, heights, "clear" if seen[number] else "unknown")

@@ -140,32 +140,34 @@ def unknown(*evidence: str) -> Straggler:
     return Straggler("unknown", evidence=list(evidence[:_SHOWN]))
 
 
-def find_straggler(groups: Sequence[CommunicatorTimes], lanes: Sequence[LaneStats]) -> Straggler:
+def find_straggler(communicators: Sequence[CommunicatorTimes], lanes: Sequence[LaneStats]) -> Straggler:
     """Return the slow rank or node, or else the slow link.
 
     Ranks are checked first, because a starved process also slows its connections, while a slow link keeps all
     ranks waiting alike.
     """
-    groups = [group for group in groups if group.size > 1]
-    timed = [group for group in groups if group.timed]
+    communicators = [communicator for communicator in communicators if communicator.size > 1]
+    timed = [communicator for communicator in communicators if communicator.timed]
     rank_verdict = _find_slow_ranks(timed)
     if rank_verdict.node is not None:
         return rank_verdict
-    if len(timed) < len(groups):
+    if len(timed) < len(communicators):
         # Ranks that wait for a late one in an untimed communicator look equal in all others.
         why = "NCCL gives no true times for a communicator that has done an all-to-all, or sent to itself"
         rank_verdict = unknown(why, *(rank_verdict.evidence if timed else ()))
     return _find_slow_link(lanes, ranks_equal=rank_verdict.kind == "none") or rank_verdict
 
 
-def _find_slow_ranks(groups: Sequence[CommunicatorTimes]) -> Straggler:
-    if not groups:
+def _find_slow_ranks(communicators: Sequence[CommunicatorTimes]) -> Straggler:
+    if not communicators:
         return unknown("no rank reports collectives: set NCCL_PROFILER_PLUGIN (docs/guides/fabric.md)")
-    for group in groups:
-        if len(group.marks) != group.size:
-            return unknown(f"{len(group.marks)} processes report for a communicator of {group.size} ranks")
-    splits = [split for split in map(_best_split, groups) if split]
-    everyone = {rank for group in groups for rank in group.marks}
+    for communicator in communicators:
+        if len(communicator.marks) != communicator.size:
+            return unknown(
+                f"{len(communicator.marks)} processes report for a communicator of {communicator.size} ranks"
+            )
+    splits = [split for split in map(_best_split, communicators) if split]
+    everyone = {rank for communicator in communicators for rank in communicator.marks}
     if everyone != {rank for split in splits for rank in split.late + split.waiting}:
         return unknown(
             f"too few collectives: a result needs {SLICES} collectives, over at least {MIN_SECONDS} s"
@@ -229,23 +231,23 @@ def _compared_with(rank: RankId, splits: Sequence[_RankSplit]) -> set[RankId]:
     return compared
 
 
-def _best_split(group: CommunicatorTimes) -> _RankSplit | None:
+def _best_split(communicator: CommunicatorTimes) -> _RankSplit | None:
     """Divide a communicator's ranks into late and waiting ones, judged over the whole observed time, or over
     its newer half if a rank became slow only then. None if there are too few samples.
     """
-    common = sorted(set.intersection(*(set(marks) for marks in group.marks.values())))
-    whole = _split(group, common)
-    newer = _split(group, common[len(common) // 2 :])
+    common = sorted(set.intersection(*(set(marks) for marks in communicator.marks.values())))
+    whole = _split(communicator, common)
+    newer = _split(communicator, common[len(common) // 2 :])
     if whole and whole.steady:
         return whole
     return newer if newer and newer.steady else whole
 
 
-def _split(group: CommunicatorTimes, numbers: Sequence[int]) -> _RankSplit | None:
+def _split(communicator: CommunicatorTimes, numbers: Sequence[int]) -> _RankSplit | None:
     """Split the ranks by their marks at the collectives with these numbers; None if those span too little."""
 
     def seconds_between(start: int, end: int) -> float:
-        return max(1e-6, median(marks[end].at - marks[start].at for marks in group.marks.values()))
+        return max(1e-6, median(marks[end].at - marks[start].at for marks in communicator.marks.values()))
 
     if len(numbers) <= SLICES:
         return None
@@ -258,7 +260,7 @@ def _split(group: CommunicatorTimes, numbers: Sequence[int]) -> _RankSplit | Non
     lengths = [seconds_between(start, end) for start, end in slices]
     inside = {
         rank: [marks[end].inside - marks[start].inside for start, end in slices]
-        for rank, marks in group.marks.items()
+        for rank, marks in communicator.marks.items()
     }
 
     # The longest slice may hold a snapshot's pause, which finds some ranks inside a collective and some not.
