@@ -2,6 +2,10 @@
 
 A job with a lease is killed unless a majority of its witnesses, which are agents, keep renewing the lease.
 A witness counts only if it does so. That its agent answers is not enough.
+
+Each tree's guard asks the witnesses for renewals. `answers` below has an entry for each witness that has
+answered us: its leases by job id, or None if it is an older agent that refuses to tell them. Such a witness
+is taken to be healthy.
 """
 
 from __future__ import annotations
@@ -19,8 +23,8 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 
 _NAMED_JOBS = 5
 _LONGEST_LAG = 10.0
-"""Seconds by which a witness's last renewal may be older than another's; half a term if that is less. A guard
-asks at least five times in that span.
+"""A witness counts as renewing if its last renewal is at most so many seconds older than any other's. The
+limit is half the lease's term if that is less. A guard asks at least five times in that span.
 """
 
 

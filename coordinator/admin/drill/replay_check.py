@@ -1,8 +1,23 @@
 """`drill --same-step`: the drill's job loses its last tree, and must come back at the same step.
 
-Until it loses the tree, the drill's job is an undisturbed copy of the real one. All its ranks report the
-checksums of their tensors after one step, and then stand still. The recovery restores the snapshot and
-replays up to that step, and must end with the same checksums.
+A same-step recovery (docs/internals/same-step.md) first rescues the newest training state from the surviving
+ranks. It then restores the snapshot, and the job replays: it skips the steps that were finished before the
+loss. If no step can be skipped, the recovery is a plain rollback to the snapshot.
+
+Until it loses the tree, the drill's job is an undisturbed copy of the real one. So the check is:
+
+1. The hook, our code inside each rank, writes the checksums of the rank's tensors after one step. The ranks
+   then stand still.
+2. With `--mirror`, which copies each rank's state to another node, wait for the copies of that step.
+3. Kill the last tree, and recover the job.
+4. The hooks write checksums again after the last skipped step. They must equal those of 1.
+
+A rank's checksums are a JSON document with the number of the `step`, and two lists of (name, checksum):
+
+    state   the training state, such as the weights and the optimizer's tensors
+    kept    the other tensors that the script keeps from one step to the next
+
+If the hooks can't give checksums, the recovery is still tried, but nothing is compared.
 """
 
 from __future__ import annotations
@@ -48,14 +63,14 @@ class DrilledReplay(SameStepReport):
 def check_replay(
     job: ClusterJob, cluster: Cluster, state_dirs: Sequence[Path], restore: Callable[[], object]
 ) -> SameStepReport:
-    """Do what `recover` would do. The report has no skipped steps if that would be a rollback, or if the
-    replay differs from the undisturbed copy.
+    """Run the check. If it fails, the report has no `skipped_steps`, and its `reason` says why.
 
     :param state_dirs: the state directory of each tree's node.
     :param restore: restores the drill's snapshot again, on the same nodes.
     """
     stores = [tree_store(folder, tree) for tree, folder in enumerate(state_dirs)]
     with ExitStack() as files:
+        # A slot is a file in which the mirror stores one rank's state. It is whole once it is fully written.
         mirrored = any(whole_slots(state_dir, job.id) for state_dir in state_dirs)
         undisturbed_files = _ask_for_checksums(job.id, stores, files, hold=True, at_version=mirrored)
         if not _await_checksums(job.id, stores, undisturbed_files):
@@ -67,16 +82,19 @@ def check_replay(
         stop(stores[-1], job.id, timedelta())
         drop_live(state_dirs[-1], job.id)  # a node's memory dies with it
         recovery = SameStepRecovery(job.id, cluster, job.nodes)
-        recovery.report = report = DrilledReplay()
+        # The calls of `recovery` below write their results into this report.
+        report = DrilledReplay()
+        recovery.report = report
         recovery.rescue([(node, tree) for tree, node in enumerate(job.nodes[:-1])], job.restored_from)
         recovery.begin_copy(job.nodes)
-        if report.reason:
+        if report.reason:  # the recovery has already given up the replay
             return report
 
         for store in stores[:-1]:
             stop(store, job.id, timedelta())
         restore()
         replayed_files = _ask_for_checksums(job.id, stores, files, hold=False)
+        # Tell the restored ranks which steps to skip, and wait until the recovery has verified the replay.
         recovery.hand_over(job)
         try:
             recovery.await_proof(job, lambda: False)
@@ -132,11 +150,19 @@ def _ask_for_checksums(
 ) -> dict[int, IO[bytes]]:
     """Ask each rank's hook for its checksums, and return the file into which each rank will write them.
 
-    The result is empty if any hook is too old for the request, or is turned off.
+    The result is empty if the hooks can't give checksums. There is then nothing to wait for or to compare.
+
+    :param files: closes the returned files when it ends.
+    :param hold: if true, the ranks write after the first step at which all have the request, and then stand
+        still. If false, they write after the last step that a replay skips, and run on.
+    :param at_version: stand still only after a step whose state the mirror copies. Such a copy is a version.
     """
     ranks = _ranks(job, stores)
     request_number = secrets.randbits(48) + 1
-    if any(hooked.mirrors is None or hooked.obstacle for hooked in ranks):
+    # Only the hook of an older release lacks the field `mirrors`, and it does not know this request.
+    has_old_hook = any(hooked.mirrors is None for hooked in ranks)
+    has_disabled_hook = any(hooked.obstacle for hooked in ranks)
+    if has_old_hook or has_disabled_hook:
         return {}
     checksum_files: dict[int, IO[bytes]] = {}
     options: dict[str, Any] = {"at_version": True} if at_version else {}  # older hooks would refuse it
@@ -164,7 +190,7 @@ def _await_copies(job: str, state_dirs: Sequence[Path], files: dict[int, IO[byte
     versions = [(rank, _read_checksums(file)["step"]) for rank, file in files.items()]
     deadline = time.monotonic() + _COPY_LIMIT.total_seconds()
     while time.monotonic() < deadline:
-        # A slot's stamp begins with the rank and the step.
+        # A slot's stamp says whose state it holds. Its first two fields are the rank and the step.
         copies = Counter(slot.stamp[:2] for folder in state_dirs for slot in whole_slots(folder, job))
         if all(copies[version] > 1 for version in versions):
             return True
@@ -174,7 +200,7 @@ def _await_copies(job: str, state_dirs: Sequence[Path], files: dict[int, IO[byte
 
 
 def _read_checksums(file: IO[bytes] | None) -> dict[str, Any]:
-    """Return the checksums that a rank has written, or an empty dict if they are not complete."""
+    """Return a rank's document of checksums; an empty dict if it is missing, half written or malformed."""
     if file is not None:
         size = min(os.fstat(file.fileno()).st_size, _MOST_REPORT_BYTES)
         with suppress(ValueError, TypeError, KeyError, RecursionError):

@@ -147,6 +147,7 @@ def drill(
     """Restore a snapshot, watch it run, and kill it. Call this only in a process from
     :func:`isolated_command`.
 
+    :param token: names the snapshot, in any form that `Repository.find` accepts.
     :param same_step: after watching it, try a same-step recovery too.
     :raises NoProgressError: a rank does nothing, or has ended.
     :raises NoReplayError: a recovery would be a rollback.
@@ -189,7 +190,7 @@ def _drill(
     ref = commit.ref
     if same_step and not has_hook(commit):
         raise NoReplayError(snapshot=ref.snapshot, why="the job was not started with --same-step")
-    check_targets(commit)
+    check_targets(commit)  # refuses a snapshot that can only be restored into containers
     check_free_memory(commit)
     prefer_for_oom_kill([os.getpid()])
 
@@ -208,8 +209,8 @@ def _drill(
         path for path, protection in protections.items() if protection is MountProtection.READ_ONLY
     ]
     enter_empty_network()
-    # Without a cluster, the restore uses no cluster store. The new state directory has no verdict of
-    # `gpu-check`, and a trial needs no GPU feature that requires one.
+    # `cluster=None` keeps the restore away from the real cluster's store. The optional GPU features are off:
+    # they need a stored result of `gpu-check`, which the new state directory lacks.
     drill_settings = replace(settings, state_dir=folder, repository=url, cluster=None, gpu_features=())
     if is_of_cluster(commit):
         set_up_loopback([])
@@ -217,7 +218,7 @@ def _drill(
     else:
         stores = [JobStore(folder)]
         report.changed_files = _restore_here(commit, repository, drill_settings, progress)
-    deliver_deferred()
+    deliver_deferred()  # act on the signals that were put off during the restore
     report.restore_seconds = round(time.monotonic() - started_at, 3)
 
     # The restored processes have the original job's OOM score, and not the one that we set above.
@@ -239,6 +240,7 @@ def _drill(
         with suppress(OSError):
             os.kill(store.find(ref.job).record.init, signal.SIGKILL)
     shutil.rmtree(folder, ignore_errors=True)
+    # A recovery that has skipped no step was only a rollback to the snapshot.
     if report.same_step and not report.same_step["skipped_steps"]:
         raise NoReplayError(snapshot=ref.snapshot, why=report.same_step["reason"])
     return report

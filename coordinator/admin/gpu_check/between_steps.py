@@ -1,6 +1,9 @@
 """The steps of the check that try `--between-steps`, with which a take waits for the end of a training step.
 
 They measure how much pause and data that saves, and check that it changes no loss.
+
+`runner.do` runs one step of the check, and passes it a dict `facts` for its measurements. Everywhere else in
+this file, a step is a training step. A take's "cut" is the point at which it stops the training.
 """
 
 from __future__ import annotations
@@ -37,6 +40,7 @@ class _CutTrial:
         self._program = program
         self._training = Training("steps", [*program, _NAP_SECONDS], run_options=("--gpu", "--between-steps"))
         self._losses: set[tuple[str, str, str]] = set()
+        """(rank, step, loss) of each step of the job that is taken. `goes_on` reads them from its log."""
 
     def take_both_ways(self, facts: Facts) -> None:
         within: Facts = facts.setdefault("within", {})

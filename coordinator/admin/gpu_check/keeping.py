@@ -1,5 +1,11 @@
 """The steps that try `--keep-communicators`: one for each question that only hardware can answer.
 
+A take normally destroys a job's NCCL communicators, and recreates them afterwards. With this option they are
+kept (docs/internals/keeping-communicators.md). The ranks then release the GPU memory that they have imported
+from each other before the driver's checkpoint, and import it again after it.
+
+Each step is a function that writes its measurements into the dict `facts`. `facts["result"]` is the text that
+the check's summary shows. A step fails with `StepFailedError`, and skips itself with `NotAskedError`.
 questions.py says for each step what to do if it fails.
 """
 
@@ -82,6 +88,7 @@ class KeepSteps:
             runner.do(step.value, work, skip_reason)
 
     def _parallel_step(self, name: KeepStepName, nodes: Sequence[str] | None, no_driver: str) -> _Step:
+        """Return a step that trains on `nodes`, or with None on this machine."""
         work = partial(parallel.take_and_compare, self._runner, nodes, _KEEP, self._take)
         return name, work, no_driver or parallel.lacking(self._runner, nodes)
 
@@ -114,7 +121,7 @@ class KeepSteps:
                 finding["evidence"] for finding in facts["findings"] if finding["code"] == "nccl-not-kept"
             ]
             raise StepFailedError(f"the take has not kept the communicators: {'; '.join(reasons)}")
-        del facts["result"]
+        del facts["result"]  # leave this take's pause out of the summary
 
     def _take_and_restore(self, training: Training, facts: Facts) -> None:
         """Take, restore, and take again, to show that what the restore has recreated can be released too."""
@@ -213,6 +220,7 @@ class KeepSteps:
         return Training(state, command, run_options=()), map_and_compare
 
     def _import_later(self, state: str, facts: Facts) -> None:
+        """Have the driver checkpoint and restore a job with an import in `state`, then check the memory."""
         training, map_and_compare = self._with_import(state)
         self._runner.parts(training, facts)
         del facts["result"]

@@ -1,7 +1,10 @@
 """Parts of a take on their own, without criu: a failure then points at NCCL or at the driver.
 
-After each call the check records the driver's state, memory, open devices, and memory that a fork would not
-copy (`dc`) or would wipe (`wf`).
+There are two parts: :func:`communicators_down` tries NCCL, and :func:`hold` the driver. A job is "held" while
+the driver has checkpointed it, so that its GPU memory is on the host. Both write their measurements into the
+dict `facts`, which goes into the check's report.
+
+The commands that are sent to the ranks go to our preloaded library, libcwnccl.so (docs/internals/nccl.md).
 """
 
 from __future__ import annotations
@@ -76,6 +79,7 @@ def _reach_quiesce_point(ranks: NcclRanks) -> None:
         statuses = cast(list[RankStatus], ranks.send("status"))
         # The search takes reports and gives orders by participant. Here there is only one, named "".
         order = search({"": {"statuses": statuses}}, time.monotonic())[""]
+        # `arm` means that the point is reached. The other two orders bring the ranks nearer to it.
         if order["step"] == "arm":
             ranks.send(f"arm {_NCCL_LIMIT.seconds * 1000}", order["values"])
             return
@@ -87,6 +91,7 @@ def _reach_quiesce_point(ranks: NcclRanks) -> None:
 
 
 def _arenas_for(pids: Sequence[int]) -> list[arenas.Arena]:
+    """Create an arena for each process and GPU: a file that receives the GPU memory with custom storage."""
     contexts = gpu_inventory.contexts()
     gpus = gpu_inventory.attribute_to_job(gpu_inventory.read(), contexts, pids)
     sizes = arenas.expected_sizes(gpus, contexts, pids)
@@ -114,6 +119,7 @@ def hold(
     """Have the driver lock, checkpoint, restore and unlock the job. Record each state in `facts`.
 
     :param idle: the bytes in use on each GPU without the job.
+    :param custom_storage: have the GPU memory copied into files of ours, instead of the driver's own memory.
     """
     pids = CudaBackend.find(process_info.gather(tree))
     facts["before"] = seen_of(pids)
@@ -158,7 +164,12 @@ def hold(
 
 
 def seen_of(pids: Sequence[int]) -> dict[str, Any]:
-    """Memory and devices of processes, in bytes; and how much of it a fork would not copy, or would wipe."""
+    """Return what these processes use now.
+
+    The keys are `resident` (bytes of host memory, by kind), `devices` (how often each GPU device file is open
+    or mapped), and `not_forked` (bytes that a fork would not copy, `dc`, or would wipe, `wf`). `gpu_bytes` is
+    the memory in use on all GPUs, by any process.
+    """
     devices: dict[str, int] = {}
     unforked: dict[str, int] = {}
     resident: dict[str, int] = {}

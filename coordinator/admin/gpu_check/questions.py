@@ -1,4 +1,8 @@
-"""What the check asks, and how the verdicts of a group of steps become one finding. No I/O."""
+"""What `gpu-check` asks, and how the results of its steps become findings. No I/O.
+
+A step is one trial, such as a take of a test job. A group of steps answers one question, and becomes one
+finding. The report lists the findings under a few headings, which are called parts.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,7 @@ class GpuQuestion:
 
 
 class KeepStepName(StrEnum):
-    """The steps of the group `keep`."""
+    """The steps of the group `keep`, which tries takes that keep NCCL's communicators (keeping.py)."""
 
     EXPORTED = "keep: memory that was exported"
     RELEASED = "keep: an import that was released"

@@ -1,5 +1,10 @@
-"""Runs the same-step hook's own trial: a rank of a training dies, and the replay must be exact. Also runs the
-check of the mirror's copies.
+"""The steps of `gpu-check` for `--same-step` and `--mirror`. Each runs a program in the user's Python.
+
+With `--same-step`, a hook of ours runs in each rank. After a rank's death it lets the job replay: skip the
+training steps that were already finished. The mirror keeps copies, called versions, of each rank's training
+state, for jobs in which no other rank has that state. See docs/guides/same-step.md.
+
+In both steps, `evidence` is the folder that becomes the check's archive, and `facts` gets the measurements.
 """
 
 from __future__ import annotations
@@ -58,7 +63,7 @@ def copy_versions(python: str, mib: int, evidence: Path, facts: Facts) -> None:
 
 
 def run(python: str, evidence: Path, facts: Facts, *, device: str, mirrored: bool) -> None:
-    """Run the trial with two ranks, and check that its replay skips steps and changes no loss.
+    """Run a training of two ranks in which one dies. Check that its replay skips steps and changes no loss.
 
     :param device: `cpu` or `cuda`.
     :param mirrored: train with FSDP2 instead of DDP, so that only a version of the mirror has the lost state.

@@ -1,4 +1,15 @@
-"""The steps that try what real trainings add to a plain job (docs/guides/gpu-check.md)."""
+"""The steps of `gpu-check` that try what real trainings add to a plain job (docs/guides/gpu-check.md).
+
+Each method in :meth:`StackSteps.groups` describes test jobs as `Training`s, and runs steps on them with
+`_do(name, work, skip_reason)`. That calls `work` with a dict `facts` for its measurements, unless there is a
+reason to skip it. A failed step does not stop the later ones.
+
+Most jobs go through these steps:
+
+    undisturbed             the job only runs (`jobs.run`)
+    held and brought back   the driver alone moves its GPU memory to the host and back (`runner.parts`)
+    take, kill and restore  a real snapshot (`runner.snapshot`)
+"""
 
 from __future__ import annotations
 
@@ -182,6 +193,7 @@ class StackSteps:
         facts["result"] = str(library)
 
     def _shared_memory(self) -> None:
+        """Try a job whose processes share GPU memory. Takes must refuse it until it has released that."""
         folder = self._jobs.scratch("shared")
         training = Training("shared", self._runner.job("--share-until", folder / "release"))
         self._do("shared memory: a take is refused", partial(self._check_refusal, training))

@@ -1,4 +1,8 @@
-"""What all groups of steps share: the options, the size of the jobs, and the sequences of steps for a job."""
+"""What all steps of `gpu-check` share: the options, the size of the test jobs, and common sequences of steps.
+
+A step is one named trial with a time limit. Its function writes measurements into a dict, `facts`, and raises
+if the trial fails. A `Training` describes a test job, and `Trainings` runs one such job at a time.
+"""
 
 from __future__ import annotations
 
@@ -109,7 +113,7 @@ class StepRunner:
         self.jobs = jobs
         self._verdicts = verdicts
         self.gpus: Sequence[GpuDevice] = ()
-        """The GPUs as they were before the first job started."""
+        """The GPUs as they were before the first job started. The check's first step sets this and `mib`."""
         self.mib = 64
         """MiB of GPU memory for the largest job. A rank of any other job gets an eighth."""
         self.nccl = str(
@@ -152,6 +156,7 @@ class StepRunner:
         return [*JOB, "--mib", str(self.mib // 8), *options]
 
     def do(self, name: str, work: Callable[[Facts], object], skip_reason: str = "") -> None:
+        """Run one step and record its verdict. A failure is recorded, and not raised."""
         self._verdicts.do(name, work, self.options.limit, skip_reason)
 
     def with_nccl(self, title: str, training: Training, skip_reason: str, *, local: bool = True) -> None:
@@ -165,6 +170,7 @@ class StepRunner:
         self.snapshot(f"{title}: ", training, skip_reason)
 
     def snapshot(self, title: str, training: Training, skip_reason: str) -> None:
+        """Run two steps: take the job, then kill and restore it. Their names begin with `title`."""
         self.do(f"{title}take", partial(self.jobs.take, training), skip_reason)
         self.do(f"{title}kill and restore", partial(self.jobs.restore, training), skip_reason)
 

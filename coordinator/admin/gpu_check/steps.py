@@ -1,5 +1,9 @@
 """The steps that try the driver, NCCL and our features on plain jobs (docs/guides/gpu-check.md).
 
+Each method in :meth:`DriverSteps.groups` describes test jobs as `Training`s, and runs steps on them with
+`_do(name, work, skip_reason)`. That calls `work` with a dict `facts` for its measurements, unless there is a
+reason to skip it. `runner.parts` does parts of a take without criu; `runner.snapshot` takes and restores.
+
 questions.py has the title of each group of steps. What the titles leave out:
 
 - `gpu` also measures pinned and pageable copies, and the driver's calls alone with up to 16 GiB.
@@ -113,7 +117,7 @@ class DriverSteps:
         self._runner.snapshot("", small, "")
 
     def _storage(self) -> None:
-        """The driver's custom storage calls, and a job that is taken with them and without."""
+        """Try the driver's custom storage, with which GPU memory is copied into files of ours (arenas)."""
         why, fix = CudaBackend.missing_support(DriverFeature.CUSTOM_STORAGE)
         skip_reason = f"{why}: {fix}" if why else ""
         option = ("--gpu-custom-storage",)
@@ -237,6 +241,10 @@ class DriverSteps:
         self._do(f"{title}: replay on GPUs", partial(run, device="cuda"), skip_reason)
 
     def _check_error_is_delayed(self, training: Training, facts: Facts) -> None:
+        """Check that a rank which loses its peer gets NCCL's error only after a delay.
+
+        In that time a same-step recovery could rescue the rank's state. The job checks the delay itself.
+        """
         self._jobs.use(training)
         log = self._jobs.output()
         self._jobs.stop()
@@ -289,6 +297,7 @@ class DriverSteps:
             facts |= {"transport": transport, "bus_gb_s": rate, "small_sum_us": small_sum_us}
             way = f"{transport} with GPUDirect" if facts["gpu_direct"] else transport
             facts["result"] = f"{way}: {rate:.3g} GB/s, a small sum {small_sum_us:.0f} us"
+            # NCCL's own transport is measured first. Our plugin, `cwsnap`, is then compared with it.
             if name != "cwsnap":
                 nccl_facts.update(facts)
             elif nccl_facts:

@@ -1,5 +1,9 @@
 """Starting, watching, taking and restoring the check's jobs, through the command line.
 
+Each rank of such a job prints `RANK STEP LOSS` after a training step, which shows that the job goes on. The
+methods with a parameter `facts` are steps of the check: they write their measurements into that dict, and
+raise `StepFailedError` if something does not work.
+
 A refused take is repeated with `--force`, unless memory is short or shared.
 """
 
@@ -69,6 +73,7 @@ class Trainings:
 
     def __init__(self, folder: Path, cluster: Path | None) -> None:
         self.evidence = folder / "evidence"
+        """The folder for logs, which becomes the check's archive."""
         self.evidence.mkdir()
         self._folder = folder
         self._cluster = cluster
@@ -157,6 +162,7 @@ class Trainings:
         return tree.find(self._records.running(self._job_id).root_pid)
 
     def output(self) -> str:
+        """Return the job's output so far, and save a copy in `evidence`."""
         assert self._current
         if self._current.nodes:
             text = "\n".join(tree_log["output"] for tree_log in self.command("logs", self._job_id)["trees"])
@@ -219,6 +225,7 @@ class Trainings:
         return {finding["code"] for finding in findings if finding["severity"] == "refusal"}
 
     def take(self, training: Training, facts: Facts) -> None:
+        """Take the job, and check that it goes on. A take that needed `--force` fails the step at the end."""
         self.make_repository()
         self.use(training)
         words = ["take", self._job_id, "--gpu", "--max-pause", "60s", *training.take_options]

@@ -1,6 +1,8 @@
 """Decides which of several records of one job the nodes confirm. Pure.
 
-The parameter `trees` is what the nodes report of the job's trees, running or not.
+A state directory and the cluster's store may each have a record of a job, and either may be out of date. The
+parameter `trees` is what the nodes report of the job's trees, running or not. Each has its number in the job
+as `tree`, and a record expects tree N on `job.nodes[N]`.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, OpenMigrati
 
 @dataclass(frozen=True, slots=True)
 class RecordedJob:
-    """A job's record, with its open migration."""
+    """A job's record, with the record of its unfinished (open) migration, if it has one."""
 
     job: ClusterJob
     migration: OpenMigration | None = None
@@ -31,6 +33,8 @@ def is_contradicted(record: RecordedJob, trees: Sequence[TreeRecord]) -> bool:
         targets = {(index, node) for index, node in enumerate(nodes_after) if node != job.nodes[index]}
         trees = [tree for tree in trees if (tree.tree, tree.node) not in targets]
 
+    # A stale tree is left over from an earlier incarnation, on a node that was wrongly assumed dead. It does
+    # not speak against the record. Any other running tree of another incarnation does.
     stale = stale_trees(job, trees)
     of_other_incarnations = [tree for tree in trees if tree.runs and tree.incarnation != job.incarnation]
     if any(tree not in stale for tree in of_other_incarnations):
@@ -49,8 +53,10 @@ def best_record(
     running_places = {(tree.tree, tree.node) for tree in trees if tree.runs}
 
     def preference(record: RecordedJob) -> tuple[str, int, int, bool, bool, int]:
+        """Prefer the later run, then fewer missing trees, then a record that knows of later events."""
         job = record.job
-        # A record from before a migration lacks a tree, even if the migration's target is silent now.
+        # A record from before a migration expects a tree on the node that it has left. That node's answer
+        # shows this, even if the migration's target is silent now.
         missing_trees = sum(
             node in awake and (index, node) not in running_places for index, node in enumerate(job.nodes)
         )

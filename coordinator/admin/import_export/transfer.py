@@ -1,7 +1,17 @@
 """Copies job records, the policies' state and drained nodes between this machine and the cluster's store.
 
-Each step is safe to repeat, so the command may be killed at any instant. A job's record is written under its
-hold, and an imported file is renamed last.
+An import goes from this machine's state directory (`local`) to the store (`shared`), and an export the other
+way. Either side's record of a job may be out of date, so the nodes are asked which trees really run:
+
+    kept      the target's record fits the nodes best, and stays
+    copied    the source's record fits best. If none fits, an export still copies the store's
+    rebuilt   none fits, so an import makes one from the nodes' answers and an old record or a snapshot
+    failed    no fitting record can be found or made, or an error occurred
+
+A rebuilt record gets a mark in the store, so that a later import of the original record replaces it.
+
+Each step is safe to repeat, so the command may be killed at any instant. A job's record is written under the
+job's locks, and an imported file is renamed last.
 """
 
 from __future__ import annotations
@@ -129,7 +139,8 @@ class _Transfer:
         self._target_store: ClusterStore = self._store if importing else self._directory
 
     def run(self) -> Iterator[TransferResult]:
-        # Read from the store once, so that `outage` knows whether it is reachable.
+        # If the store is unreachable, reads are silently answered from cached copies. `outage` returns the
+        # store's error if that happened to the last read, so read once first.
         self._shared.listed()
         source_jobs = set(self._source.names())
         error = self._shared.outage()
@@ -141,6 +152,7 @@ class _Transfer:
             jobs.update(*self._running_by_node.values())
         for job in sorted(jobs):
             yield from _isolated("job", job, partial(self._transfer_job, job, in_source=job in source_jobs))
+        # The policy's state for the repository as a whole is stored like a job's, under this name.
         yield from self._transfer_policy_state(REPOSITORY)
 
         membership = Membership.of(self._settings)
@@ -274,6 +286,7 @@ class _Transfer:
                 # The witnesses know the exact start, without which the lease would prove nothing.
                 rebuilt = replace(rebuilt, started=lease.started, lease=lease.term.total_seconds())
             elif rebuilt.started != snapshot_job_started:
+                # The job was started or restored since the snapshot, and we know no lease of that run.
                 rebuilt = replace(rebuilt, lease=0)
             candidates.append(RecordedJob(rebuilt))
         return best_record(candidates, survey.seen, survey.awake)
@@ -286,6 +299,7 @@ class _Transfer:
         return mark is not None and mark.document == _mark(job)
 
     def _carry_out(self, job: str, decision: _Decision) -> None:
+        """Write the decided record to the target. An import then sets this machine's files aside."""
         if decision.action != KEPT:
             if self._importing:
                 mark = _mark(decision.record.job) if decision.action == REBUILT else None
@@ -312,7 +326,7 @@ class _Transfer:
         yield TransferResult("drain", node, action, reason)
 
     def _transfer_probes(self) -> Iterator[TransferResult]:
-        """Copy the list of nodes that always probe. If both sides have one, the store's is the newer."""
+        """Copy the list of nodes that always probe the network. If both sides have one, the store's wins."""
         source_entry = self._source_store.get(ALWAYS_ON_KEY)
         if source_entry is None:
             return

@@ -1,5 +1,9 @@
 """Replacing a cluster's authority in three steps, between which the operator copies files to the nodes.
 
+    begin    creates the next certificate authority, which is trusted but signs nothing yet
+    switch   makes it the current one, and issues all certificates anew; the previous one is still trusted
+    finish   stops trusting the previous one
+
 A step that comes too early would cut this machine off from some nodes. So the second and the third first try
 a handshake with every agent and etcd member, with the credentials that the step will leave us with.
 """
@@ -71,6 +75,7 @@ def switch(folder: SetupFolder, valid: timedelta, cluster_file: Path | None) -> 
         folder.promote_next()
     elif not folder.has(PREVIOUS):
         raise RotationOrderError(why="no rotation has begun", step="begin")
+    # The empty endpoints leave each node's address as it is.
     folder.issue(dict.fromkeys(folder.nodes(), ""), folder.etcd_members(), valid)
 
 

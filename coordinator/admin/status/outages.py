@@ -4,6 +4,17 @@
 The views here are slower to call a job down: jobs outlive agents, so a node that is up without its agent
 is no outage by itself.
 
+A job is down if it should run and has lost nodes (:func:`_lost_nodes`). It then waits for the first of these
+that applies:
+
+1. The cluster store, if that is unreachable.
+2. Whatever keeps a policy runner from recovering it, such as the lack of a spare.
+3. The runner's recovery, or a `recover` or `restore` that is running.
+4. The operator, who is shown the command.
+
+A recovery needs proof that a silent node is dead, or the job might run twice. A node without such proof is
+"unproven". An `Outage` is what a runner has saved about a job; an `OutageReport` is what we show.
+
 Times are seconds since 1970.
 """
 
@@ -165,6 +176,8 @@ def assess_outage(
 def _lost_nodes(loss: JobLoss, nodes: Mapping[str, NodeOverview], lost_by_policy: Sequence[str]) -> list[str]:
     """Return the nodes that a job has lost; none if all that is missing is agents.
 
+    :param loss: its `suspects` are the nodes that have not said how their trees are. Its `lost_trees` are the
+        nodes that answer, and whose tree has vanished.
     :param lost_by_policy: the nodes that a runner has found lost. A runner also knows of failed GPUs.
     """
     silent = [nodes[name] for name in loss.suspects if name in nodes and not nodes[name].answers]
@@ -208,6 +221,7 @@ def _unproven(lost: Sequence[str], nodes: Mapping[str, NodeOverview]) -> list[st
 def _without_store(
     report: OutageReport, job: JobOverview, nodes: Mapping[str, NodeOverview]
 ) -> OutageReport | None:
+    """Say that the job waits for the store. Return None if it is seen to run on other nodes after all."""
     if any(job.id in node.jobs and node.name not in job.nodes for node in nodes.values()):
         return None  # our copy of its record is from before a recovery or migration
     why = "No job can be recovered while the cluster store is unreachable."

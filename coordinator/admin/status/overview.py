@@ -1,5 +1,16 @@
 """Collects the data of the status page, without secrets. What can't be read is listed; the rest is still
 shown.
+
+:func:`read_overview` fills one `JobOverview` for each job, in three stages:
+
+1. Read the records of jobs, operations and policies, from the state directory and the cluster's store.
+2. Ask the nodes, Slurm, Kubernetes, the repository and the network's probes. Any of them may hang, so each is
+   asked in a child process. `collect_with_timeout` returns the answers that came in time, and why the others
+   did not ("" if all came).
+3. Assess each job's risk and outage, and hide secrets.
+
+Two policy runners may matter. The local one serves this machine's own jobs. The leader is the one runner of a
+cluster that serves the jobs on its nodes.
 """
 
 from __future__ import annotations
@@ -109,7 +120,7 @@ class StatusOverview:
     """None unless probes are always on."""
     recoveries: list[PastRecovery] = field(default_factory=list)
     fleet: FleetView | None = None
-    """None unless a scheduler has listed its jobs."""
+    """How many of Slurm's or Kubernetes' jobs are protected. None unless a scheduler has listed its jobs."""
 
 
 def read_overview(settings: Settings, limit: timedelta, *, snapshots: bool = True) -> StatusOverview:
@@ -141,6 +152,7 @@ class _OverviewReader:
         self._limit = limit
         self._jobs: dict[str, JobOverview] = {}
         self._jobs_to_survey: list[ClusterJob] = []
+        """The jobs whose state the nodes must be asked for."""
         self._healable: set[str] = set()
         """The jobs on nodes that nobody has stopped."""
         self._owners: dict[str, str] = {}
@@ -149,9 +161,11 @@ class _OverviewReader:
         later, because that is written after the upload.
         """
         self._unread: list[str] = []
+        """A message for each thing that could not be read."""
         self._redactor = Redactor()
         self._prune_failure = ""
         self._health: StoreHealth | None = None
+        """The health of the cluster's store; None without a shared store."""
         self._has_local_runner = runner_is_active(settings.state_dir)
         """Whether a policy runner serves this machine's own jobs."""
         self._has_leader = self._has_local_runner
@@ -194,6 +208,10 @@ class _OverviewReader:
         return self
 
     def _read_records(self, *, on_nodes: bool = True) -> _OverviewReader:
+        """Fill this reader from the records, and return it.
+
+        :param on_nodes: whether to include the jobs on a cluster's nodes.
+        """
         settings = self._settings
         cluster_store = open_store(self._settings)
         self._health = cluster_store.health() if cluster_store.shared else None
@@ -353,9 +371,14 @@ class _OverviewReader:
             return False
 
     def _job(self, name: str) -> JobOverview:
+        """Return a job's overview. A job that has none yet is added to the page."""
         return self._jobs.setdefault(name, JobOverview(name))
 
     def _read_job_record(self, job_records: JobRecords, job: JobOverview, *, active: bool) -> None:
+        """Fill `job` from its record, which is that of a job on nodes or of a job on this machine.
+
+        :param active: whether the cluster lists the job among those that may be running.
+        """
         job.state = "unknown"
         record: ClusterJob | JobRecord | None = job_records.on_nodes(job.id)
         if isinstance(record, ClusterJob):
@@ -370,7 +393,7 @@ class _OverviewReader:
             migration = job_records.cluster.open_migration(job.id)
             if record.stopped:
                 job.state = "ended"
-            elif migration is None or migration.verdict:
+            elif migration is None or migration.verdict:  # a migration with a verdict is committed or aborted
                 self._jobs_to_survey.append(record)
             elif any(op.runs and op.id == migration.operation for op in job.operations):
                 job.state = "moving"
@@ -402,6 +425,7 @@ class _OverviewReader:
         job.findings = start_findings.from_record(record.start_findings)
 
     def _read_operations(self) -> None:
+        """Add each operation to its job's timeline: those that the store lists, and this machine's."""
         summaries: dict[str, Mapping[str, Any]] = {}
         with self._noting_errors("operations of other machines"):
             shared = SharedOperations.of(self._settings) if self._store_usable else None

@@ -27,9 +27,12 @@ class RiskLevel(IntEnum):
     """How urgently a job needs attention; the most urgent level is first."""
 
     RISK = 0
+    """The job is dead or unprotected, or we can't tell."""
     WATCH = 1
+    """Something deserves a look, such as a missing schedule."""
     SAFE = 2
     OVER = 3
+    """The job does not run, and needs no attention."""
 
 
 @dataclass(slots=True)
@@ -98,7 +101,9 @@ class JobOverview:
     running_findings: list[Finding] = field(default_factory=list)
     """What the checks of the running job have found besides."""
     last_seen: float = 0.0
+    """When a job of this machine last wrote to its log, or failed; 0 if unknown."""
     stats: JobStats = field(default_factory=JobStats)
+    """The policy runner's statistics of the job, with its schedule and its failing tasks."""
     snapshots: list[TimelineEvent] | None = None
     """The job's snapshots in the order of their takes; None if the repository could not be read."""
     operations: list[TimelineEvent] = field(default_factory=list)
@@ -109,6 +114,7 @@ class JobOverview:
     doubt: str = ""
     """What is known of a job whose state is `unknown`."""
     lease: float = 0
+    """The term of its lease in seconds; 0 if it has none."""
     outage: Outage | None = None
     """What a policy runner has saved about the job's loss of nodes."""
     obstacles: list[Obstacle] = field(default_factory=list)
@@ -180,7 +186,9 @@ def assess_risk(job: JobOverview, now: float, *, runner: bool, schedule_note: st
 
 
 def _unsaved_work(job: JobOverview, now: float, *, runner: bool) -> tuple[float | None, RiskLevel, str]:
-    """Return the seconds of work that no snapshot holds, if known, and what is wrong with that."""
+    """Return the seconds of work that no snapshot holds (None if unknown), the resulting level, and the
+    reason for that level ("" for SAFE).
+    """
     if job.snapshots is None:
         return None, RiskLevel.RISK, "its snapshots could not be read"
     if job.started is None:

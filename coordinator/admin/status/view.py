@@ -1,4 +1,9 @@
-"""A snapshot prepared for comparison: processes with their commands, mappings and pages."""
+"""A snapshot prepared for comparison: processes with their commands, mappings and pages.
+
+A tree's manifest lists named streams of data: `pages/PID` is a process's memory, and `image/NAME` a criu
+image. Processes that share pages since a fork are a family, whose common pages are stored once, in a stream
+of their own. A `PageSpans` says which chunk holds each range of a stream's pages.
+"""
 
 from __future__ import annotations
 
@@ -120,5 +125,7 @@ def _pages(folder: Path, pid: int, streams: Mapping[str, PageSpans]) -> PageSpan
     share = imaged_memory.family_share(folder, pid)
     if share:
         stored = streams[f"{family_images.FOLDER}/{share.pages}"]
+        # The family's stream has its pages back to back. Move them to their addresses (`places`), and keep
+        # the ranges that this process still shares (`own`).
         parts.append(page_diff.restrict(page_diff.relocate(stored, share.places), share.own))
     return page_diff.merge_spans(parts)

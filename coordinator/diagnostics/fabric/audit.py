@@ -1,5 +1,14 @@
 """Run the steps of `network audit` within its time; audit_findings.py judges what they return.
 
+The report has a part for each step:
+
+    cluster     `doctor`'s checks of the cluster and the repository, which run beside the other steps
+    machines    `doctor`'s checks on each node
+    nics        whether the NICs of each network are configured alike
+    idle        UDP probes between the NICs look for links that lose or delay packets
+    bandwidth   the rate between each pair of NICs
+    loaded      what the same probes have shown during the bandwidth test
+
 Each step that waits for others runs in a thread that is abandoned when its time is up. So nothing that a
 node, the store or the repository does can keep the report from being made.
 """
@@ -114,7 +123,9 @@ class NetworkAuditor:
     """Audits `nodes` once.
 
     :param choice: the NICs, in NCCL's syntax.
+    :param dscp: the traffic class in the probes' IP headers.
     :param began: from when `seconds` count, by `time.monotonic`.
+    :param tell: shows a line of progress to the user.
     """
 
     def __init__(
@@ -240,6 +251,8 @@ class NetworkAuditor:
             wait([in_daemon_thread(run.stop)], min(self._unit_seconds, self._seconds_left()))
 
     def _test_under_load(self, nodes: Sequence[str], run: ProbeRun | None) -> None:
+        """Test the bandwidth, and judge the probes of that time. `run` is None if no probes have started."""
+
         def measure() -> LinkTestReport:
             seconds = round(max(0, self._seconds_left() - _CLOSING_UNITS * self._unit_seconds), 1)
             # With few nodes, the test would otherwise end before enough probes are sent under its load.
@@ -261,7 +274,7 @@ class NetworkAuditor:
         if audit.bandwidth:
             audit.findings["bandwidth"] += judge.bandwidth(audit.bandwidth)
         if audit.bandwidth and run:
-            # Beyond the agents' history, only the whole run covers all of the load.
+            # Agents can look back only `HISTORY_SECONDS`. After a longer test, judge the whole run (None).
             seconds = audit.bandwidth.seconds if audit.bandwidth.seconds < HISTORY_SECONDS else None
             verdict = in_daemon_thread(lambda: run.verdict(seconds, nodes, _UNDER_LOAD))
             audit.loaded = self._result(verdict, "loaded")

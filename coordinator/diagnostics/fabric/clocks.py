@@ -1,7 +1,11 @@
-"""One-way delays, from the lower envelopes of delays by unsynchronized clocks. No clock is set.
+"""Estimates the one-way delays between NICs, although their nodes' clocks differ. No clock is set.
 
-A "line" is such an envelope for one direction of a pair of NICs: the lowest delay as a linear function of
-time. Its slope is the drift between the two clocks.
+A probe's measured delay is its arrival time by the receiver's clock, minus its sending time by the sender's.
+So it includes the offset between those clocks. For each direction of a pair of NICs, the receiver fits a
+straight "line" along the lowest delays over time. Its slope is the drift between the two clocks.
+
+`DelayEnvelopes` has a row for each line: the `source` and `target` NIC, the `delay` at one `time` of the
+target's clock, and the `slope`. Times are in nanoseconds.
 
 Half the difference of a pair's two directions is the offset of their clocks, if both directions take equally
 long. Least squares over all pairs makes the offsets around each loop add up to zero, so that a pair whose
@@ -68,6 +72,7 @@ def pair_lines(flows: FlowReadings) -> PairDelays:
     has_opposite = fresh & (positions(keys[fresh], reverse_keys) >= 0)
     lines = DelayEnvelopes._make(column[has_opposite] for column in lines)
     opposite = positions(keys[has_opposite], reverse_keys[has_opposite])
+    # Add the way back, at the moment of sending. `time - delay` is that moment by the source's clock.
     round_trips = lines.delay + _delays_at(lines, opposite, lines.time - lines.delay)
 
     # Pairs are comparable if they are in the same network, and as many hops apart.
@@ -104,6 +109,7 @@ def one_way_delays(flows: FlowReadings, pairs: PairDelays) -> OneWayDelays:
         clocks += np.rint(_least_squares(source, target, weights, residual, len(nodes))).astype(np.int64)
     delay = _delays_at(lines, rows, clocks[target]) - (clocks[target] - clocks[source])
 
+    # After the correction, both directions of a pair should be equal. What is left gives the error.
     squares = ((delay - delay[pairs.opposite]) / 2) ** 2 * ~pairs.slow
     peer_counts = np.bincount(target, ~pairs.slow, len(nodes))
     variance = np.bincount(target, squares, len(nodes)) / np.maximum(peer_counts, 1)

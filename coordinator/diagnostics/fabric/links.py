@@ -3,6 +3,14 @@
 A flow is a series of probes from one NIC to another. Its route is the addresses that have answered its trace,
 by TTL. A flow is dead if nothing of it arrives. A leaf is the switch that a NIC is plugged into.
 
+The input, `FlowReadings`, has arrays with a row for each flow:
+
+    source, target   its NICs, as positions in `nics`
+    routes           for each TTL the address that has answered, as a position in `addresses`, or -1
+    hops             how many routers its probes pass; -1 for a dead flow
+    moved, varying   whether its route has changed while it was read, or is not fixed at all
+    assumed          whether its first hop is only taken over from other flows of its NIC
+
 Most switches answer a trace from the port on which it came in, so an address identifies a link. Others always
 answer from one address. A link is then a pair of addresses, and parallel links merge. Where routes can't be
 traced, only the links of NICs, and those of their zones or subnets, are left.
@@ -176,6 +184,9 @@ class _Builder:
     """Collects the links of a `LinkTable`, kind by kind, beginning with those of the NICs.
 
     An address is a position in `flows.addresses`. A switch, like any end of a link, is a position in `names`.
+
+    :param routes: the flows' routes, with -1 wherever they can't be trusted.
+    :param length: for each flow, how many hops of its route are left in `routes`.
     """
 
     def __init__(
@@ -194,6 +205,7 @@ class _Builder:
         first_hop = np.full(count, -1)
         np.maximum.at(first_hop, flows.source, routes[:, 0])
         self._leaf = self._switch_of[first_hop]
+        """For each NIC its leaf; for a bonded NIC, which is plugged into two, one of them."""
         nics = np.arange(count)
         self.links: list[tuple[Integers, Integers, Integers]] = []
         """Batches of links, each as (ends, kinds, ports)."""
@@ -224,7 +236,7 @@ class _Builder:
         shared = self._shared_addresses(from_address, to_address, is_named)
         keys = to_address * len(self.names) + np.where(shared[to_address], self._switch_of[from_address], 0)
         _, sample, link = np.unique(keys, return_index=True, return_inverse=True)
-        # A link's source is named after a flow that has answered for its own first hop, if there is any.
+        # A link's source is read from its sample. Prefer a sample whose flow has no assumed first hop.
         flow_of_hop, _ = np.nonzero(crossed)
         answered = np.flatnonzero(~self._flows.assumed[flow_of_hop])
         links, firsts = np.unique(link[answered], return_index=True)

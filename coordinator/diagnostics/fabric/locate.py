@@ -1,18 +1,21 @@
 """Finding the fewest links that explain the bad probes, by a likelihood ratio.
 
-"Bad" means lost in one search, and late in another. The arrays `paths`, `probes` and `bad` have a row for
-each flow: the links that it crosses, padded with -1, and its counts.
+A flow is a series of probes that all take one route through the network. A probe is "bad" if it is lost, or
+in a second search, if it is late. The arrays `paths`, `probes` and `bad` have a row for each flow: the
+numbers of the links that it crosses, padded with -1, and its counts. An integer `links` is the count of all
+links.
 
-Each link gets the log-likelihood ratio of "it has its own rate of bad probes" against the usual rate: twice
-that of the flows which avoid the three worst links, and at least 0.001 % lost or 2 % late. The best link is
-named if it scores 20, and 5 more than any other gets from the same flows. Otherwise these links are
-candidates. Then the link's flows are set aside, and the search repeats.
+:func:`find_suspects` repeats these steps:
 
-The link with the highest score may be healthy, and only share flows with several faulty ones, as a NIC's does
-with its leaf's links up. So whole sets of links are compared too, at a cost of 3 for each link: the best link
-is left out for as long as that gives a better set, and it is named only if its set is 5 ahead of those
-without it, and more if they differ in many links. Of two sets that carry exactly the same flows, the smaller
-wins.
+1. Estimate the usual rate of bad probes: twice that of the flows which avoid the three worst links, and at
+   least the caller's `floor`.
+2. Score each link: the log-likelihood ratio of "it has its own rate of bad probes" against the usual rate.
+3. Choose the best link. The one with the highest score may be healthy, and only share flows with several
+   faulty ones, as a NIC's link does with the uplinks of its switch. So whole sets of links, called
+   explanations, are compared, and each link in a set costs `_COST`.
+4. Name that link as certainly faulty if it scores `_ENOUGH`, and is `_MARGIN` ahead of every other link and
+   explanation for the same flows. Otherwise it and its rivals are only candidates.
+5. Set its flows aside, since they are explained.
 """
 
 from __future__ import annotations
@@ -185,6 +188,8 @@ def _best_link(remainder: _Remainder, usual_rate: float) -> tuple[int, list[int]
     The link with the highest score may be healthy, and only share flows with several faulty ones. So it is
     left out for as long as that gives a better explanation.
     """
+    # Search only among the links that are worth their cost. Up to the return, a link's number is its position
+    # in `candidates`.
     candidates = np.flatnonzero(remainder.scores(usual_rate) > _COST)
     part = remainder.only(candidates)
     barred = list[int]()
@@ -192,6 +197,7 @@ def _best_link(remainder: _Remainder, usual_rate: float) -> tuple[int, list[int]
     explanations = [best]
     while len(barred) < MAX_SUSPECTS and best.links[0] not in barred:
         barred.append(best.links[0])
+        # Try without all links that are barred so far, and without only the newest of them.
         for left_out in {tuple(barred), tuple(barred[-1:])}:
             explanations.append(_explain(part, usual_rate, left_out))
             # The links that have replaced a barred one may make others needless, as the links into a spine do

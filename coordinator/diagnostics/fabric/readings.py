@@ -33,7 +33,10 @@ class ProbedNic(NamedTuple):
 
 
 class DelayEnvelopes(NamedTuple):
-    """For pairs of NICs, the lower envelope of the delays from one to the other, by their own clocks."""
+    """For each direction of a pair of NICs, a straight line along the lowest delays over time.
+
+    It has the value `delay` at `time`. The delays include the offset between the two nodes' clocks.
+    """
 
     source: Integers
     target: Integers
@@ -61,16 +64,21 @@ class FlowReadings:
     moved: Flags
     """Whether its route has changed while it was read."""
     varying: Flags
+    """Whether its probes have no fixed route."""
     assumed: Flags
     """Whether its first hop was only taken over from other flows of its NIC."""
     sent: Integers
     lost: Integers
     lost_small: Integers
-    """Of the lost ones, those that are known not to be full-sized."""
+    """Of the lost probes, those that are known to be smaller than the MTU."""
     timed: Integers
+    """How many probes had timestamps, so that their delay is known."""
     late: Integers
+    """Of those, how many took much longer than the lowest recent delay."""
     lines: DelayEnvelopes
+    """Unlike the columns above, this has a row for each direction of a pair of NICs."""
     seconds: float
+    """How far back the counts go."""
 
 
 def join_readings(
@@ -100,8 +108,9 @@ def join_readings(
     source = positions(nic_numbers, at_sender("nic"))
     target = positions(nic_numbers, at_sender("peer"))
 
-    # A dead link leaves no gap in the probes' numbers, so count those behind the last one that has arrived.
-    # The numbers begin anew with each start of the prober, which is its epoch. Other epochs count as 0.
+    # Probes are numbered, and a receiver counts the gaps as lost. A dead link leaves no gap, so the probes
+    # that were sent after the last arrival are added as `missing`. The numbers begin anew with each start of
+    # the sender, which is called an epoch. A number from another epoch counts as 0.
     epoch = at_sender("epoch")
     sent_before = at_sender("sent", earlier) * (at_sender("epoch", earlier) == epoch)
     highest_arrived = at_receiver("highest") * (at_receiver("their_epoch") == epoch)

@@ -1,5 +1,9 @@
 """Starting, reading and ending a run of probes on the agents.
 
+In a run, NICs send each other UDP probes (docs/internals/probes.md). A flow is a series of probes that all
+take one route, and a trace finds that route, as traceroute does. A run is either a test, which has a random
+id and a time limit, or the cluster's one run that is always on, with the id `ALWAYS_ON`.
+
 The agents hold all of a run's state, so any command can read the run that is always on. The cluster's store
 only says that there is one.
 """
@@ -58,6 +62,7 @@ _PER_TICK_IN_TEST = 4
 _PER_TICK_ALWAYS_ON = 1
 _IN_FLIGHT_SECONDS = 0.2
 _READINGS = 3
+"""How often a verdict is computed at most, while new traces keep pointing to further flows."""
 _GRACE_SECONDS = 60
 """How long after its time a test's run may go on, while it is set up and read."""
 _READ_TIMEOUT = timedelta(seconds=5)
@@ -115,6 +120,9 @@ class ProbeRun:
     def start(self, choice: str, dscp: int, seconds: float) -> str:
         """Plan the flows of the chosen NICs, start them, and return a line that says what runs.
 
+        :param choice: the NICs' names, in the syntax of NCCL_SOCKET_IFNAME.
+        :param dscp: the traffic class in the probes' IP headers.
+        :param seconds: how long a test is to run; 0 for the run that is always on.
         :raises CwError: fewer than two nodes can probe.
         """
         facts = self._set_up(probes.NIC_FACTS, dict.fromkeys(self.clients, NoAnswer()))
@@ -160,6 +168,7 @@ class ProbeRun:
 
         :param required: the nodes without which the network is not clear.
         """
+        # For each node or NIC that is missing from the verdict, why. Each `_read` adds the nodes that fail.
         silent = dict(self.left_out)
         first_question = ProbeReadQuestion(run=self.id, seconds=seconds, retrace=[], ages=None)
         earlier = self._read({node: first_question for node in self.clients if node not in silent}, silent)
@@ -169,6 +178,7 @@ class ProbeRun:
             # What was sent before the earlier reading, and has not arrived by the next one, counts as lost.
             time.sleep(_IN_FLIGHT_SECONDS)
             questions = {}
+            # `ages` tells a receiver how long each flow has had its route, so that it counts no older probes.
             for node, ages in opposite_ages(earlier).items():
                 own_suspects = retrace.intersection(earlier[node]["flows"]["id"])
                 questions[node] = first_question | {"ages": ages, "retrace": list(own_suspects)}
@@ -233,6 +243,7 @@ class ProbeRun:
     def _set_up(
         self, topic: Topic[QuestionT, AnswerT], questions: Mapping[str, QuestionT]
     ) -> dict[str, AnswerT]:
+        """Do one step of the start, and return the answers. Nodes that fail are added to `left_out`."""
         outcomes = self._ask(topic, questions, CALL_TIMEOUT)
         answers = _answered(outcomes, self.left_out)
         if len(answers) < 2:
@@ -348,6 +359,7 @@ def _always_on(settings: Settings) -> tuple[list[str], dict[str, str]]:
 
 
 def _record(settings: Settings, nodes: Sequence[str], left_out: Mapping[str, str]) -> None:
+    """Store the nodes of the run that is always on. Without nodes, delete that record."""
     reasons = {name: why[:100] for name, why in left_out.items()}
     document = {"schema": _SCHEMA, "nodes": list(nodes), "left_out": reasons} if nodes else None
     open_store(settings).update(ALWAYS_ON_KEY, lambda _: document)

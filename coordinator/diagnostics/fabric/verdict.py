@@ -1,11 +1,16 @@
 """What the probes say: which links are faulty, or that the network is clear, or why that is unsure. Pure.
 
-A link is named only if no other explains its probes as well. "Clear" holds only for links that were seen.
+NICs send each other flows: series of UDP probes that each keep to one route (docs/internals/probes.md). A bad
+link has one of two symptoms: `loss` of probes, or a `queue` that makes them late. locate.py finds the
+suspects for each symptom, and this module turns them into one of three states:
 
-"Clear" needs more than that no link is named:
+    faulty   There is a fault: a link is named, since no other explains its bad probes as well.
+    unsure   There are only doubts: the evidence is weak, fits several candidate links, or has gaps.
+    clear    There are neither. Each NIC's links, and 99 % of all links on the routes, must have been "seen",
+             which means that at least 300 probes have crossed them.
 
-- No link may even be doubted, as it is from a score of about 8 (see locate.py).
-- Each NIC's links, and 99 % of all links on the routes, must be seen: 300 probes must have crossed them.
+Routes are found by traces, as traceroute does. A leaf is the switch that a NIC is plugged into. Where no
+route can be traced, the NICs of a zone or subnet form a group, with one link into it and one out of it.
 
 Links are numbered as in `LinkTable`: of N NICs, NIC n sends over link n, and receives over link N + n.
 """
@@ -80,7 +85,7 @@ class FabricFault:
 
 @dataclass(frozen=True, slots=True)
 class InconclusiveFinding:
-    """Why the network is not clear, although no link can be named for it."""
+    """A doubt: why the network is not clear, although no link can be named for it."""
 
     evidence: str
     candidates: list[FabricLink] = field(default_factory=list)
@@ -221,7 +226,9 @@ class FabricAnalysis:
     table: LinkTable
     pairs: PairDelays
     switches: Mapping[str, str] = field(default_factory=dict)
+    """The names of switches, by address."""
     silent: Mapping[str, str] = field(default_factory=dict)
+    """For each node or NIC (NODE:NAME) that is left out, why."""
     required: Collection[str] = ()
     look_up: Callable[[str], str] = str
     """Returns a name for a switch's address. It is asked only about suspects."""
@@ -236,7 +243,8 @@ class FabricAnalysis:
             self._examine(symptom, suspicions)
         doubts = suspicions.doubts
         suspected_links = suspicions.marks
-        if flows.sent.any() and (flows.hops < 0).all():
+        nothing_has_arrived = flows.sent.any() and (flows.hops < 0).all()
+        if nothing_has_arrived:
             doubts = [
                 InconclusiveFinding(
                     "no probe has arrived: a firewall must pass UDP between any ports of the nodes"
@@ -245,6 +253,7 @@ class FabricAnalysis:
         if "queue" in symptoms:
             doubts += self._standing_queues(suspected_links)
 
+        # Find the links that are not suspected, but have had too few probes to count as clear.
         probes_of = link_totals(table.paths, flows.sent, link_count)
         lost = link_totals(table.paths, flows.lost, link_count)
         seen = probes_of >= LEAST_PROBES
@@ -345,8 +354,10 @@ class FabricAnalysis:
     def _unproven(
         self, suspects: list[SuspectLinks], probes: Integers, bad: Integers, floor: float
     ) -> set[int]:
-        """Return the suspected links at a first hop that can't be named without the flows whose first hop is
-        assumed. Those flows may pass the other leaf of a bonded NIC.
+        """Return the suspected links at a leaf that only look certain because of a guess.
+
+        Until a flow's first hop answers a trace, it is `assumed` to be that of the NIC's other flows. That
+        may be wrong for a bonded NIC, which has two leaves. So the search is repeated without those flows.
         """
         table = self.table
         assumed = self.flows.assumed

@@ -1,5 +1,10 @@
-"""Measure the links between nodes, for `network test`. The command starts each round, so the nodes need no
-common clock.
+"""Measure the links between nodes, for `network test`.
+
+A path is a sending and a receiving NIC. A round measures several paths at once, no two of which share a NIC.
+The command starts each round, so the nodes need no common clock.
+
+The test lists the nodes' NICs, has each listen on a port, and measures every path once. It then measures the
+bad (slow or dead) paths again, and faults.py explains those that stay bad.
 """
 
 from __future__ import annotations
@@ -158,6 +163,8 @@ def run_link_test(
 ) -> LinkTestReport:
     """Measure the rate between all pairs of the chosen NICs of `nodes`, within `seconds`.
 
+    :param choice: the NICs' names, in the syntax of NCCL_SOCKET_IFNAME.
+    :param tell: shows a line of progress to the user.
     :param factor: a pair is slow if the usual rate in its subnet is more than this many times its own.
     :param group: finds the NICs that should reach each other.
     :param at_least: repeat the rounds until so many seconds have passed.
@@ -178,7 +185,8 @@ def run_link_test(
         networks = group(nics)
         tested = {nic for members in networks.values() for nic in members}
         missing = list(missing_nics(networks, nodes))
-        # A node without any address has a dead NIC; one in a subnet of its own may be behind a router.
+        # Refuse if a node would go untested: it may be healthy, and only behind a router. But if NICs are
+        # reported as `missing`, a node without any chosen NIC is one of those faults, and the test goes on.
         expected = {nic.node for nic in nics} if missing else set(nodes)
         isolated_nodes = sorted(expected - {nic.node for nic in tested})
         if isolated_nodes:
@@ -244,6 +252,7 @@ class _LinkTest:
         return answers_of(ask_all({node: partial(ask_node, node) for node in questions}))
 
     def listen(self, nics: Sequence[NicUnderTest], round_length: float) -> None:
+        """Open a port on each NIC. If a NIC can't have one, its paths will count as dead."""
         addresses: dict[str, dict[str, str]] = defaultdict(dict)
         for nic in nics:
             addresses[nic.node][nic.name] = nic.ip

@@ -3,13 +3,21 @@
 A slow rank reaches each NCCL collective last, so it spends the least time inside collectives. A mark is a
 rank's sample of that time, taken before a collective.
 
-The marks that all ranks of a communicator have are divided into 20 slices. The ranks are sorted by their time
-inside collectives, and split into late and waiting ones at the widest gap. The longest slice is left out: it
-may hold a take's pause. The gap must be 20 % of the time, 10 % in each of 19 slices, and steady. If that
-fails, the newer half of the time is tried.
+The ranks are judged first:
 
-Ranks that wait in another communicator are cleared: they only pass a delay on. The result is "nobody" only if
-the ranks are equal with the longest slice too: it may hold the only wait of a long step.
+1. For each communicator, divide the marks that all its ranks have into 20 slices of time. Leave out the
+   longest slice, which may hold a take's pause.
+2. Sort the ranks by their time inside collectives, and split them at the widest gap into late and waiting
+   ones. The split is "uneven" if the gap is at least 20 % of the time.
+3. The split is "steady" if the gap is at least 10 % in 19 of the 20 slices, and stands out from its
+   noise. If it is not, try the newer half of the marks.
+4. Blame the late ranks of the splits that are uneven and steady. Ranks that wait in another communicator are
+   not blamed: they only pass a delay on.
+5. Without an uneven split, no rank is slow. That must hold with the longest slice too, since it may have the
+   only wait of a long step.
+
+If no rank or node is blamed, the links are judged. A link joins two NICs, and a lane is one connection of our
+NCCL net plugin over it. A link is slow if it is busy, and far slower than a comparable one.
 """
 
 from __future__ import annotations
@@ -111,6 +119,7 @@ class LaneStats:
     rate: float
     """The connection's bytes per second while it had data in flight."""
     chunk_seconds: float
+    """How long it takes to deliver one piece of data."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,12 @@
 """Checks and times the mirror's copies of a GPU's tensors: gpu_mirror.py MIB
 
-After a step, the mirror copies a rank's training state into a slot of shared memory. Such a copy is a
-version, and its stamp says that it is complete. The checks hold up a stream to see what waits for what.
+After a step, the mirror (docs/internals/mirror.md) copies a rank's training state into a slot, which is a
+file in shared memory. Such a copy is a version. The slot gets a stamp with the rank and the step once the
+version is complete. The mirror then tells the node's agent the slot's index, and the agent confirms the
+version by sending its stamp back.
+
+The checks hold up a CUDA stream with a `StreamGate`, to see what waits for what. A gate opens by itself after
+a timeout. So if `gate.opened` is true before we have opened it, the host has waited for that stream.
 
 It prints its figures as JSON. It only copies, so that it also runs on the stand-in for CUDA, which has no
 kernels.
@@ -50,7 +55,7 @@ class MirroredRank:
 
         self.state = TrainingState()
         self.state.optimizers.append(optimizer)
-        self.state.taint()
+        self.state.taint()  # finds the optimizer's tensors, and marks them as training state
         self.mirror = RankMirror(self.state)
         self.end_step()
 
@@ -77,6 +82,7 @@ class MirroredRank:
             tensor.copy_(self._values[self.step % 3], non_blocking=True)
 
     def end_step(self) -> None:
+        """Tell the mirror that the step has ended, so that it begins to copy a version if it can."""
         self.mirror.end_step(VersionStamp(0, self.step, 1), self.mirror.vote(), overlap=True)
 
     def acknowledge(self) -> int:
@@ -131,6 +137,7 @@ def check_only_update_waits(rank: MirroredRank) -> None:
 
 
 def check_rescue_does_not_hang(rank: MirroredRank) -> None:
+    """A recovery stops the mirror to rescue the rank's state. That must work while a copy is stuck."""
     gate = StreamGate()  # as a collective with a dead rank
     rank.update()
     rank.end_step()
