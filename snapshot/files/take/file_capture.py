@@ -194,8 +194,8 @@ def capture_in_pause(
     for record in primary_records(_inspected(groups)):
         if not record.in_place or record.carried:
             continue
-        protected = not record.mapped or (record.dev, record.ino, record.mtime_ns) in large.protected
-        if protected and mtimes.is_past(record.mtime_ns, now_ns):
+        writes_set_mtime = not record.mapped or (record.dev, record.ino, record.mtime_ns) in large.protected
+        if writes_set_mtime and mtimes.is_past(record.mtime_ns, now_ns):
             _update(groups, record, settled=True)
 
     # Keep open what is copied after the pause, since the job may delete it as soon as it resumes.

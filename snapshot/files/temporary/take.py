@@ -325,24 +325,27 @@ class TemporaryFiles:
 
     def _doubt_findings(self) -> list[Finding]:
         """Warn about unstored entries that may be the job's, and about TMPDIRs that can't be recreated."""
-        entries = self._ownership
-        lines = [f"{folder} is too full to search" for folder in sorted(entries.too_full - entries.own)]
+        file_ownership = self._ownership
+        lines = [
+            f"{folder} is too full to search"
+            for folder in sorted(file_ownership.too_full - file_ownership.own)
+        ]
 
         # A job that has its own TMPDIR uses that, and not /tmp.
-        has_own_tmpdir = not entries.own.isdisjoint(self.tmpdirs)
+        has_own_tmpdir = not file_ownership.own.isdisjoint(self.tmpdirs)
         doubtful = [
-            path for path in entries.undecided if is_within(path, SHARED_MEMORY) or not has_own_tmpdir
+            path for path in file_ownership.undecided if is_within(path, SHARED_MEMORY) or not has_own_tmpdir
         ]
         if self._uid != 0:  # root's files may be those of any service
             lines += sorted(doubtful)[:_MOST_WARNINGS]
 
         # The job may need what its arguments name, even though it has not created that.
         foreign_arguments = [
-            path for path in sorted(self._argument_paths)[:_MOST_WARNINGS] if not entries.is_own(path)
+            path for path in sorted(self._argument_paths)[:_MOST_WARNINGS] if not file_ownership.is_own(path)
         ]
         closed = [path for path in foreign_arguments if path not in self._held and path not in self.tmpdirs]
         lines += [path for path in closed if self.access.call(partial(exists, path, self._root))]
-        batch_tmpdirs = (location.path for location in entries.locations if location.of_batch_job)
+        batch_tmpdirs = (location.path for location in file_ownership.locations if location.of_batch_job)
         denied = [
             path for path in batch_tmpdirs if self.access.call(partial(self.access.why_cannot_create, path))
         ]
