@@ -13,9 +13,16 @@ libraries' six file names count, and root chooses owner and mode. The size and n
 restore writes only to a folder that an agent has registered in the state directory, and that the container
 has mounted.
 
-Each standby or placeholder claims its job's builds. A build that came from a snapshot goes at the next
-`--gpu` start or restore after its last claimant has ended. An agent's own goes once a later agent has found,
-at its start, that no process maps it, and it has no claimant.
+A "claim" is a record that keeps a build from being removed. There are two kinds:
+
+- A process's claim, such as a standby's on the builds of its job. It ends with that process.
+- The agent's claim on the build that it has installed. It ends when a later agent finds, at its start, that
+  no process maps that build.
+
+A build without claims is removed at the next start of an agent, `--gpu` start or restore.
+
+The mounted folder has `builds/HASH/` for each build, a link `builds/current` to the agent's build, and for
+each library a link into `builds/current`.
 """
 
 from __future__ import annotations
@@ -216,6 +223,7 @@ class LibraryBuilds:
         return list(self._records.glob("[0-9a-f]*.*"))
 
     def _claim(self, build: str, pid: int, charged_owner: str = "") -> None:
+        """Record a process's claim. The file's text names the owner toward whose limit it counts, if any."""
         (self._records / f"{build}.{_claimant(pid)}").write_text(charged_owner)
 
     def _has(self, build: str) -> bool:
@@ -269,6 +277,7 @@ class LibraryBuilds:
 
 
 def _unmapped(builds: set[str]) -> set[str]:
+    """Return those of `builds` of which no process on the node has a library mapped."""
     for maps in procfs.PROC.glob("[0-9]*/maps"):
         if not builds:
             break

@@ -1,4 +1,9 @@
-"""The regular files that a job has open or mapped, as a snapshot records them."""
+"""The regular files that a job has open or mapped, as a snapshot records them.
+
+A record begins with what criu's images say (:func:`records_in_images`). The take adds the results of stat(2)
+(:func:`with_stat`), and then a copy or a hash (:mod:`.take.file_capture`). A restore compares the record with
+the file that it finds at the same path.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +30,7 @@ OLD_COPIES = "old-libraries"
 updated; see :mod:`..libraries`.
 """
 OLD_COPY = re.compile(rf"(?P<folder>.*?/{OLD_COPIES})/\d+(?P<origin>/.+)", re.DOTALL)
+"""Matches the path of such a copy. `origin` is the library's original path."""
 _OWN_BINARIES = (
     "cw-ranks",
     "libcwclock.so",
@@ -39,14 +45,16 @@ _OWN_BINARIES = (
 
 @dataclass(frozen=True, slots=True)
 class FileRecord:
-    """One regular file that the job has open or mapped."""
+    """One regular file that the job has open or mapped. Fields with `compare=False` are not in its JSON."""
 
     id: int
-    """The file's id in criu's files.img."""
+    """The file's id in criu's files.img; 0 in a record that does not come from there."""
     path: str
     """The absolute path, in the job's mount namespace."""
     flags: int
+    """The flags of open(2)."""
     pos: int
+    """The descriptor's offset in the file."""
     size: int
     mode: int
     uid: int = 0
@@ -54,8 +62,8 @@ class FileRecord:
     mtime_ns: int = 0
     dev: int = 0
     ino: int = 0
-    """The inode number that the file had in the pause; 0 if it was not inspected then. With `dev`, it
-    identifies the file.
+    """The file's inode number; 0 if the take has not inspected the file with stat(2), and then its owner and
+    mtime are unknown too. With `dev`, it identifies the file.
     """
     build_id: str = ""
     digest: str = ""

@@ -1,6 +1,9 @@
 """Finds the access (R_OK, W_OK, X_OK) with which a job has each file open, so that a restore can check that
 the job's owner still has it. It also finds the files that root has opened as the job's stdin, stdout or
-stderr, which are exempt.
+stderr, which are exempt. Those are called "given" streams.
+
+`folder` is always the folder of criu's images. In their files.img, an entry's `reg` is a file that criu opens
+by path, `tty` is a terminal, and `ify.wd` lists inotify watches.
 """
 
 from __future__ import annotations

@@ -4,6 +4,17 @@ criu opens them by path, as root, and follows symbolic links. So the paths are c
 starts, and the files that it did open are checked before the restored processes run. If a user swaps a file
 in between, the restore fails, and the user gains no access. Both checks are made with the credentials of the
 job's owner (:mod:`.owner`).
+
+The first check notes what the second must verify:
+
+- for a path that a user could redirect, that criu has opened the file at that very path;
+- for such a path, and for every path in a "sandbox" (a container that an ordinary user has created), that the
+  owner may open the file which criu got;
+- for an inotify watch on such a path, that the watch is on the right file.
+
+`access.who` has the owner's credentials. It is None if the restore keeps root's rights, and then permissions
+and watches are not checked. In criu's files.img, a `reg` entry is a file that criu opens by path, unless it
+is marked `ext` and so is handed to criu as a descriptor.
 """
 
 from __future__ import annotations
@@ -150,7 +161,9 @@ class OpenedFiles:
     def _check_path(self, path: str, file_id: int = 0, wanted: int = os.F_OK, *, always: bool = False) -> str:
         """Raise `FilesDifferError` unless the job's owner may open a path with the `wanted` access. Returns
         the resolved path if it must be checked again after criu has opened it, because a user could redirect
-        it meanwhile, or if `always`; else "".
+        it meanwhile, or if `always`; else "". What it saw of the file is noted in `_checked_before`.
+
+        :param file_id: criu's id of the file; 0 if the path has no file record to compare its owner with.
         """
         try:
             with self._access.hold(path, wanted, may_run=True) as handle:
@@ -160,6 +173,7 @@ class OpenedFiles:
                 if isinstance(self._root, ContainerRoot):
                     # In a container no path counts as safe from redirection, except a terminal's.
                     return "" if path.startswith(_TERMINALS) else path
+                # A path is `exposed` if a user other than root can write to a folder on it.
                 needs_recheck = always or handle.exposed or self._is_execute_only(handle.fd, path, wanted)
                 return os.readlink(handle.path) if needs_recheck else ""
         except DeniedError as denied:

@@ -2,6 +2,17 @@
 
 In a restore, criu opens files by path, as root. Without these checks, a job would get any file that has been
 put at one of its paths since the snapshot, even one that its owner may not read.
+
+Whose rights count depends on where the job runs:
+
+- On the host: those of the owner's account; root's with `restore --trust`.
+- In a container without a user namespace: those of its process; root's with `--trust`.
+- In a container with a user namespace, whose process is the host's root: root's.
+- In any other container with a user namespace: always those of its process. An ordinary user has created such
+  a container, and we call it a "sandbox".
+
+Files that root gave to the job, such as its log, are exempt (:meth:`OwnerAccess.is_supplied_by_root`). Within
+:meth:`OwnerAccess.call`, a block under `as_ourselves()` has root's rights again.
 """
 
 from __future__ import annotations
@@ -55,6 +66,7 @@ class OwnerAccess:
         self, root: Root, uid: int, given: Iterable[str] = (), log: Path | None = None, *, trust: bool = False
     ) -> None:
         self.root = root
+        # `root.user` is the (uid, gid, groups) of a container's process in another user namespace; else None.
         self.sandbox = isinstance(root, ContainerRoot) and bool(root.user and root.user[0])
         """Whether the job runs in a container that an ordinary user has created."""
         self.who: Credentials | None = None
@@ -75,7 +87,7 @@ class OwnerAccess:
         self._log_paths = {log, log.resolve()} if log else set()
         self.carried: Collection[str] = ()
         """The paths of the files that the restore writes into a container from the snapshot. The job gets
-        them whatever its owner's rights are.
+        them whatever its owner's rights are. The restore sets this attribute.
         """
 
     def call(self, work: Callable[[], _T]) -> _T:
@@ -242,6 +254,7 @@ class OwnerAccess:
         """Return a restore's decisions about the job's files, with a refusal in place of each that needs
         access which the job's owner lacks. No file is changed.
 
+        :param redirect_to: the folder for the job's copies under `--files redirect`.
         :param only_changes: skip the files that stay as they are.
         """
 
@@ -267,6 +280,8 @@ class OwnerAccess:
         """Return why the job's owner may not carry out a decision, or ""."""
         record = decision.record
         act = decision.act
+        # If the file is neither created nor truncated (REWIND), the owner only needs to open it. Our copy of
+        # a library (OLD_COPY) needs no check.
         if not (decision.creates or act is FileAction.REWIND):
             is_file = record.id and act is not FileAction.OLD_COPY  # folders, FIFOs and sockets have no id
             return self.why_cannot_open(record.path, uses.of_record(record)) if is_file else ""
@@ -279,7 +294,8 @@ class OwnerAccess:
         source = decision.source
         target: str | Path = record.path
         if act is FileAction.REDIRECT:
-            if not source and not record.carried:
+            copies_present_file = not source and not record.carried  # the snapshot has no copy of it
+            if copies_present_file:
                 source = record.path
             if redirect_to:
                 target = redirected_path(record, redirect_to)

@@ -99,6 +99,7 @@ class RecreatedFiles:
         self._folder = folder
         self._root = access.root
         self._who = access.who
+        """The owner's credentials; None if the restore keeps root's rights and nothing needs adapting."""
         self._fallback_name = f"cw-deleted.{secrets.token_hex(8)}"
         """The name of the temporary folder in which criu recreates, as root, the deleted files that the job's
         owner can't recreate. It is random, so that a forged snapshot can't name a path below it and have that
@@ -130,7 +131,11 @@ class RecreatedFiles:
 
     def _adapt_ghost(self, ghost_id: int, regs: list[Any], who: Credentials) -> None:
         """Change a deleted file's owner, mode or path in criu's images so that the restore can recreate it.
-        All its names change together, because criu links them to one file.
+        All its names (`regs`) change together, because criu links them to one file. There are three cases:
+
+        - The job's owner can recreate the file as it was: it stays in its folder.
+        - Otherwise, on the host: root recreates it in the fallback folder.
+        - Otherwise, in a container: it becomes the owner's, and moves to a temporary folder if need be.
         """
         ghost = ghosts.read_header(self._folder, ghost_id)
         original_header = ghost.SerializeToString()

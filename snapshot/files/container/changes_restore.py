@@ -4,6 +4,13 @@ A file of the container's image can't be brought back once a restore has overwri
 restore first records its start time in an extended attribute of the container, which only the host's root can
 see or change. If it fails and can't undo everything, the attribute stays. A later restore into that container
 is then refused, unless it overwrites every file that has changed since that time.
+
+A second attribute records that a job has run in the container. That job's changes to the overlay are
+overwritten only with `--files rewind`. Both attributes are called "marks" here.
+
+An "area" is a writable mount that vanishes with the container, such as its overlay or its /dev/shm.
+`carried` lists the areas whose files a snapshot stores (:mod:`.areas`). Throughout, `entries` is what the old
+container had changed, and `existing` is what the new one has changed itself, both by path.
 """
 
 from __future__ import annotations
@@ -116,6 +123,7 @@ class RestoredChanges:
     def write(self, write_stored: WriteStoredFile, tag: str, notes: list[str]) -> None:
         """Create, overwrite and delete files in this container as the snapshot's container had.
 
+        :param write_stored: fetches stored bytes from the snapshot into a descriptor.
         :param tag: goes into the names of backups.
         :param notes: receives lines for the user.
         """
@@ -189,6 +197,7 @@ class RestoredChanges:
             mark_used(self._root, self._areas)
 
     def _begin(self) -> ChangeWriter:
+        """Open the areas, set the start mark, and return the writer, which :meth:`undo` uses too."""
         area_fds = {
             area: self._open_mounts.enter_context(open_path(area, self._root)).fd
             for area in self._areas.carried
@@ -205,6 +214,8 @@ class RestoredChanges:
         nanoseconds. Every earlier change then has a smaller ctime, so the restore's own changes can be told
         apart.
         """
+        # Setting a mark updates its folder's ctime, which is how we read that clock. The time is 0 if the
+        # container has no folder for marks.
         first_ns = now_ns = self._mark(_START_MARK, 0)
         while first_ns and now_ns == first_ns:
             time.sleep(0.001)
@@ -302,6 +313,7 @@ class RestoredChanges:
         return changed_paths
 
     def _read_mark(self, name: str) -> int:
+        """Return a mark's value; 0 if it is not set, or if the container has no folder for marks."""
         if self._mark_folder is None:
             return 0
         with open_path(self._mark_folder, self._root) as folder:
@@ -346,6 +358,7 @@ def mark_used(root: ContainerRoot, areas: WritableAreas | None = None) -> None:
 
 
 def _refuse(lines: list[str]) -> None:
+    """Raise :class:`ContainerUnfitError` with these problems, if there are any."""
     if lines:
         raise ContainerUnfitError(evidence=first_lines(sorted(lines), _MAX_LISTED))
 

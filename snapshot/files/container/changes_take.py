@@ -1,8 +1,13 @@
 """Copies what a container has written, as of the instant of its snapshot.
 
-Files are read while the job runs. In the pause, while criu dumps, a thread lists the container's writable
-mounts again and reads only the files whose ctime has changed, and those whose ctime would not show a change:
-see :meth:`_ChangeScan._ctime_is_reliable`.
+The files lie in "areas": the writable mounts that vanish with the container, such as its overlay and its
+/dev/shm (:mod:`.areas`). :class:`TakenChanges` scans them three times:
+
+1. The survey, in preflight, lists the files and reads none.
+2. The early scan, while the job runs, reads the files whose ctime would show a later change. Those are called
+   "reliable": see :meth:`_ChangeScan._ctime_is_reliable`.
+3. The scan in the pause runs in a thread while criu dumps. It reuses each early copy whose file still has the
+   same ctime, and reads all other files. The snapshot stores the result of this scan.
 """
 
 from __future__ import annotations
@@ -91,6 +96,7 @@ class _EntryCopy:
     entry: ChangeEntry
     stat: os.stat_result
     content: FileContents | None = None
+    """None if it is no regular file, or if the scan has not read it."""
     cost: int = 0
     """How many bytes this file counts toward the limit on the total size of a container's stored files."""
     loss: str = ""
@@ -107,7 +113,7 @@ class _PrefetchedFolder:
     copies: dict[str, _EntryCopy] = field(default_factory=dict)
     ctimes: dict[bytes, int] = field(default_factory=dict)
     below: list[tuple[str, bool]] = field(default_factory=list)
-    """The path of each subfolder, and whether it is opaque."""
+    """The path of each subfolder, and whether it is opaque: it hides the image's folder of that name."""
     cost: int = 0
 
 
@@ -136,6 +142,7 @@ class _ChangeScan:
     linked: dict[tuple[int, int], _EntryCopy] = field(default_factory=dict)
     """For each file with several hard links, the copy of its first name, by device and inode."""
     devices: list[str] = field(default_factory=list)
+    """The paths of device files. They are not stored, and get a warning."""
     read_in_pause: dict[str, int] = field(default_factory=dict)
     """Maps the path of each of the container's files that must be read in the pause to its size in bytes.
     These are the files that could change without a new ctime, so an earlier copy can't be trusted.
@@ -143,10 +150,12 @@ class _ChangeScan:
     spent: int = 0
     """The bytes counted so far toward `most_bytes`."""
     names: int = 0
+    """The number of paths counted so far toward :data:`MAX_ENTRIES`."""
     at: str = "/"
     """The path that is being scanned, for messages."""
 
     def run(self, root: ContainerRoot, areas: WritableAreas) -> None:
+        """Fill :attr:`copies` from each area whose files the snapshot stores (`carried`)."""
         try:
             for area in areas.carried:
                 self.linked.clear()
@@ -250,6 +259,10 @@ class _ChangeScan:
         return copy
 
     def _copy(self, walked: WalkedEntry, in_memory: bool) -> _EntryCopy | None:
+        """Make a new copy of what is at a path; None for a device, a socket, or a file that has vanished.
+
+        :param in_memory: the path is on a tmpfs.
+        """
         self._charge(len(walked.path))
         file_stat = walked.stat
         if walked.deleted:
@@ -340,6 +353,7 @@ def _entry(path: str, kind: ChangeType, file_stat: os.stat_result) -> ChangeEntr
 
 
 def _loss(file: Path, file_stat: os.stat_result) -> str:
+    """Describe the attributes of a file that a restore won't bring back; "" if there are none."""
     lost = ["its setuid or setgid bit"] if file_stat.st_mode & SET_ID else []
     with suppress(OSError):  # not every file system has extended attributes
         lost += (name for name in os.listxattr(file) if name.startswith(_LOST_ATTRIBUTES))
@@ -456,6 +470,8 @@ class TakenChanges:
     def wait(self, left: Callable[[], timedelta]) -> None:
         """Wait for the thread that copies the container's written files in the pause, which must end before
         the job resumes. Raises `PauseSpentError` or :class:`ChangesNotCarriedError`.
+
+        :param left: returns the time left in the pause.
         """
         try:
             self.start_final_scan().result(min(left(), timedelta(days=1)).total_seconds())
@@ -477,10 +493,12 @@ class TakenChanges:
 
         :param held: the changed files that the job has open or mapped.
         """
+        # What the runtime's OCI hooks wrote is not the job's, so it is left out.
         for path in written_by_hooks(
             {path: copy.entry for path, copy in self._pause_scan.copies.items()}, held
         ):
             del self._pause_scan.copies[path]
+        # Free the early copies that the pause has not reused.
         self._pause_scan.earlier = {}
         self._pause_scan.folders = {}
         # A hard link must follow its target, and a folder's contents must follow the folder.

@@ -2,7 +2,7 @@
 
 For an overlay, its upper layer is read only to learn which paths have changed
 (Documentation/filesystems/overlayfs.rst). Their attributes and contents are read through the container's own
-mount, so we need not decode whiteouts and metadata-only copies.
+mount, so we need not decode whiteouts (the overlay's markers of deleted names) and metadata-only copies.
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ class WalkedEntry(NamedTuple):
     name: str
     deleted: bool = False
     opaque: bool = False
+    """For a folder: whether it hides what the container's image has at that path."""
 
 
 @contextmanager
@@ -74,6 +75,9 @@ def walk(
 ) -> Iterator[WalkedEntry]:
     """Yield every path that the container has created, changed or deleted on the mount at `area`, folders
     before their contents.
+
+    :param areas: all the container's mounts. The walk enters no other mount.
+    :param known: lets the caller skip folders whose contents it knows; by default all are listed.
     """
     with ExitStack() as stack:
         mount_fd = stack.enter_context(open_path(area, root)).fd

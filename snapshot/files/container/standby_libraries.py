@@ -1,7 +1,13 @@
 """Stores and restores the libraries of ours (for NCCL and RDMA) that a containerized job has loaded from the
 host folder that has cw-standby.
 
-A snapshot stores all libraries of the same build, because the job may load the others later.
+A "build" is one version of that set of libraries, named by a hash of their contents. A snapshot stores all
+libraries of a build, because the job may load the others later. The host folder has one of two layouts:
+
+- Now: each build lies in `builds/HASH/`, and the names beside cw-standby are links into `builds/current/`.
+  A container "claims" a build to keep it from being removed (:mod:`..library_builds`).
+- Under earlier releases: the libraries lay directly beside cw-standby, and a snapshot may lack copies of
+  them.
 """
 
 from __future__ import annotations
@@ -55,10 +61,12 @@ class StoredBuild:
     """The size of each library in bytes, by file name."""
 
     def stream(self, file: str) -> str:
+        """Return the name under which the snapshot stores one library of this build."""
         return f"{KEY}/{self.name}/{file}"
 
 
 def _standby_folder(folder: str) -> str:
+    """Return the folder of cw-standby, given a library's folder in either layout."""
     return re.sub(rf"/{BUILDS}/{NAME}\Z", "", folder)
 
 
@@ -154,6 +162,7 @@ class RestoredStandbyLibraries:
     ) -> None:
         self._root = root
         self._needed: dict[str, tuple[StoredBuild, LibraryBuilds]] = {}
+        """Maps each folder of the job's libraries to its stored build, and the node's builds to add it to."""
         self.moved: dict[str, str] = {}
         """Maps the path that each of our NCCL and RDMA libraries had at the snapshot to its path in the new
         container.
@@ -182,6 +191,7 @@ class RestoredStandbyLibraries:
         """Install from the snapshot the builds of our libraries that the job needs and the node lacks, and
         keep all of the job's builds from being removed while the container lives.
 
+        :returns: the edits that criu's images need, by criu's file id.
         :raises ChangesUnreadableError, TooManyBuildsError: a build can't be added.
         """
         pid = self._root.pid

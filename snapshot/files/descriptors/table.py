@@ -40,6 +40,7 @@ TABLE: list[DescriptorType] = []
 
 
 def _row(name: str, need: str = "nothing", *checks: str) -> DescriptorType:
+    """Add a supported type to :data:`TABLE`, and return it. `need` says what a restore needs for it."""
     TABLE.append(DescriptorType(name, need, checks))
     return TABLE[-1]
 
@@ -52,6 +53,7 @@ def _refused(
     *,
     forcible: bool = False,
 ) -> DescriptorType:
+    """Add a refused type to :data:`TABLE`, and return it. `code`, `what` and `fix` make up its finding."""
     TABLE.append(
         DescriptorType(name, refusal=Finding(code, Severity.REFUSAL, what, fix=fix), forcible=forcible)
     )

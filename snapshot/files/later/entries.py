@@ -71,12 +71,18 @@ class PostSnapshotSearch:
         self._names_left = MOST_NAMES
         self._deadline = time.monotonic() + MOST_SECONDS
         self._listed = set(NOBODYS)
+        """The folders not to list again. It starts with those in which every program writes, such as /tmp."""
         self._entries: dict[str, PostSnapshotEntry] = {}
         self.unfinished: list[str] = []
         """Folders that were not listed to their end."""
 
     def run(self, job: JobFolders) -> list[PostSnapshotEntry]:
-        """Return the checkpoints, and then the other entries except those in a new folder."""
+        """Return the new checkpoints, and then the other new entries except those in a new folder.
+
+        :param job: the job's `working` directories, the folders `named` in its arguments, those of them that
+            follow an output option (`outputs`), and those in which it has a file open for writing
+            (`written`).
+        """
         job_folders = [*job["working"], *job["named"]]
         written_folders = [path for path in job["written"] if not self._is_skipped(path)]
         # The Hugging Face Trainer has OUTPUT/runs/NAME/events open, and saves in OUTPUT. So the two folders
@@ -106,6 +112,9 @@ class PostSnapshotSearch:
         return self._names_left <= 0 or time.monotonic() > self._deadline
 
     def _search(self, pending: deque[tuple[str, int]]) -> None:
+        """List each folder in `pending` down to its number of levels; 1 means only the folder itself. A
+        subfolder that is named like `checkpoints` is entered even beyond that depth.
+        """
         while pending:
             folder, depth = pending.popleft()
             if folder in self._listed or self._is_skipped(folder):

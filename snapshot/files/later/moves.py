@@ -5,6 +5,13 @@ A "private folder" is named `.cw-set-aside-JOB`, and belongs to that user. Check
 "journal" is a private folder with one file for each move: NAME.pending until the restored job runs, and then
 NAME.json.
 
+A restore's steps are:
+
+1. :meth:`CheckpointMoves.put_back` undoes those moves of earlier restores that don't fit this snapshot.
+2. :meth:`CheckpointMoves.set_aside` records its moves, starts a process that undoes them if the restore dies,
+   and renames the checkpoints.
+3. :meth:`CheckpointMoves.finish` makes the moves final if the job runs, and else undoes them.
+
 Invariant: a folder is moved only after a record of that is durable in a journal, and nothing is deleted or
 replaced. Journals lie in folders that the job's command line leads to, and not in a state directory: the job
 may next start on any node, while this one is dead.
@@ -43,7 +50,9 @@ _AS_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 
 @dataclass(frozen=True, slots=True)
 class MoveRecord:
-    """One file of a journal. Times are in seconds since 1970."""
+    """One file of a journal: a checkpoint, made at the time `created`, goes from the path `origin` to the
+    path `aside` at the time `moved`. Times are in seconds since 1970.
+    """
 
     origin: str
     aside: str
@@ -66,6 +75,7 @@ class CheckpointMoves:
     """The moves of one job's checkpoints.
 
     :param working, command: where and how the job was started, or is about to be.
+    :param who: the credentials of the job's user; None to keep our own.
     """
 
     def __init__(
@@ -87,6 +97,7 @@ class CheckpointMoves:
                 point for point in points if not point.startswith(("/proc", "/sys", "/dev"))
             ]
         self._pending: list[PendingMove] = []
+        """The moves that are recorded but not final. :meth:`_record` adds to it."""
         self._opened = ExitStack()
         self._private_folder_fds: dict[str, int] = {}
 
@@ -269,6 +280,7 @@ class CheckpointMoves:
         try:
             return call_as(self._who, undo_all)
         finally:
+            # No move is pending here. This only removes empty private folders, and closes our descriptors.
             self.finish(job_runs=False)
 
     def _read_journals(self) -> Iterator[tuple[MoveRecord, int, str]]:

@@ -1,5 +1,10 @@
 """Finds the files and folders that a job created after its snapshot, for one tree's restore. The checkpoints
 among them can be set aside, since the restored job does not know of them.
+
+A "checkpoint" is a folder that the training program itself has saved, such as `checkpoint-500`. To set it
+aside is to move it into a hidden folder (:mod:`.moves`). It stays if another job of the same owner may use
+it. Where a job writes is estimated from its `working` directories, the paths `named` in its arguments, its
+`outputs` options, and the folders of its `written` files (:class:`.folders.JobFolders`).
 """
 
 from __future__ import annotations
@@ -65,9 +70,11 @@ class PostSnapshotFiles:
         return self.moves.put_back(self._snapshot_time)
 
     def search(self, until: float, skipped: Collection[str], *, only_local: bool) -> None:
-        """Find what the job's user has made until the job's end.
+        """Find what the job's user has made since the snapshot, and put it into :attr:`entries`.
 
-        :param only_local: another tree searches the shared file systems.
+        :param until: the job's end, in seconds since 1970.
+        :param skipped: folders that are not entered.
+        :param only_local: search only this node's file systems, since another tree searches the shared ones.
         """
         if until <= self._snapshot_time:
             return

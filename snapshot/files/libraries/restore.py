@@ -3,6 +3,10 @@ another version.
 
 The copies go into the incarnation's folder in the state directory, which only root can enter. So the job gets
 its mappings back, but no user can open the copies. The node's own libraries are never touched.
+
+A "small input" is a small read-only file, such as a launch script (:mod:`.small_inputs`). The decision to use
+a copy is `FileAction.OLD_COPY`. A copy's path is `.../old-libraries/N/ORIGINAL_PATH`, which the pattern
+`OLD_COPY` matches. So a record with such a path means that the job has used a copy since an earlier restore.
 """
 
 from __future__ import annotations
@@ -67,6 +71,7 @@ class LibraryCopies:
     def __init__(self, own: Path) -> None:
         self._folder = own.resolve() / OLD_COPIES
         self._streams: dict[_Version, str] = {}
+        """The name under which the snapshot stores each copy."""
         self._decisions: dict[_Version, tuple[FileAction, str]] = {}
         self._copy_paths: dict[_Version, Path] = {}
         self._has_written = False
@@ -108,6 +113,7 @@ class LibraryCopies:
 
     def _decide(self, record: FileRecord) -> tuple[FileAction, str]:
         """Choose between the snapshot's copy and a refusal. The reason says how the node's file differs."""
+        # Compare with the node's file at the original path, as if the snapshot had no copy (`carried`).
         original = replace(record, path=original_path(record), carried="")
         current = inspect_file(original)
         why = cause_of(decide(original, current, FilePolicy.REFUSE).why)
@@ -168,6 +174,7 @@ def missed_updates(decisions: Sequence[FileDecision]) -> list[str]:
     """Return a note for the user that lists the libraries for which the restored job uses the snapshot's
     copy, and so misses this node's updates. The list is empty if there are none.
     """
+    # A decision has no reason (`why`) if the node's file equals the copy, so that nothing is missed.
     paths = sorted(
         {
             original_path(decision.record)

@@ -3,6 +3,11 @@
 A library is opened through the job's /proc/PID/map_files, because its path may by now lead to a newer
 version, or to a file that the job's user may not read. A copy that can't be made is left out, since most
 restores need none.
+
+"Small inputs", which are small read-only files such as a launch script, are stored in the same way
+(:mod:`.small_inputs`). Each copy is a "stream": a named blob of the snapshot, such as `library/3`. An "old
+copy" is a file that an earlier restore wrote from such a stream, and that the job uses in place of the
+node's.
 """
 
 from __future__ import annotations
@@ -110,6 +115,7 @@ class TakenLibraries:
         """Choose and open the libraries to store, and return them by the name that each gets in the snapshot.
 
         :param folder: criu's images.
+        :param budget: the limit on the total size of the copies, in bytes. Old copies don't count.
         """
         files = {
             record.path: record

@@ -1,4 +1,9 @@
-"""Finds the files of /proc and /sys in criu's images, and records them in a snapshot's metadata."""
+"""Finds the files of /proc and /sys in criu's images, and records them in a snapshot's metadata.
+
+Such a file describes a node, a cgroup or a task, so a restore must find its counterpart (:mod:`.rules`). In
+criu's files.img, an entry's `reg` is a file that criu opens by path, unless it is marked `ext` and so is
+handed to criu as a descriptor. An entry's `ify.wd` lists inotify watches, each with its path in `f_handle`.
+"""
 
 from __future__ import annotations
 
@@ -59,11 +64,13 @@ class KernelFile:
     again afterwards.
     """
     watch: bool = False
+    """Whether this stands for an inotify watch on the file, and not for an open file."""
     denied: bool = False
     """Whether the process that has this /proc/PID file open would be denied if it opened it again, because
     process PID is no longer dumpable (prctl(2)).
     """
     group: CgroupFile | None = None
+    """For a file of the job's cgroup or of an ancestor: its position relative to the job's cgroup."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +114,7 @@ class KernelFileImages:
 
         self.entries = entries
         tasks = images.tasks(folder)
+        # The thread ids of each process. Pid 1 of the job's pid namespace counts even if it is not dumped.
         threads = {1: (1,)} | {task.ns_pid: task.threads for task in tasks}
         fds, pinned = self._read_tasks(folder)
         for reg in regs:
@@ -150,7 +158,7 @@ class KernelFileImages:
 
     def _read_tasks(self, folder: Path) -> tuple[dict[int, set[int]], set[int]]:
         """Read two things from criu's images: the descriptor numbers of each process, by pid; and criu's ids
-        of the files that are mapped or in an epoll set.
+        of the files that are mapped or in an epoll set. It also fills :attr:`descriptors`.
         """
         polled = {
             entry.id: {target.tfd for target in entry.epfd.tfd}

@@ -1,4 +1,15 @@
-"""Decides how each file of /proc or /sys is restored. No I/O: a :class:`KernelView` answers the questions."""
+"""Decides how each file of /proc or /sys is restored. No I/O: a :class:`KernelView` answers the questions.
+
+There are two questions, in this order:
+
+1. Which file of this node corresponds to the job's, and may the job's owner open it (:func:`decide`)?
+2. Who opens it (:func:`_decide_opener`)? criu does so as root, and some of these files keep their opener's
+   rights. The restored process must open those itself.
+
+`held` is the file as the job held it at the snapshot (:class:`.open_files.KernelFile`). It is `pinned` if
+more than a plain descriptor refers to it, such as a mapping, so that only criu can open it. It is `denied` if
+its process may not open it again. It has a `group` if it is a file of the job's cgroup or of an ancestor.
+"""
 
 from __future__ import annotations
 
@@ -98,6 +109,7 @@ def decide(held: KernelFile, node: KernelView, *, trust: bool = False) -> Kernel
         return KernelFileDecision(held, KernelFileAction.REFUSE, text="the file's path is not normalized")
     if held.kind is KernelFileKind.ENDED:
         return KernelFileDecision(held, KernelFileAction.END)
+    # For a path below /proc/PID or /proc/PID/task/TID, `name` is the rest of the path.
     task_match = TASK_PATH.fullmatch(held.path)
     name = (task_match[3] or "") if task_match else ""
     path = held.path

@@ -1,5 +1,12 @@
 """Compares a job's files with the snapshot's records before a restore, and decides about each. Nothing is
 changed.
+
+Start at :func:`decide_all`. It inspects each file, classifies it as a log, a database and so on
+(:mod:`..kinds`), and lets :mod:`.rules` decide by the `policy`, which is the value of `restore --files`.
+
+A `record` is what the snapshot knows of a file (:class:`FileRecord`). It says whether the job writes at the
+file's end (`sequential`) or may overwrite it (`in_place`), whether the snapshot has a copy (`carried`), and
+whether every write after the snapshot must show in the mtime (`settled`).
 """
 
 from __future__ import annotations
@@ -99,8 +106,9 @@ def why_wrong_owner(record: FileRecord, now: os.stat_result) -> str:
     such as that it belongs to another user; "" if it may be. criu would open it as root, whoever has put it
     there.
     """
-    if not record.ino:
-        return ""  # the take could not inspect it
+    is_owner_recorded = record.ino != 0  # else the take could not inspect the file
+    if not is_owner_recorded:
+        return ""
 
     # No user can have forged a file of root's, and none gains access by reading a public one.
     is_roots_public_file = now.st_uid == 0 and now.st_mode & stat.S_IROTH
@@ -126,6 +134,9 @@ def why_wrong_owner(record: FileRecord, now: os.stat_result) -> str:
 def same_prefix(record: FileRecord, file: PathHandle) -> bool | None:
     """Return whether a regular file still begins with the bytes that it had at the snapshot; None if that is
     unknown.
+
+    The recorded digest is "weak" if it covers only samples, or may include later writes. Then a match is no
+    proof, and only an unchanged mtime, or the separate hash of every byte (`whole_digest`), gives True.
     """
     file_stat = file.stat
     if not record.digest or file_stat.st_size < record.size:
@@ -282,9 +293,11 @@ def _decide_one(
 
 
 def _in_container(decision: FileDecision, current: CurrentFile) -> FileDecision:
+    """Amend a decision for a restore into a container, whose runtime or node supplies some of its files."""
     record = decision.record
     reads_runtime_file = record.path in _RUNTIME_FILES and not record.writable
     if reads_runtime_file and stat.S_ISREG(current.mode):
+        # APPEND gives the job the file as it is now, whatever its size.
         return FileDecision(record, FileAction.APPEND, "every container has its own version of this file")
     if record.is_own_binary and decision.creates:  # nothing of a container goes into the state directory
         return FileDecision(

@@ -3,6 +3,15 @@
 The job's user may rename files and folders meanwhile, so every change goes through a descriptor, not a path.
 A new file is written under a temporary name and renamed when complete, so a restore that is killed never
 leaves a partial file in place of a whole one.
+
+:mod:`.rules` has chosen one action for each file:
+
+- USE, OLD_COPY: nothing is done here.
+- APPEND, KEEP: the file stays, and criu is told to accept its size. KEEP starts a missing file empty.
+- CREATE, CREATE_EMPTY: a missing file is created.
+- REWIND: the file is truncated to its recorded size, and the tail is saved beside it.
+- REWRITE: the snapshot's copy, which a record names in `carried`, replaces the file.
+- REDIRECT: the job gets a copy at another path.
 """
 
 from __future__ import annotations
@@ -69,6 +78,7 @@ def apply(
 ) -> dict[int, ImageEdit]:
     """Create, truncate, replace or copy each of the job's files, as the restore has decided.
 
+    :param redirect_to: the folder for the job's copies under `--files redirect`.
     :param tag: a text that goes into the names of the backups saved next to a file.
     :param own: the incarnation's folder, which gets the snapshot's copies of our own binaries (cw-ranks and
         our libraries).
@@ -106,6 +116,7 @@ def apply(
         else:
             edits[record.id] = ImageEdit(any_size=True)
         if decision.act is FileAction.KEEP:
+            # A job that was writing at the file's end continues at the new end. None keeps its offset.
             end = stat_path(record.path, root).st_size if record.pos >= record.size else None
             edits[record.id] = ImageEdit(any_size=True, pos=end)
             where = f"at its old offset, {record.pos}" if end is None else f"at its new end, {end}"
@@ -219,6 +230,7 @@ def _copy(file: PathHandle, start: int, end: int, target_fd: int) -> None:
 
 
 def _create_as_it_was(root: Root, path: Path, record: FileRecord, fill: _Fill, backup: str = "") -> None:
+    """Like :func:`create`, but accept an existing file that has the recorded contents, or is appended to."""
     try:
         create(root, path, record, fill, backup)
     except FileExistsError:

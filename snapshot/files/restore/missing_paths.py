@@ -2,6 +2,10 @@
 
 We recreate only what the job evidently created itself, and only in /tmp, /run, /dev/shm and its TMPDIR. If
 anything else is missing, the restore is refused before any process is created.
+
+A `place` is the take's record of one such path, or of a unix socket's (:class:`RequiredPath`). It is
+`volatile` if it lies in those temporary folders, and `made` if the take found that it may be recreated. Its
+`need` is its type, where ABOVE means a folder that the job does not hold itself, such as a socket's parent.
 """
 
 from __future__ import annotations
@@ -74,7 +78,8 @@ def decide_all(places: Iterable[RequiredPath], root: Root = ROOT, owner: int = 0
             path_stat = stat_path(place.path, root)
             act, why = decide(place, path_stat.st_mode, busy=place.path in listeners)
             # Another user may have created this name since, as anybody can in /tmp.
-            if place.mode and path_stat.st_uid not in (0, place.uid, owner):
+            is_owner_recorded = place.mode != 0
+            if is_owner_recorded and path_stat.st_uid not in (0, place.uid, owner):
                 act = FileAction.REFUSE
                 why = f"the path belongs to uid {path_stat.st_uid}, and belonged to uid {place.uid}"
         except FileNotFoundError:

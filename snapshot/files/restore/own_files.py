@@ -1,4 +1,9 @@
-"""Decides about the inputs that a job has deleted since the snapshot, with their folders."""
+"""Decides about the read-only files ("inputs") that a job has deleted since the snapshot, with their folders.
+
+A missing folder normally refuses a restore, since it suggests a volume that is not mounted. But a job may
+delete a folder itself, such as an old checkpoint. So the take stores such inputs, and lists the folders that
+a restore may recreate for them (:mod:`..take.own_inputs`).
+"""
 
 from __future__ import annotations
 

@@ -12,7 +12,12 @@ unless the user has chosen what to do with `--files`. There are five exceptions:
 No value of `--files` lets a job continue on a changed database or half-written file, which would not match
 what the job has in memory. :mod:`.suggestions` adds to a refusal the values that would work.
 
-Throughout, `record` is what the snapshot has recorded of a file, and `now` is the file's present state.
+Throughout, `record` is what the snapshot has recorded of a file, and `now` is the file's present state. A
+record is `carried` if the snapshot has a copy of the file, `in_place` if the job may overwrite its bytes, and
+`volatile` if it lies in a folder such as /tmp. `kind` says what the file is for (:mod:`..kinds`); the
+"temporary" kinds are files that the job will rename, alone or with their folder, when they are complete.
+
+Start at :func:`decide`. In each function the first rule that applies wins.
 """
 
 from __future__ import annotations
@@ -69,6 +74,7 @@ class FileAction(Enum):
     """What a restore does to a file and to its entry in criu's images."""
 
     USE = "use"
+    """The file is unchanged, and is used as it is."""
     APPEND = "append"
     """The restored job gets the file as it is now, even if its size has changed since the snapshot, as with a
     log that it appends to.
@@ -77,10 +83,15 @@ class FileAction(Enum):
     """The missing file is recreated from the snapshot's copy, or from the file that it was renamed to."""
     CREATE_EMPTY = "create-empty"
     REWIND = "rewind"
+    """The file is truncated to its size at the snapshot, and the tail is saved beside it."""
     REWRITE = "rewrite"
     """The changed file is renamed to a backup, and the snapshot's copy takes its place."""
     KEEP = "keep"
+    """The changed file stays as it is, or a missing one starts empty. A job that was writing at the file's
+    end continues at the new end.
+    """
     REDIRECT = "redirect"
+    """The job gets a copy of the file, as of the snapshot, at another path."""
     OLD_COPY = "old-copy"
     """The job maps the snapshot's copy of a library, written into the state directory, in place of this
     node's version.
@@ -108,6 +119,7 @@ class CurrentFile:
     None if that can't be told.
     """
     sqlite: bool = False
+    """Whether the file begins with SQLite's magic bytes. `hdf5` says the same for HDF5."""
     renamed_to: str = ""
     """For a missing file: the path to which it was renamed, if it still starts with the bytes that it had at
     the snapshot; else empty.
@@ -163,7 +175,8 @@ class FileDecision:
             FileAction.REWRITE,
             FileAction.REDIRECT,
         )
-        return self.act in creating_actions or (self.act is FileAction.KEEP and not self.inode)
+        file_is_missing = not self.inode
+        return self.act in creating_actions or (self.act is FileAction.KEEP and file_is_missing)
 
     def to_json(self) -> dict[str, Any]:
         record = self.record
@@ -255,6 +268,7 @@ def _why_unknown(record: FileRecord) -> str:
 
 
 def _start_empty(record: FileRecord) -> FileDecision:
+    """Start a missing file empty. Without O_APPEND that needs KEEP, which also adjusts the offset."""
     return FileDecision(record, FileAction.CREATE_EMPTY if record.append else FileAction.KEEP, "it is gone")
 
 
@@ -328,7 +342,8 @@ def _decide_changed(
 
 def _decide_rewind(record: FileRecord, now: CurrentFile, kind: FileKind, why: str) -> FileDecision:
     """Decide how to put a changed file back: by truncating it, or else from the snapshot's copy."""
-    # Such a file is valid only with its closed neighbours, so it must be the very file that the job wrote.
+    # A file in a temporary folder is valid only with the files that the job has already closed there. So it
+    # must be the very file that the job wrote.
     is_original = not now.folder_newer and now.inode == record.ino and now.same_prefix
     if kind is FileKind.IN_TEMPORARY_FOLDER and not is_original:
         return FileDecision(record, FileAction.REFUSE, with_advice(why, _OTHER_FOLDER))
@@ -340,7 +355,7 @@ def _decide_rewind(record: FileRecord, now: CurrentFile, kind: FileKind, why: st
     prefers_copy = record.carried and record.mapped
     if truncating_restores and not prefers_copy:
         return FileDecision(record, FileAction.REWIND, why, unproven=now.same_prefix is None)
-    if kind is FileKind.LOG:  # rotated
+    if kind is FileKind.LOG:  # a log that truncating can't restore has been rotated
         return FileDecision(record, FileAction.KEEP, why)
     if now.folder_newer and not record.path.startswith("/dev/shm/"):
         return FileDecision(record, FileAction.REFUSE, with_advice(why, _OTHER_FOLDER))

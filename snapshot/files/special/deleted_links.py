@@ -13,7 +13,11 @@ bytes like those of a deleted file.
 On NFS a deleted file has a name (.nfsXXXX) as long as it is open, by which criu would link it. Its bytes are
 stored too, but are copied in the pause: the job may write it.
 
-We look the names up before the pause and list them in the file `links` next to the images, one per line:
+criu calls the stored copy of a deleted file a "ghost". A "remap" is an entry in its images that points an
+open file at a ghost or at a temporary link.
+
+:func:`prepare` looks the names up before the pause, and :func:`patch_images` edits the images after the dump.
+In between, the file `links` next to the images keeps what is known, one fact per line:
 
     named DEV INO WRITTEN PATH      the name that stays, in JSON; WRITTEN is 1 if the job can change the file
     copied DEV INO SIZE MTIME GHOST its bytes are in criu's image of deleted file number GHOST
@@ -333,6 +337,7 @@ def patch_images(folder: Path, root: Root, members: Sequence[TreeProcess] = ()) 
     :param folder: criu's images.
     :param root: our path to the job's file system root.
     :param members: the stopped processes, for files that they have opened or changed since :func:`prepare`.
+    :returns: always an empty list.
     :raises NamelessFileError: a file has no reachable name, and the job can change it.
     """
     remap_image = folder / "remap-fpath.img"
@@ -348,6 +353,8 @@ def patch_images(folder: Path, root: Root, members: Sequence[TreeProcess] = ()) 
         remap = link_remaps.get(file.id)
         if remap is None:
             continue
+        # The version is the file's device, inode, size and mtime. If our library has noted none, (0, 0)
+        # matches no file.
         version = links_file.links.get(remap.remap_id, (0, 0))
         device, inode, *_ = version
         identity = (device, inode)

@@ -41,6 +41,7 @@ _WATCH = re.compile(
 )
 _MINOR_BITS = 20
 SUBSTITUTE_PREFIX = "/dev/shm/.cw-watched-"
+"""The path prefix of the empty files that stand in for missing watched files in a container."""
 _IRMAP_CACHE_MAGIC = 0x57004059
 """The magic number of irmap-cache, the file in which criu looks up the path of a watched inode
 (criu/include/magic.h).
@@ -174,6 +175,7 @@ def findings(process: ProcessInfo) -> Iterator[Finding]:
         return
     # Read again: a watch ends with its file, which may have been deleted while we looked.
     for watch, fd in _watches(pid, process.descriptors).items():
+        # "" means that no path was found. A watch that is not in `paths` was added since, and is skipped.
         if paths.get(watch) == "":
             point = next(iter(view.mounts_of(watch)), "/")
             yield Finding(
@@ -255,6 +257,7 @@ def substitutes(folder: Path, root: Root) -> list[Path]:
 
 
 def _exists(entry: Any, root: Root) -> bool:
+    """Return whether the file of a watch in criu's images exists: by its path, or else by its file handle."""
     handle = entry.f_handle
     if isinstance(root, ContainerRoot):  # a bare handle can name a file outside of it
         with suppress(OSError):

@@ -1,13 +1,29 @@
-"""Captures what a job's files contain at the instant of its snapshot, in three steps.
+"""Captures what a job's open and mapped files contain at the instant of its snapshot.
 
-- :func:`capture_in_pause` copies what the job could change a moment later.
-- :func:`capture_after_pause` copies what would be lost with this machine, and hashes growing files.
-- :func:`add_digests` hashes the rest, at the end of the take.
+A restore needs a copy of a file to put it back, and a digest to tell whether it has changed. The pause must
+be short, so a take has three steps. A file gets the first of these treatments that fits it:
 
-A file's content is known by a copy in the snapshot, by its build-id (ELF), by a digest, or only by size and
-time. Data read after the pause counts only if the file did not change meanwhile.
+1. :func:`capture_in_pause` copies the files that the job can write: all on a tmpfs, and others within size
+   limits (:mod:`.copy_selection`).
+2. :func:`capture_after_pause` runs right after the pause.
+   - It copies what may be gone at a restore: our own binaries, temporary files, and read-only files that the
+     job may delete (its "own inputs", :mod:`.own_inputs`).
+   - It hashes what the job has written so far to its other output files.
+3. :func:`add_digests` hashes the remaining files at the end of the take, large ones by samples. It skips
+   programs and libraries, which their ELF build-id identifies. It also hashes the copies, and repeats the
+   sampled hashes of step 2 for files that are still unchanged.
 
-A file that is open several times has several records. `groups` maps each path to those records.
+Data that is read after the pause counts only if the job has not overwritten it meanwhile. A file that gets no
+treatment is known only by its size and mtime. A migration's pause has :func:`complete_from_precopy` in place
+of steps 2 and 3.
+
+The results go into each file's :class:`FileRecord`. Its `carried` names the copy, and is empty without one.
+A file that the job may overwrite (`in_place`) is marked `settled` if every later write must show in its mtime
+(:mod:`.mtimes`). Records come from criu's images, which lack inode numbers, so `ino` is 0 until we have
+inspected the file with stat(2).
+
+A file that is open several times has several records, of which the "primary" one decides. `groups` maps each
+path to its records. The private functions update `groups` in place.
 """
 
 from __future__ import annotations
@@ -128,8 +144,17 @@ class CapturedFiles:
 
 
 def copied_after_pause(records: Sequence[FileRecord], inputs: OwnInputs | None = None) -> list[FileRecord]:
-    """Choose the files to copy after the pause: those in /tmp, /run and /dev/shm, and the job's own inputs.
-    The newest come first, since the job has probably made those itself.
+    """Choose the files to copy after the pause, among those that have no copy yet.
+
+    Our own binaries and the temporary (`volatile`) files share one size limit, in this order:
+
+    1. our own binaries;
+    2. temporary files that are not open for appending;
+    3. those that are, since a restore can do without their copies.
+
+    Within each group the newest come first, since the job has probably made those itself.
+
+    :param inputs: chooses further files, the job's own inputs, within a limit of its own; None for none.
     """
     candidates = []
     for record in primary_records(records):
@@ -165,14 +190,17 @@ def capture_in_pause(
     :param mapped: files that are mapped shared and writable.
     :param left: returns the time left in the pause.
     :param large: chooses the large files to copy; without it, none is.
-    :param holding: owns the descriptors that we keep open to copy files after the pause.
+    :param holding: owns the descriptors that we keep open to copy files after the pause; without it, none is
+        kept open.
+    :param inputs: as for :func:`copied_after_pause`.
     :raises PauseSpentError: reading would make the pause too long.
     """
     groups = group_by_path(
         replace(record, mapped=True) if record.path in mapped else record for record in job_files
     )
     for path, group in groups.items():
-        if primary_record(group).writable or not group[0].build_id:  # a library can wait
+        # A read-only library is identified by its build-id, so its stat(2) can wait until after the pause.
+        if primary_record(group).writable or not group[0].build_id:
             groups[path] = _with_current_stat(group, root)
 
     captured = CapturedFiles([], {})
@@ -194,6 +222,7 @@ def capture_in_pause(
     for record in primary_records(_inspected(groups)):
         if not record.in_place or record.carried:
             continue
+        # A write through a mapping sets the mtime only if the file's pages are write-protected.
         writes_set_mtime = not record.mapped or (record.dev, record.ino, record.mtime_ns) in large.protected
         if writes_set_mtime and mtimes.is_past(record.mtime_ns, now_ns):
             _update(groups, record, settled=True)
@@ -232,12 +261,14 @@ def _flatten(groups: dict[str, list[FileRecord]]) -> list[FileRecord]:
 def _attach_copy(
     group: list[FileRecord], contents: FileContents, carried: dict[str, FileContents]
 ) -> list[FileRecord]:
+    """Add a file's copy to `carried` under a new name, and return the file's records with that name."""
     stream = f"file/{len(carried)}"
     carried[stream] = contents
     return [replace(record, carried=stream) for record in group]
 
 
 def _with_current_stat(group: list[FileRecord], root: Root) -> list[FileRecord]:
+    """Return a file's records with its present owner, mtime and inode, if it is still a regular file."""
     try:
         file_stat = stat_path(group[0].path, root)
     except OSError:
@@ -248,7 +279,11 @@ def _with_current_stat(group: list[FileRecord], root: Root) -> list[FileRecord]:
 def _hash_outputs(
     groups: dict[str, list[FileRecord]], root: Root, outputs: Collection[str], began: float
 ) -> None:
-    """Record a digest of what the job has written so far to the files that the snapshot does not store."""
+    """Record a digest of what the job has written so far to the unmapped files that have no copy.
+
+    A log, or a file that only grows, is hashed even if the job has extended it since the pause. A file that
+    the job may overwrite is hashed only while its mtime proves it unchanged.
+    """
     overwritable = []
     for record in primary_records(_flatten(groups)):
         is_unstored_output = record.writable and not record.mapped and not record.carried
@@ -256,7 +291,9 @@ def _hash_outputs(
             continue
         kind = kind_of(record, paths=groups, outputs=outputs, sqlite=False, locked=())
         if kind is FileKind.LOG or not record.in_place:
-            sampled = not temporary_kind(record)  # two checkpoints may differ in a few bytes
+            # A file with a temporary name may be an unfinished checkpoint. It is hashed whole, because two
+            # checkpoints may differ in only a few bytes.
+            sampled = not temporary_kind(record)
             file_digest = _digest_of_prefix(record, root, sampled=sampled, unchanged=False)
             if file_digest:
                 _update(groups, record, digest=file_digest, sampled=sampled)
@@ -286,13 +323,15 @@ def capture_after_pause(
     :param outputs: where the root process's stdout and stderr go.
     :param began: the job's start, in seconds since 1970. It has not written to a file that is older.
     :param goes_on: the job keeps running after the take.
+    :param inputs: as for :func:`copied_after_pause`.
     :raises SharedFileMissedError: a mapped file on a tmpfs was not copied in the pause.
     """
     groups = group_by_path(captured.records)
     carried = dict(captured.carried)
     in_memory = tmpfs_below(root)
     for path, group in groups.items():
-        groups[path] = group if group[0].ino else _with_current_stat(group, root)
+        was_inspected = group[0].ino != 0
+        groups[path] = group if was_inspected else _with_current_stat(group, root)
         record = primary_record(groups[path])
         if record.in_place and not record.carried:
             if record.mapped and record.dev in in_memory:
@@ -343,7 +382,8 @@ def complete_from_precopy(
                 replace(previous, id=record.id, flags=record.flags, pos=record.pos) for record in group
             )
         else:
-            groups[path] = group if current.ino else _with_current_stat(group, root)
+            was_inspected = current.ino != 0
+            groups[path] = group if was_inspected else _with_current_stat(group, root)
     _copy_vanishing(groups, root, carried, captured.held, None)
     return CapturedFiles(unchanged_records + _flatten(groups), carried)
 

@@ -4,6 +4,11 @@ criu binds a unix socket where its path says, and opens a FIFO and the folders t
 open, but it creates none of these folders and FIFOs. If a job keeps them in /tmp, /run or /dev/shm, as
 Python's multiprocessing does, the job itself removes them when it exits. They are also missing after a reboot
 or on another machine.
+
+Each such path is a :class:`RequiredPath`, called a "place" in variables and in a tree's metadata. It is
+"volatile" if it lies in one of those three folders or in the job's TMPDIR. A take lists the places with
+:func:`from_images`, and :func:`inspect_paths` adds their parents and decides which may be recreated (`made`).
+A restore reads them with :func:`from_metadata`.
 """
 
 from __future__ import annotations
@@ -240,13 +245,19 @@ def _inspect(place: RequiredPath, root: Root, began: float, stored_paths: Collec
 def _with_stat(
     place: RequiredPath, handle: PathHandle, began: float, stored_paths: Collection[str]
 ) -> RequiredPath:
+    """Return a place with its present owner and mode, and decide whether a restore may recreate it (`made`).
+
+    A folder that the job works in or has open may be recreated only if it is volatile, and either the job has
+    created it or nothing in it would be lost. Any other place counts as `made`, although a restore recreates
+    only volatile ones.
+    """
     path_stat = handle.stat
     place = replace(place, mode=stat.S_IMODE(path_stat.st_mode), uid=path_stat.st_uid, gid=path_stat.st_gid)
     if not place.volatile or place.need in (PathKind.FIFO, PathKind.SOCKET):
         return replace(place, made=place.need is not PathKind.FOLDER)
     job_created_it = (birth_time(handle) or 0) >= began
     if place.need is PathKind.ABOVE and not job_created_it:
-        return place  # the rest of it is not the job's
+        return place  # the other files in this older folder are not the job's, so none counts as lost
     entries = sum(1 for _ in lost_entries(handle.path, place.path, stored_paths))
     return replace(place, made=job_created_it or not entries, entries=entries)
 
@@ -254,6 +265,8 @@ def _with_stat(
 def lost_entries(path: Path, name: str, kept: Collection[str]) -> Iterator[str]:
     """Yield the names in a folder that a restore could not recreate if the folder were lost: all but sockets,
     FIFOs, and the paths that the snapshot stores (`kept`).
+
+    :param path, name: our path to the folder, and the job's.
     """
     count = 0
     with suppress(OSError), os.scandir(path) as entries:
@@ -310,6 +323,7 @@ def from_metadata(metadata: TreeMetadata) -> list[RequiredPath]:
     if "places" in metadata:
         tmpdirs = tmpdirs_of(metadata)
         return [RequiredPath.from_json(place).with_tmpdirs(tmpdirs) for place in metadata["places"]]
+    # The rest is for older snapshots, which have no "places".
     by_path = {path: RequiredPath(path, PathKind.FOLDER) for path in metadata["directories"]}
     uid = metadata["processes"][0].get("uid", 0)
     for socket in metadata["sockets"]:

@@ -7,6 +7,15 @@ An entry is the job's if both of these hold:
 
 A TMPDIR that only this job uses is the job's too, and so is all that the user has below a folder of the job.
 We never guess, because a restore could then recreate another program's lock file.
+
+/tmp, /dev/shm and each TMPDIR are called "locations". Their entries are sorted in three steps:
+
+1. `add_private_tmpdirs` and `add_held` mark as `own` what is the job's without a search.
+2. `list_candidates` makes the user's other new entries `candidates`. The rest is "foreign": not the job's.
+3. `search` looks for the candidates' names in the job's memory, and each becomes own or foreign. If the
+   search ran out of budget, a foreign one is also noted as `undecided`, for a warning.
+
+A take does this while the job runs, and repeats steps 2 and 3 for the entries that are new in the pause.
 """
 
 from __future__ import annotations
@@ -101,7 +110,11 @@ class TemporaryFileOwnership:
                 self.own.add(path)
 
     def list_candidates(self, most_names: int, held: Collection[str] = ()) -> None:
-        """Find the entries that may be the job's, except those that are decided."""
+        """Add to :attr:`candidates` the entries that may be the job's, and are not yet own or foreign.
+
+        :param most_names: :data:`MOST_NAMES` before the pause, :data:`MOST_NAMES_IN_PAUSE` in it.
+        :param held: the paths that the job has open or mapped, which are skipped.
+        """
         for location, folders in self._folders.items():
             reader = FolderReader(self._root, most_names)
             for folder in folders:  # `_classify` may append to this list
@@ -129,7 +142,7 @@ class TemporaryFileOwnership:
             self._look_into(f"{path}/{_HEADERS}", location)
         if self.is_own(path):
             if is_header and path.endswith(".h"):
-                self.own.add(path)  # so that it comes before the rest of the cache
+                self.own.add(path)  # as an entry of its own, the take lists it before the rest of the cache
             return
         is_new = has_changed and (not stat.S_ISDIR(mode) or self._is_new_folder(path))
         if not (is_new or is_header):
@@ -143,6 +156,7 @@ class TemporaryFileOwnership:
             self.too_full.add(dirname(path))
 
     def _look_into(self, folder: str, location: TemporaryLocation) -> None:
+        """Have :meth:`list_candidates` list this folder too."""
         folders = self._folders[location]
         if folder not in folders and len(folders) < _MOST_FOLDERS:
             folders.append(folder)
@@ -163,13 +177,15 @@ class TemporaryFileOwnership:
     ) -> None:
         """Decide the candidates by the names in the job's memory.
 
+        :param budget: how many bytes one search may examine.
         :param is_stopped: the memory is that of one instant.
         :param queued: the contents of the job's pipes and sockets at that instant.
         """
         entries = [entry for entry in self.candidates.values() if not self.is_own(entry.path)]
         path_by_spelling = {name: entry.path for entry in entries for name in self._spellings(entry.path)}
         paths_complete = self._claim_if_in_memory(path_by_spelling, pids, budget, queued)
-        # shm_open(3) takes a name without a folder. A folder's name alone may be a word, such as "datasets".
+        # Search again for files by their bare names, since shm_open(3) takes a name without a folder. Folders
+        # are left out: their bare name may be a common word, such as "datasets".
         files = [
             entry.path for entry in entries if stat.S_ISREG(entry.stat.st_mode) and entry.path not in self.own
         ]

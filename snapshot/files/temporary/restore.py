@@ -1,4 +1,10 @@
-"""Recreates a job's closed temporary files. No file is replaced that may be another job's."""
+"""Recreates a job's closed temporary files. No file is replaced that may be another job's.
+
+These are files in /tmp, /dev/shm and TMPDIR that the job had made but did not have open, so criu knows
+nothing of them (:mod:`.take`). Their contents lie in "streams", the named blobs of a snapshot, and small
+files share one. A record's `carried` names its stream, and `pos` is its offset there. "Places" are the
+folders, FIFOs and socket paths that the restore needs or recreates.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +61,9 @@ _NAME_TAKEN = Finding(
 
 
 def spare_files_in_use(decisions: Iterable[FileDecision], root: Root) -> list[FileDecision]:
-    """Refuse to cut or replace a temporary file that is not the job's old one, and that is in use."""
+    """Return the decisions about the job's open files, with a refusal in place of each that would truncate or
+    replace another program's temporary file: one that is not the job's old file, and that a process has open.
+    """
 
     @cache
     def open_files() -> dict[str, list[holders.DescriptorHolder]]:
@@ -103,6 +111,7 @@ class RestoredTemporaryFiles:
         self._left_behind_versions = (
             left_files.versions(self._records[0].uid, began_ms) if self._records else set()
         )
+        """The device, inode and ctime of this tree's closed files at its last dump on this node."""
         self._access = access
         self._root = access.root
         self.decisions: list[FileDecision] = []
@@ -194,6 +203,7 @@ class RestoredTemporaryFiles:
         # Links come last, so that no file is created through one. Files that share a stream are neighbours,
         # so that one fetch serves them all.
         records.sort(key=lambda record: (stat.S_ISLNK(record.mode), record.carried))
+        # A decision has an inode number only if it replaces an older version that the job has left here.
         outdated = {decision.record.path for decision in self.decisions if decision.inode}
 
         def create_all() -> None:

@@ -1,11 +1,19 @@
 """Stores a job's temporary files and folders as they are in the pause.
 
-They are found and read while the job still runs. The pause lists them again, and copies only what has
-changed. Whether an entry that is new by then is the job's is decided afterwards, from the shadows.
+A job may have closed a file in /tmp, /dev/shm or its TMPDIR, and open it again later. criu knows only the
+files that are "held": open or mapped. This module stores the closed ones. Other programs write in those
+folders too, so a new entry is only a "candidate" until its name is found in the job's memory. Then it is the
+job's "own" (:mod:`.ownership`).
 
-The pause's listing runs in a thread beside criu's dump. It also copies what is in /dev/shm, and what is new
-and undecided. The later search covers pipes and sockets too, and the copies that are not the job's are
-dropped.
+1. While the job runs, `survey` finds its files, and `prefetch` copies them.
+2. In the pause, `start_listing` lists the folders again, beside criu's dump. `at_stop` then copies what has
+   changed, what is in /dev/shm, and the new candidates.
+3. After the pause, `capture` searches the shadows, pipes and sockets for the names of those candidates. It
+   packs the copies of the job's own files into "streams", the named blobs of a snapshot, and omits the
+   others.
+
+A listed entry's `top` is the own or candidate path from which the listing reached it. A "place" is a folder,
+FIFO or socket path that a restore needs or recreates.
 """
 
 from __future__ import annotations
@@ -109,6 +117,7 @@ class TemporaryFiles:
         """The job's arguments that are paths below a TMPDIR, such as a data set that was staged there."""
         self._records: list[FileRecord] = []
         self._budget: int | None = None
+        """The limit on the total size of the stored files; None until a file is first chosen."""
         self._stored: set[str] = set()
         """The paths of the closed files that are stored, or would be."""
         self._places: list[RequiredPath] = []
@@ -161,7 +170,10 @@ class TemporaryFiles:
         self._listing_done = in_daemon_thread(partial(self.access.call, list_again))
 
     def at_stop(self, held: Collection[str], left: Callable[[], timedelta]) -> None:
-        """Copy the files that have changed, and those that may be the job's."""
+        """Copy the files that have changed, and those that may be the job's.
+
+        :param left: returns the time left in the pause.
+        """
         assert self._listing_done is not None, "start_listing() comes first"
         try:
             self._listing_done.result(min(left(), _LONGEST_WAIT).total_seconds())
@@ -245,6 +257,7 @@ class TemporaryFiles:
     # -- steps --------------------------------------------------------------------------
 
     def _walk(self) -> None:
+        """List the job's own entries and the candidates, with all below them, into `_listing`."""
         job_paths = sorted(self._ownership.own)
         caches = [path for path in job_paths if COMPILE_CACHE.fullmatch(path)]
         essential = [path for path in job_paths if path not in caches]
@@ -292,6 +305,9 @@ class TemporaryFiles:
         unfinished = {path: top for path, top in self._listing.unfinished.items() if is_own(top)}
         lost_count = Counter([*(dirname(entry.path) for entry in unstored), *unfinished])
 
+        # The places are the folders around the stored files, the user's TMPDIRs, and the job's own folders
+        # and FIFOs. ABOVE is the kind of a folder that the job need not have open, and `made` lets a restore
+        # recreate it.
         kinds = {stat.S_IFDIR: PathKind.ABOVE, stat.S_IFIFO: PathKind.FIFO}
         top_parents = {dirname(entry.path) for entry in stored if entry.path == entry.top}
         places = {

@@ -1,4 +1,10 @@
-"""Exporting a tree's images to a folder that plain criu restores without cw-snapshot."""
+"""Exporting a tree's images to a folder that plain criu restores without cw-snapshot.
+
+The folder gets criu's images with the job's memory put back into them (:mod:`.pages`), the copies of the
+job's files that the snapshot stores ("carried" files), and `restore.sh` with `RESTORE.md` (:mod:`.script`).
+The caller fetches the data from the repository, and writes it into the "sinks" that :class:`CriuExport`
+returns.
+"""
 
 from __future__ import annotations
 
@@ -124,6 +130,8 @@ class CriuExport:
     def memory_sink(self, ns_pid: int, data: Runs, zeros: Runs) -> PagesImage:
         """Return an object that writes a process's pages into its exported criu image. The caller
         closes it.
+
+        :param data, zeros: the spans of its pages that have content, and that are all zeros.
         """
         return add_memory(self._folder, ns_pid, data, zeros)
 
@@ -154,6 +162,8 @@ class CriuExport:
                 advice="restore the snapshot with `cw-snapshot restore`",
             )
 
+        # Edit the images now, since nothing of ours runs at the restore. A file that the job appends to may
+        # have any size by then.
         appended_paths = {
             record.path for record in primary_records(self._files) if record.writable and record.append
         }
@@ -167,10 +177,13 @@ class CriuExport:
         clear_death_signal(folder)
         mark_running(folder, metadata["stopped_before"])
         pipes = outside_pipes(folder, metadata["stdio"])
+        # Of the pipes that lead out of the job, those of stdout and stderr get O_APPEND. Descriptor 0 is
+        # stdin.
         append_to_log(folder, {pipe for pipe, fd in pipes.items() if fd})
 
         job_pids = used_pids(folder)
         connections = list(network_lock.connections(folder))
+        # This nftables table drops the packets of the job's connections until both ends are restored.
         table = network_lock.table_name(images.run_id(folder)) if connections else ""
         if table:
             _write(folder / LOCK, network_lock.rules(table, connections).encode(), 0o600)

@@ -1,5 +1,12 @@
 """Generating two files of an export for plain criu: `restore.sh`, which checks and recreates the job's files
 and then runs criu, and `RESTORE.md`, which tells the user what the restore needs.
+
+The template `_SCRIPT` defines shell functions such as `direct`, `may` and `there`, each below a comment on
+its arguments. :func:`_file_lines` generates the calls to them, which take the place of `{files}`. All checks
+come before the first change.
+
+A file is `carried` if the snapshot has a copy of it. A "place" is a folder, FIFO or socket path that criu
+needs. A missing folder is recreated if it is temporary (`volatile`) and the take has allowed that (`made`).
 """
 
 from __future__ import annotations
@@ -216,6 +223,7 @@ class ExportedTree:
     or 2) that it was. `restore.sh` gives the job its own stream of that number instead.
     """
     pid_floor: int
+    """The pid above which the job's new pid namespace allocates, so that criu gets none of the job's pids."""
     table: str
     """The name of the nftables table that drops the packets of the job's TCP connections until both ends are
     restored; empty if the job has no connections.
@@ -317,9 +325,10 @@ def _file_lines(tree: ExportedTree) -> list[str]:
     for record in files:
         is_appended_to = record.writable and record.append
         copy = f"{CARRIED}/{carried_name(record)}" if record.carried else "/dev/null"
+        is_mtime_recorded = record.ino != 0  # else the take could not inspect the file
         if record.carried and not is_appended_to:
             checks.append(shlex.join(["unchanged", copy, record.path]))
-        elif record.in_place and record.ino:
+        elif record.in_place and is_mtime_recorded:
             seconds, fraction = divmod(record.mtime_ns, 10**9)
             checks.append(shlex.join(["untouched", f"{seconds}.{fraction:09}", record.path]))
         if record.carried or is_appended_to:

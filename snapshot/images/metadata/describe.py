@@ -120,6 +120,11 @@ class RootProcessInfo:
 
 
 def root_process_info(root: TreeProcess) -> RootProcessInfo:
+    """Read what a take needs to know about a tree's root process.
+
+    For a restored job, /proc shows the time of the restore as its start. Its first start, and the other facts
+    that must outlast a restore, come from the environment of its parent, cw-init (:func:`init_variables`).
+    """
     stdio = {
         str(descriptor.fd): descriptor.target
         for descriptor in procfs.descriptors(root.pid)
@@ -133,11 +138,12 @@ def root_process_info(root: TreeProcess) -> RootProcessInfo:
     since_boot = stat.starttime / os.sysconf("SC_CLK_TCK")
     began = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + since_boot
     began -= 0.02  # file times lag the clock by up to a tick (time(7))
-    # Only a restored job's cw-init has this variable, and the one below.
+    # Only a restored job's cw-init has `BEGAN` and `_TEMPORARY`. For other jobs, parsing them fails.
     with suppress(ValueError):
         began = min(began, int(_environment_variable(stat.ppid, BEGAN)))
 
     uid = int(procfs.status(root.pid)["Uid"].split()[0])
+    # The folders above the job's log belong to the state directory, and so are not the job's.
     logs = filter(_OWN_LOG.search, [*stdio.values(), log.path if log else ""])
     shared_folders = {str(folder) for path in logs for folder in Path(path).parents}
     with suppress(ValueError, TypeError, OverflowError):
@@ -199,6 +205,7 @@ def metadata(
 
     :param folder: criu's images.
     :param processes: what :func:`process_metadata` found, for processes that are still in the tree.
+    :param places: the folders, FIFOs and socket paths that a restore needs or recreates.
     :param families: the groups of forked processes whose shared pages are stored only once.
     """
     tasks = {task.ns_pid: task for task in images.tasks(folder)}
