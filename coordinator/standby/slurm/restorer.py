@@ -85,9 +85,9 @@ class StepRestorer:
         if not why:
             self._documents.change(self._record, lambda stored: stored.note_resumed(self._step))
         elif self._may_have_trees:
-            self._move("restoring", "failed")
+            self._change_outcome("restoring", "failed")
         else:
-            self._move("restoring", "waiting")
+            self._change_outcome("restoring", "waiting")
             self._documents.change(
                 self._record, lambda stored: stored.start_anew(self._step, why[:_LONGEST_REASON])
             )
@@ -144,7 +144,7 @@ class StepRestorer:
         return False
 
     def _resume(self, survey: StepSurvey, repository: Repository) -> str:
-        if not self._move("waiting", "restoring"):
+        if not self._change_outcome("waiting", "restoring"):
             return "its tasks were told to start"
         outcome = resume(
             repository,
@@ -180,7 +180,7 @@ class StepRestorer:
             self._may_have_trees = True
             raise
 
-    def _move(self, old: str, new: Literal["waiting", "restoring", "failed"]) -> bool:
+    def _change_outcome(self, old: str, new: Literal["waiting", "restoring", "failed"]) -> bool:
         """Change the outcome if it is `old`, and return whether it is `new` then."""
 
         def edit(stored: SlurmJobRecord) -> None:
