@@ -317,7 +317,8 @@ class AgentClient:
 
         :param job: the node also reports whether this job runs there, and the sequence number (epoch) of its
             newest operation.
-        :param epoch: from now on, the node refuses to start, restore or end the job for a lower one.
+        :param epoch: from now on, the node refuses to start, restore or end the job for a command with a
+            lower epoch (see `fencing.py`).
         """
         return AgentCall(self, "Describe", wire.DescribeRequest(job=job, epoch=epoch), limit)
 
@@ -375,11 +376,13 @@ class AgentClient:
         return AgentCall(self, "Settle", request, _SETTLE_TIMEOUT)
 
     def answer_call(self, standby: str, word: Mapping[str, Any]) -> AgentCall[wire.Nothing]:
+        """Send a decision (`word`), such as to start the job, to the waiting standby with this key."""
         return AgentCall(
             self, "Answer", wire.StandbyAnswer(standby=standby, json=json.dumps(word)), CALL_TIMEOUT
         )
 
     def notice(self, job: str) -> None:
+        """Forward a preemption notice to the standby of the job's tree 0, which runs on this node."""
         AgentCall(self, "Notice", wire.JobQuery(job=job, tree=0), CALL_TIMEOUT)()
 
     describe = _as_blocking_method(describe_call)

@@ -5,6 +5,8 @@ Both use epochs. An epoch is a number that rises with each command that holds th
 A node keeps for each job a fence: the highest epoch with which a command has started, restored, migrated or
 ended the job, or has asked about it before doing so. It refuses lower ones. Takes don't raise it.
 
+While the cluster store is unreachable (`jobs.outage`), commands read this machine's copy of the job's record.
+A fence above the copy's epoch shows that another command has changed the job since.
 `stop` must work while another command has the job, so it takes `JOB.lock` only for a moment, to get an epoch.
 If the job is busy, `stop` sends no epoch, and ends whatever runs under that id.
 """

@@ -3,6 +3,16 @@
 The hook runs inside each rank and keeps a journal of its steps. After a node's death, restored ranks replay
 the journal, skip the computing where they can, and get the newest state from a replica on another node or
 from the mirror. Fingerprints of the tensors show which ranks are replicas (docs/internals/same-step.md).
+
+The mirror is an optional copy of each rank's state in another node's memory. A replay ends with a check of
+its result, the proof. If a rank refuses the replay, the job is only rolled back to its snapshot.
+
+`readiness` calls a job ready if, in this order:
+
+1. every tree answers, and reports neither a refusal nor an obstacle;
+2. every tree is past its first steps and its last replay's proof, and reports no doubt;
+3. every rank's journal and state would survive the death of its node;
+4. the job's record notes no refused replay.
 """
 
 from __future__ import annotations
@@ -100,6 +110,9 @@ def _readiness(job: ClusterJob, cluster: Cluster, mirror: MirrorState | None) ->
     if not hooks_give_details:
         return Readiness(READY)
 
+    # A replay can skip only the steps after all of these: the last take (`taken_at`, 0 if there was none),
+    # the last step that a hook can't skip (`last_stop`), the steps before the journal begins, and the job's
+    # first steps.
     step = min(state["step"] for state in states)
     taken_at = max(state["taken_at"] for state in states)
     last_unskippable_step = max(max(state["last_stop"], state["journal_from"] - 1) for state in states)
@@ -143,10 +156,11 @@ def _check_state_survives(
     """Check that each rank's journal and state are on another node: in the mirror, or else as a replica."""
     mirror_works = mirror and not mirror.problem
     for node, state in zip(job.nodes, states, strict=True):
-        # A replay must end with a skipped step. Under a mirror, each rank checks that for its version.
+        # A replay must end with a skipped step. With a mirror, each rank checks that itself for its copy.
         if state["last_stop"] >= state["step"] and not mirror_works:
             raise _NotReadyError(node, f"its last step can't be skipped: {state['why_last_stop']}")
 
+    # First ask for only one digest of each rank (`whole` is False). Ranks with the same digest form a group.
     step = min(state["step"] for state in states)
     ranks = _live_ranks(job, _unobstructed_states(job, cluster, {"step": step, "whole": False}))
     exposed_rank = unmirrored_rank(ranks)
@@ -188,8 +202,10 @@ def _live_ranks(job: ClusterJob, states: Sequence[HookAnswer]) -> list[LiveRank]
 
 
 def policy_view(job: ClusterJob, cluster: Cluster) -> tuple[bool, str]:
-    """Return whether a take would now spare a recovery from computing steps, and why a job that has begun to
-    train could skip none.
+    """Return two facts for a policy:
+
+    - whether a step since the last take can't be skipped, so that a new take would shorten a recovery;
+    - why a recovery could skip no step at all, or "".
 
     A policy asks this at each poll, so only the first tree is asked. Its rank 0 saves the checkpoints.
     """

@@ -1,7 +1,9 @@
 """Find out whether an interrupted migration was committed or aborted, and finish it on the nodes and in the
 job's record.
 
-`MigrationOutcome.WENT` means committed, and `MigrationOutcome.ENDED` means aborted.
+One target node, the `decider`, decides the outcome. The other nodes keep their trees paused (`parked`) until
+they learn it. Records and messages call the outcome `verdict`. It is `MigrationOutcome.WENT` for committed,
+`MigrationOutcome.ENDED` for aborted, and empty while it is unknown.
 """
 
 from __future__ import annotations
@@ -64,8 +66,8 @@ def settle(
     """Finish an interrupted migration: find out whether it was committed or aborted, write that into the
     job's record, and send it to every node involved. The caller holds the job's lock.
 
-    With a shared store the nodes come first, since the job may be paused until they know. Other commands
-    learn the outcome from them meanwhile.
+    With a shared cluster store, the nodes are told before the record is written, since the job may be paused
+    until they know. Other commands learn the outcome from the nodes meanwhile.
 
     :param known: the outcome, if the caller knows it.
     :param patience: how long the nodes may take to apply it.
@@ -169,7 +171,8 @@ def current_record(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster) -> 
             with jobs.lock(job.id):
                 if jobs.open_migration(job.id) == migration:
                     settle(jobs, migration, cluster, known=outcome)
-        except (BusyError, ClusterStoreUnreachableError) as error:  # the record may lag behind the nodes
+        except (BusyError, ClusterStoreUnreachableError) as error:
+            # We can't finish the migration, and the record may lag behind it. Only read the outcome.
             log_dropped(error)
             with dropping(CwError), cluster.connect([migration.decider]) as clients:
                 answer = clients[migration.decider].settle(migration.operation, None)

@@ -1,4 +1,11 @@
-"""Start, stop and query jobs that run on several nodes."""
+"""Start, stop and query jobs that run on several nodes.
+
+A job's record names the node of each tree, but a command on another machine may have moved the job since. So
+a start or a stop asks all nodes of the cluster, and insists on an answer from the recorded ones.
+
+An `epoch` is a number that rises with each command that holds the job in the cluster store. A node remembers
+the highest as its `fence`, and refuses commands with a lower one (`fencing.py`). 0 means no such check.
+"""
 
 from __future__ import annotations
 
@@ -101,7 +108,8 @@ def nodes_that_may_run(jobs: ClusterJobStore, job: ClusterJob | None) -> list[st
     if job is None:
         return []
     migration = jobs.open_migration(job.id)
-    if migration and not migration.verdict:
+    is_undecided = migration is not None and not migration.verdict
+    if migration and is_undecided:
         return [*job.may_run_on, *migration.nodes]
     return list(job.may_run_on)
 
@@ -530,6 +538,8 @@ def start(
                 should_run=True,
             )
 
+            # Set up the mirror, if the job has one: copies of the ranks' state on other nodes (`mirrors.py`).
+            # A failure stops the start only if the user has asked for the mirror, not if a policy has.
             try:
                 mirrors.set_up(record, cluster, check_budget=request.needs_mirror)
             except CwError as error:
@@ -558,6 +568,7 @@ def start(
             living = [*awake.nodes, *nodes]
             if request.lease:
                 record = replace(record, witnesses=for_new_lease(record, cluster, settings, lambda: living))
+            # `confirm` raises if another command has taken over the job meanwhile.
             epoch = jobs.confirm(request.job, max(node_facts.fence for node_facts in facts.values()))
             for start_request in start_requests.values():
                 start_request.epoch = epoch

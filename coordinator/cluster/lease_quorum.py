@@ -54,10 +54,10 @@ class WitnessReply:
 
     @property
     def renewed(self) -> dict[str, float]:
-        """The part of `silence` that is counted from a renewal.
+        """The entries of `silence` for the guards from which this witness has really had a renewal.
 
-        A witness that has restarted counts from its start instead. That is safe for a proof, but is no sign
-        of life. Such a silence is never shorter than the lease's age, which begins at that start too.
+        A witness that has restarted counts both a guard's silence and the lease's age from its own start.
+        Such a silence is no sign of life. Only one that is shorter than the lease's age shows a renewal.
         """
         return {
             guard: self.silence[guard]

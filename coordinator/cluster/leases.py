@@ -1,8 +1,18 @@
 """Give a job a lease, and use it to prove that trees on silent nodes are dead (docs/internals/leases.md).
 
 A lease lets a tree run only while a majority of witnesses (agents) renews it. A guard beside each tree asks
-for the renewals, and kills the tree when a term has passed without one. To fence a lease is to make the
-witnesses stop renewing it for good. An empty question (`{}`) only reads a witness's state.
+for the renewals, and kills the tree when a term has passed without one.
+
+Each newer lease of a job has a higher `serial`. A witness can be asked to:
+
+- `admit` a lease, and so renew it from now on. `gone` names the earlier guards that it need not wait for;
+- `fence` a serial: stop renewing that lease and all before it, for good;
+- `withdraw` a lease: forget it, because the operation that acquired it has failed;
+- `void` the leases: note that the job has since started without one, so that they prove nothing;
+- change nothing (`{}`).
+
+Each reply has the witness's record (`book`) of the leases and their guards (`holders`), the seconds since
+each guard's last renewal (`silence`), and the age of each lease by its serial (`ages`).
 
 A job that already runs gets a lease in three steps: the witnesses admit the lease, each tree gets a guard,
 and the lease is marked complete. Until then the lease proves nothing, and each step can be repeated.
@@ -361,7 +371,8 @@ def start_guards(
 ) -> None:
     """Give each running tree of a job its lease guard, and then mark the lease as complete. May be repeated.
 
-    :param new, for_standby: see `GuardQuestion`.
+    :param new: the trees have just been started, so it is no error if one has ended already.
+    :param for_standby: the job's containers have asked for the lease themselves.
     """
     _admit(quorum, lease)  # an earlier command may have died when only one witness knew it
 
@@ -467,6 +478,7 @@ def _is_void(lease: Lease, replies: _Replies) -> bool:
 
 
 def _status(lease: Lease, replies: _Replies) -> LeaseStatus:
+    """Combine the witnesses' replies. A tree has the longest time left that any of them gives its guards."""
     grants = []
     for reply in replies.values():
         for guard, holder in reply.book.holders.items():
@@ -475,6 +487,7 @@ def _status(lease: Lease, replies: _Replies) -> LeaseStatus:
 
     # A tree that no witness has heard from yet gets a term from the lease's beginning.
     age = max(reply.ages.get(lease.serial, 0) for reply in replies.values())
+    # Until the lease is complete, a tree may run without a guard. So no tree is listed.
     trees = range(lease.trees if lease.complete else 0)
     left_by_tree = dict.fromkeys(trees, remaining(lease.term, age))
     nodes: dict[int, str] = {}

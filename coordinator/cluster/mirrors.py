@@ -56,6 +56,7 @@ def set_up(job: ClusterJob, cluster: Cluster, *, check_budget: bool = False) -> 
         trees[node].append(tree)
 
     def open_question(holder: str, source: str) -> asked.OpenMirrorQuestion:
+        # `holder` keeps the copies of `source`. It keeps its slots as long as this digest stays the same.
         placement = repr((job.started, job.incarnation, trees[holder], trees[source]))
         return {"job": job.id, "budget": budget, "placement": hashlib.sha256(placement.encode()).hexdigest()}
 
@@ -104,7 +105,10 @@ def try_to_set_up(job: ClusterJob, cluster: Cluster) -> list[str]:
 
 
 def close(job: ClusterJob, nodes: Collection[str], cluster: Cluster, *, for_good: bool) -> None:
-    """Have those of these nodes that answer delete a job's slots."""
+    """Have those of these nodes that answer delete a job's slots.
+
+    :param for_good: the job was stopped, so also delete the slots that were saved for a recovery.
+    """
     if asked.mirror_budget(job.labels):
         question = asked.CloseMirrorQuestion(job=job.id, for_good=for_good)
         with cluster.connect(list(cluster.only(nodes).nodes)) as clients:

@@ -1,4 +1,4 @@
-"""Finds the tasks of Slurm's steps on their nodes."""
+"""Asks the agents for the tasks of Slurm's steps. A `WrappedTask` is one that runs behind our cw-task."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ class StepSurvey:
 
     placed: list[tuple[str, WrappedTask]] = field(default_factory=list)
     silent: list[str] = field(default_factory=list)
+    """The nodes that have not described the step in time, or have no agent."""
     reason: UnprotectedReason | None = None
+    """Why the step can't be snapshotted and resumed, if a node has found a reason."""
 
     @property
     def tasks(self) -> list[WrappedTask]:

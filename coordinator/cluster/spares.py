@@ -5,16 +5,16 @@ its end, and asks again whether the node is idle once it has the hold. And a nod
 no spare while a command changes that job. The second also covers `run` and `restore`, which write the record
 before any tree exists, and the nodes of a recovery's own survivors.
 
-A command that was suspended for 10 s has lost its holds. So a restore checks them before its phases PLAN,
-FETCH and GO, and a migration before OPEN, its last phase outside the pause. A command that fails after such a
-loss drains no node. Two jobs can still meet on a node in three cases:
+A command that was suspended for 10 s has lost its holds. So a restore checks them between its phases, and a
+migration before its last phase outside the pause. A command that fails after such a loss drains no node. Two
+jobs can still meet on a node in three cases:
 
 - a command is suspended between its last check and the node's record of the tree;
 - a command is cut off from the cluster store, but not from the nodes;
 - a `run` or `restore` is suspended.
 
-The nodes of a killed recovery are only chosen last: no record tells a job that waits for a second try from a
-job that has been given up.
+The idle nodes of a job whose recovery was killed may be chosen as spares, but last. They can't be ruled out:
+no record tells a job that waits for a second try from a job that has been given up.
 """
 
 from __future__ import annotations
@@ -110,8 +110,8 @@ def spare_candidates(
 def for_gpus_of(
     job: ClusterJob, candidates: dict[str, str], cluster: Cluster, settings: Settings
 ) -> dict[str, str]:
-    """Return :func:`spare_candidates` with a reason for each that lacks the verdict which a GPU job needs,
-    and with those outside its NVLink domains last.
+    """Adjust the result of :func:`spare_candidates` for a GPU job. A node is not free unless its stored
+    result of `gpu-check` suits the job. Nodes outside the job's NVLink domains come last.
     """
     if not choice.uses_gpus(job.labels):
         return candidates
@@ -155,6 +155,7 @@ class NodeReplacement:
 
     :param notes: collects the scheduler's errors from giving them back. They are not raised, since the job no
         longer depends on those nodes.
+    :param plan_only: only say which nodes would be used; hold, acquire and give back nothing.
     :param if_idle: named nodes must be idle too. Otherwise the user may put several jobs on one.
     """
 
@@ -255,6 +256,8 @@ class NodeReplacement:
         self, old: Sequence[str], named: Sequence[str], survey: NodeSurvey, held: ExitStack
     ) -> list[str]:
         """Choose spares until all of one choice can be held, and leave their holds in `held`."""
+        # `unfit` says why each node can't be used. Without named spares it also lists the free nodes, with
+        # "".
         if named:
             checked = choice.checked_abilities(self._job.labels)
             unfit = gpu_nodes.lacking_verdict(checked, self._cluster, named, self._settings)
@@ -343,7 +346,8 @@ class NodeReplacement:
 
             vacated = [node for node in old if self._granted and node not in used]
             if vacated and failed:
-                # If another command has moved the job, its old nodes are not ours to drain.
+                # If another command has moved the job, its old nodes are not ours to drain. These two calls
+                # raise if we have lost our hold on a spare or on the job.
                 self.check_holds()
                 self._jobs.confirm(self._job.id)
             for node in vacated:

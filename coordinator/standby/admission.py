@@ -70,7 +70,10 @@ def admit(caller: StandbyClient) -> None:
     """
     job = caller.job
     owner = caller.container.owner
-    job_or_run = caller.request.run or job  # a wrapped pod may see several generations of its run
+    # A pod that our webhook has wrapped is bound to its workload (`run`), not to a job id: the workload gets
+    # a new job id each time that it starts from the beginning.
+    job_or_run = caller.request.run or job
+    # `bind` returns the first name that this container has ever asked for.
     bound = caller.standbys.bind(caller.container.init, job_or_run)
     if bound != job_or_run:
         raise ContainerHasJobError(job=job, bound=bound)

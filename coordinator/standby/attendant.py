@@ -1,6 +1,10 @@
 """The process that serves one request of one cw-standby.
 
 python -I -m cw_snapshot.coordinator.standby.attendant FD
+
+FD is the standby's connection. The request is `begin` (the container has started), `adopt` (a pod has started
+its command without the agent), `notice` (it is being preempted) or `ended` (its job has exited). The reply
+`note TEXT` goes to the container's log, and `refused STATUS` makes the standby give up.
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""The cw-standby at the other end of a connection, as the kernel and the container runtime identify it."""
+"""The cw-standby at the other end of a connection, as the kernel and the container runtime identify it.
+
+Every handler of a standby's request gets a `StandbyClient`. Three cases recur (docs/internals/standby.md):
+
+- A spare has a --node-rank beyond the job's trees, and may get any tree.
+- A standby with --stay has "stayed" if its tree has ended, and it waits for a rollback: a restore into the
+  same container.
+- In a wrapped pod, our admission webhook has added cw-standby, and our driver on the node gives it its
+  options. Only there is `request.run` set, to the name of the pod's workload.
+"""
 
 from __future__ import annotations
 
@@ -97,13 +106,15 @@ class StandbyClient:
         or, if the job has several containers, that of the trees with this tree's number.
         """
         self.stayed: JobView | None = None
-        """The tree whose rollback this standby waits for. A spare that has had one waits with its rank."""
+        """If this standby has stayed, the record of its ended tree."""
+        # The handlers keep their state in the next three attributes; see `waiting/stay.py` and `on_begin.py`.
         self.is_first_replacement = False
         """Whether the job's last survey gives this standby the first of the lost trees."""
         self.late_trees: Sequence[TreeRecord] = ()
         """Some of the survivors whose standbys did not wait yet when this one last tried a rollback."""
         self.afterwards: Callable[[], None] = lambda: None
         """What is left to do once the standby has its job."""
+        # A standby that has stayed waits for the same tree again, even if it began as a spare.
         own_records = self._records() if request.stay or request.run else []
         for tree, store, view in own_records:
             if has_stayed(view.record):
@@ -161,6 +172,7 @@ class StandbyClient:
 
     @cached_property
     def standby(self) -> Standby:
+        """This standby's description, as it is announced to the job's other standbys and to commands."""
         request = self.request
         peer = self.peer
         target = target_of(self.container, Placeholder(peer.pid, peer.starttime, request.number))
@@ -196,11 +208,14 @@ class StandbyClient:
     def own_tree(self) -> JobView | None:
         """Return the tree that this standby process started, or that the agent restored for it; None if it
         has none. One that a migration brings counts only once that is committed.
+
+        If there is one, this also points `self.tree` and `self.store` to it.
         """
         for tree, store, view in self._records():
             if is_arriving(view.record):
                 continue
-            # Read the record again: an aborted migration removes first the record, and then the mark.
+            # An aborted migration removes first the record, and then its `ARRIVING` file. So that file's
+            # absence shows a commit only if the record is still there afterwards.
             reread = self._own_record(store)
             is_unchanged = reread is not None and reread.record == view.record
             if is_unchanged and not has_stayed(view.record):
@@ -212,8 +227,8 @@ class StandbyClient:
     def tree_is_arriving(self) -> bool:
         """Return whether a migration is under way that may bring a tree into this standby's container.
 
-        Its mark counts, which is there before the pause. The tree's record comes too late: the agent may die
-        while criu is still at work in the container.
+        This looks for the migration's `ARRIVING` file, which is written before the pause. The tree's record
+        would come too late: the agent may die while criu is still at work in the container.
         """
         marks = (mark for _, store in self._places() for mark in store.folder(self.job).glob(f"*/{ARRIVING}"))
         return self.is_busy() and any(marks)
@@ -226,7 +241,9 @@ class StandbyClient:
         return any(held is True for held in locks) or self.is_prepared()
 
     def is_prepared(self) -> bool:
-        """Return whether such a tree has voted for a migration, whose outcome is not fully applied yet."""
+        """Return whether a tree that this standby has or may get has agreed to commit a migration, whose
+        outcome is not fully applied yet.
+        """
         return any((store.folder(self.job) / PREPARED_FILE).exists() for _, store in self._places())
 
     def _places(self) -> list[tuple[int, JobStore]]:

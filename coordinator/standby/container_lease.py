@@ -4,10 +4,13 @@
 Invariant: an earlier lease is never mistaken for the lease of a copy of the job that runs without it. So a
 start either replaces the witnesses' newest lease, or tells them to disregard it.
 
-The standby of tree 0 reads the lease, asks the nodes, and fences the lease that it has read before it starts
-anything. A job that starts from the beginning, and a restored job of one container, get their guards in their
-first seconds; until then the lease proves nothing. A container that stays gets a new guard with its next
-tree. A job of one container has no record, so its witnesses are always the cluster file's.
+Before it starts anything, the standby of tree 0 reads the old lease (`read`), asks the nodes, and fences that
+lease: it has the witnesses stop renewing it (`wait_for_end`). Then it acquires a new one (`leased_start`).
+
+A job that starts from the beginning, and a restored job of one container, get their lease guards in their
+first seconds; until then the lease proves nothing. A container that outlives its tree gets a new guard with
+its next tree. A job of one container (`caller.alone`) has no record in the cluster store, so its witnesses
+are always the cluster file's.
 """
 
 from __future__ import annotations

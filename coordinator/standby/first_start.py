@@ -1,4 +1,9 @@
-"""Starts the command of a standby whose job has no snapshot, with what its takes will need."""
+"""Starts the command of a standby whose job has no snapshot, with what its takes will need.
+
+The standby of tree 0 first chooses for all trees: the GPU features, whether the ranks load the same-step
+hook, which lets a recovery lose no step, and whether they have a mirror, a copy of their state in another
+node's memory (docs/guides/same-step.md). Then `start_command` runs for each standby.
+"""
 
 from __future__ import annotations
 
@@ -78,6 +83,7 @@ def gets_hook(caller: StandbyClient, standbys: Sequence[Standby]) -> bool:
     :raises UsageError: one container asks for it, and another can't have it.
     """
     is_requested = any(standby.same_step for standby in standbys)
+    # `same_step` is None for a standby that lacks --stay, or whose agent is too old.
     unable_ranks = [
         f"rank {standby.tree} on {standby.node}" for standby in standbys if standby.same_step is None
     ]
@@ -108,9 +114,13 @@ def start_command(
 ) -> None:
     """Have the standby fork the job's command, record the job, and only then let it run.
 
+    :param why: why the job is not restored, for the container's log.
     :param incarnation: the job's. As in a restore, the trees of several containers all get it, even on a node
         that has used the number: policies take a tree with another for a different run of the job.
     :param gpu: the labels that `--gpu` has chosen.
+    :param early: have NCCL connect the ranks at start-up; see `_variables`.
+    :param hook: load the same-step hook.
+    :param mirror: the mirror's budget in bytes; 0 for no mirror.
     """
     job = caller.job
     store = caller.store

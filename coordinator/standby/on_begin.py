@@ -3,6 +3,16 @@ let it start from the beginning.
 
 If the job has several containers, the standby of tree 0 decides which. Each other standby waits until its
 tree is restored or it is told to start. Meanwhile a migration may bring any of them its tree.
+
+The deciding standby repeats these steps until the job runs (docs/internals/standby.md):
+
+1. `_Attempts._gather` finds a waiting standby for each tree, and checks that the job runs nowhere else. A
+   spare, whose --node-rank is beyond the job's trees, may stand in for a lost container, even for tree 0's.
+2. `_resume_or_start` restores the newest snapshot that works, or else starts the command.
+
+In two cases step 2 may only restore. One is a rollback, in which containers have outlived their trees
+(`caller.stayed`, with --stay). The other is a pod that our webhook has wrapped (`request.run`): only our
+driver on its node starts that from the beginning.
 """
 
 from __future__ import annotations
@@ -91,7 +101,7 @@ def handle_begin(caller: StandbyClient) -> None:
     deadline = runtime.monotonic() + caller.request.wait.total_seconds()
     runtime.start_thread(_interrupt_on_hangup, caller, name="interrupt on hangup")
     _admit_patiently(caller, deadline)
-    caller.standbys.pop_answer(caller.key)  # left for an attendant that died
+    caller.standbys.pop_answer(caller.key)  # discard a decision that a dead handler has left unread
     if caller.request.spare:
         wait = _wait_as_spare
     elif caller.tree == 0:
@@ -111,7 +121,7 @@ def handle_begin(caller: StandbyClient) -> None:
             arrival.expect()  # so that the standby survives an interrupted restore
             remembered.forget(caller.peer.pid)  # the next tree would inherit the addresses of the last
         wait(caller, arrival, deadline)
-    caller.afterwards()
+    caller.afterwards()  # leads the same-step replay, if `_resume_or_start` has prepared one
 
 
 def _admit_patiently(caller: StandbyClient, deadline: float) -> None:
@@ -269,6 +279,11 @@ class _Attempts:
     def _gather(self, first: Standby) -> tuple[list[Standby], list[Standby], list[str]]:
         """Return the waiting standby of each of the job's trees, from all nodes, the other spares, and the
         unreachable nodes that count as dead. For pods, record the standbys' nodes as the job's hosts.
+
+        Also ends the job's old lease, and sets `_rolls_back`, `_unproven` and `_unused_incarnation`.
+
+        :param first: our own standby, in the role of tree 0.
+        :raises CwError: a standby is missing, or the job may still run.
         """
         caller = self._caller
         waiting = caller.standbys.waiting(caller.job)
@@ -283,7 +298,9 @@ class _Attempts:
             return standbys, spares, []
         from cw_snapshot.coordinator.standby import container_lease, peers  # gRPC is slow to import
 
-        if caller.late_trees:  # before the lease, which lists every tree
+        # If standbys were missing at the last attempt, ask only for those first. That is cheaper than reading
+        # the lease, which lists every tree.
+        if caller.late_trees:
             from cw_snapshot.coordinator.standby.waiting.stay import require_late_standbys
 
             require_late_standbys(caller)
@@ -300,6 +317,7 @@ class _Attempts:
                 self._unused_incarnation = survey.unused
                 return standbys, [], survey.silent
 
+        # No rollback is under way, so the job goes into new containers.
         others, silent = peers.find_remote_standbys(caller, self._silence, hosts, lease)
         standbys, spares = self._choose(first, [*waiting, *others], silent)
         if _uses_spare(caller, standbys) and not hosts:
@@ -388,6 +406,7 @@ def _uses_spare(caller: StandbyClient, standbys: Sequence[Standby]) -> bool:
 
 
 def _send_decision(caller: StandbyClient, standbys: Sequence[Standby], **decision: object) -> None:
+    """Send a decision to all these standbys but the first, which is our own."""
     others = standbys[1:]
     if others:
         from cw_snapshot.coordinator.standby import peers
@@ -516,6 +535,7 @@ def _resume_or_start(
         with _leased_start(caller, _single_container(caller), silent), replacing():
             start_command(caller, outcome.why, 0, gpu_choice(caller, nodes), early=True, hook=False)
     else:
+        # Start a job of several containers from the beginning: record it, tell the others, and start tree 0.
         incarnation = max(old_record.incarnation + 1 if old_record else 0, least_incarnation)
         first_target = targets[0]
         stored_findings = start_findings.to_record(job, findings, strict=settings.strict_start)

@@ -1,7 +1,12 @@
 """Handles a standby's `ended` request, which it sends when its job has exited.
 
-The answer `exit STATUS` sets the container's exit status, and `again` makes the standby wait for another
-tree. docs/internals/standby.md has the whole protocol.
+The answer `exit STATUS` sets the container's exit status, and `none` leaves it as the job's. `again` makes
+the standby stay: it keeps its container, and waits for another tree. docs/internals/standby.md has the whole
+protocol.
+
+`request.run` is set in a wrapped pod, one that our webhook has put behind cw-standby. `request.leaving` says
+that such a pod has got its stop signal. The hosts of a job in pods are the nodes that may still run it, as
+the cluster store lists them (`pod_hosts.py`).
 """
 
 from __future__ import annotations
@@ -36,9 +41,10 @@ def handle_ended(caller: StandbyClient) -> None:
 
     status = Path(view.record.status)
     wait_status = caller.request.number
-    if view.record.init == caller.peer.pid:  # otherwise its cw-init has done this
+    if view.record.init == caller.peer.pid:  # a restored tree has its own cw-init, which writes the status
         write_exit_status(view.record, wait_status)
-    if caller.request.run:  # an agent that has died may not have said `restored`
+    # Tell a wrapped pod that it has had a tree. An agent that has died may never have told it of the restore.
+    if caller.request.run:
         send(caller.connection, "has-run")
     is_saved = status.with_name(SAVED).exists()
     is_evicted = caller.request.run and (is_saved or caller.request.leaving)
@@ -84,7 +90,8 @@ def _end_for_eviction(caller: StandbyClient, record: JobRecord, *, is_saved: boo
             _wait_until_unused(caller)
         send(caller.connection, "none")
         caller.connection.shutdown(socket.SHUT_WR)
-    # Before this standby may ask again: its next restore writes the hosts under the same name.
+    # Release the hosts before answering `again`. This standby's next restore lists new hosts under the same
+    # standby's name, and those must not be released.
     if caller.tree == 0:
         with dropping(CwError):
             _release_hosts(caller)

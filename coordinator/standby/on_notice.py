@@ -1,9 +1,9 @@
 """Handles a standby's `notice` request: take its job and stop it within the grace period.
 
 A notice may come while a migration brings a tree into a waiting standby's container. That standby hangs up on
-`begin` and sends `notice`. If the migration has not yet passed its phase YIELD, this node then votes against
-it, because the standby is no longer announced. We wait for the outcome: after a commit we save the job, and
-after an abort the standby exits with 128 plus the signal.
+`begin` and sends `notice`. If this node has not yet agreed to commit the migration, it now refuses, because
+the standby no longer waits. We wait for the outcome: after a commit we save the job, and after an abort the
+standby exits with 128 plus the signal.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ def handle_notice(caller: StandbyClient) -> None:
 
     The standby repeats its request until it receives the reply `done`.
     """
-    grace_left = caller.request.grace - timedelta(seconds=caller.request.number)
+    seconds_since_signal = caller.request.number
+    grace_left = caller.request.grace - timedelta(seconds=seconds_since_signal)
     try:
         grace_left -= _wait_for_arrival(caller, grace_left)
         if caller.tree == 0 and caller.request.run:
@@ -55,7 +56,9 @@ def handle_notice(caller: StandbyClient) -> None:
 
 
 def _save_run(caller: StandbyClient, grace_left: timedelta) -> None:
-    """Save the job of wrapped pods. Their owner has not asked for that, so give up after a few failures."""
+    """Save a job whose pods our webhook has put behind cw-standby (`request.run`). Their owner has not asked
+    for that, so give up after a few failures.
+    """
     if not _runs(caller):
         return
     caller.log(f"saving {caller.job}, because one of its pods is being stopped")

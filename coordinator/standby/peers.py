@@ -1,4 +1,8 @@
-"""Communication with the agents of the other nodes of a standby's job."""
+"""Communication with the agents of the other nodes of a standby's job.
+
+A survey asks all nodes about the job. Standbys share their surveys through one agent, the arbiter
+(`shared_survey.py`). In a large cluster the calls go through relays, agents that forward them.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +55,8 @@ def find_remote_standbys(
 ) -> tuple[list[Standby], list[str]]:
     """Return the job's waiting standbys on other nodes, and the unreachable nodes that count as dead.
 
+    :param silence: remembers from call to call for how long each node has been silent.
+    :param pod_hosts: for a job in pods, the nodes that may run it according to the cluster store.
     :param lease: the job's lease, if its end counts as proof of death.
     :raises ClusterJobRunsError: the job still runs on some node.
     :raises JobBeingRestoredError: another container is restoring it, and it has a lease.
@@ -65,7 +71,7 @@ def find_remote_standbys(
         raise ClusterJobRunsError(job=caller.job, nodes=nodes_text(running))
 
     restores = [operation for facts in awake.values() for operation in facts.restores]
-    # The caller would fence the lease, which may be that restore's, and so kill the job that it brings back.
+    # The caller would go on to end the lease. If it is that restore's lease, the restored job would die.
     if lease and restores:
         raise JobBeingRestoredError(job=caller.job, operation=restores[0])
 

@@ -1,11 +1,11 @@
 """Adds to the Kubernetes store those jobs in pods that have started before the node had that store.
 
 An upgrade gives a node the store while its jobs run. Without their records there, a notice could not save
-them. No other node is asked. If this node was declared dead, the job may have a successor, whose entries
-stay.
+them. So at its start, an agent writes two things for each job whose tree 0 it runs: the job's record, unless
+the job has only one container (`alone`), and the list of the nodes that may run it (`PodHosts`).
 
-At its start, an agent writes `pods/JOB.json` and the record of each such job whose tree 0 it runs. If another
-standby has written that document, the agent only adds its job's nodes. A record that started later stays.
+No other node is asked. If this node was declared dead, a newer copy of the job may run elsewhere. So a record
+with a later start is not replaced, and a list that another standby has written is only added to.
 """
 
 from __future__ import annotations
@@ -51,6 +51,7 @@ def _adopt(settings: Settings, node: str, folder: JobStore, tree: JobRecord, *, 
     try:
         hosts = PodHosts.read(settings, tree.id)
         standby = f"{node}/{tree.standby}"
+        # There is nothing to do without a Kubernetes store, or if this tree's standby is entered already.
         if hosts is None or hosts.standby == standby:
             return
 

@@ -1,6 +1,9 @@
 """Gathers what new containers can learn about silent nodes, before they restore or start their job.
 
-`cluster/loss` decides whether that is enough.
+A node that does not answer may still run the job. It may count as dead because it is marked as off (fenced),
+the job's lease has run out there, Kubernetes has given it up, or it has long been silent. This module puts
+those facts into a `JobSurvey`. `assess` then says which nodes are still `unproven`, by the rules for each
+`JobKind` in cluster/loss/proofs.py. A host is a node that may have a tree of the job.
 """
 
 from __future__ import annotations
@@ -48,6 +51,8 @@ class RestartProof:
     ) -> None:
         """Check that every node but those that are `awake` counts as dead.
 
+        :param silence: remembers from attempt to attempt for how long each node has been silent.
+        :param pod_hosts: for a job in pods, its hosts according to the cluster store.
         :param seen: the nodes on which this container has seen the job run.
         :raises NodesMayRunJobError, PodNodeSilentError: one may still run the job.
         """

@@ -4,13 +4,15 @@ ordinary agent do not grow with the job's size.
 An agent, the arbiter, gives one standby the turn to survey, and keeps its summary. The turn only saves work:
 whoever kills or restores a tree has asked the nodes itself, so two surveyors at once do no harm.
 
-Before each look, a standby sends the question `survey-turn` to the arbiter: the first that answers of up to
-three agents, spread over the cluster file. The first that asks gets the turn, and the summary stays in the
-arbiter's memory. A standby ignores surveys that began before it waited.
+Each call of `look` first asks the arbiter for the turn. The arbiter is the first that answers of up to three
+agents, spread over the cluster file. There are three cases:
 
-If the surveyor fails, its turn ends 2 s after its next look was due; within a look, after 10 s plus 50 ms a
-node. If the arbiter fails, or its release lacks the question, the next one gives a turn. Without any, each
-standby surveys.
+- This standby gets the turn. It surveys, and hands its summary to the arbiter, which keeps it in memory.
+- Another standby has the turn. This one uses the arbiter's summary, if that is new.
+- No arbiter answers, or all are too old for the question. This standby surveys for itself.
+
+A turn expires in case its surveyor dies: during a survey after 10 s plus 50 ms a node, and otherwise 2 s
+after the surveyor's next `look` was due.
 """
 
 from __future__ import annotations

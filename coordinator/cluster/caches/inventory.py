@@ -1,7 +1,15 @@
 """Ask the agents which snapshots their caches hold, and have them add objects to a cached snapshot.
 
-An entry is one take's folder in a node's cache; requests call it a `shelf`. Its pin is the file that marks it
-complete and protects it from eviction. A share is the set of repository objects that one tree needs.
+A node's cache has one entry for each take, with the same name on all nodes. (The protocol's field for it is
+`shelf`.) Once a node has its part of the snapshot, it adds a pin to the entry: a file that describes the
+snapshot and protects the entry from eviction (docs/internals/cache.md).
+
+A pin has one of two formats:
+
+- By shares. A share is the repository objects that one tree needs. `pin.shares` has this node's shares, and
+  `pin.objects` is empty. The agent itself reports which of its shares lack no object.
+- By index, for agents of older releases. `pin.objects` names every object of the snapshot, and `pin.trees` is
+  0. We compare that list with the objects that the agents report.
 """
 
 from __future__ import annotations
@@ -43,7 +51,8 @@ def ask_caches(
     """
     with cluster.connect(list(questions)) as clients:
         addressed_questions = {node: (client, questions[node]) for node, client in clients.items()}
-        # Each step may be repeated, and an interrupted take must not wait for a copy that takes minutes.
+        # `only_reads` lets calls be repeated or abandoned. That suits writes too: every cache request may be
+        # repeated, and an interrupted take must not wait for a copy that takes minutes.
         return ask_each(topics.CACHE, addressed_questions, limit, only_reads=True)
 
 
@@ -57,8 +66,8 @@ class EntryOnNodes:
     store: str
     """The repository's path or URL."""
     left_out: dict[str, str] | None = None
-    """If given, a node that fails is noted here with its reason, and is not asked again. Otherwise the
-    methods raise the first error of any node.
+    """The caller's dictionary, to which the methods add each node that fails, with the reason. Such a node is
+    not asked again. With None, the methods raise the first error of any node instead.
     """
 
     def put(self, node: str, name: str, data: Bytes) -> None:
@@ -80,7 +89,12 @@ class EntryOnNodes:
     def pin(
         self, pins: Mapping[str, CachePin], pending: Commit, names: Mapping[str, Collection[str]]
     ) -> None:
-        """Have each node store its pin, if it has the pin's shares and its objects in `names`."""
+        """Have each node store its pin. A node does so only if its entry has all objects of the pin's shares.
+
+        :param pending: the commit that the take is going to write. A node without a tree in it is a
+            `partner`, which only keeps a second copy.
+        :param names: for pins by index: the objects that each node's entry must have.
+        """
         nodes_with_trees = {tree.node for tree in pending.nodes}
         self._ask(
             {
@@ -115,25 +129,29 @@ class PinnedSnapshot:
     pin: CachePin
     """The pin of one of the nodes. A pin that contains the commit object is preferred."""
     entry: str
-    """The name of the folder that holds this snapshot in the nodes' caches."""
+    """The name of this snapshot's entry in the nodes' caches."""
     nodes: list[str] = field(default_factory=list)
+    """The nodes that have pinned it."""
     flags: set[str] = field(default_factory=set)
+    """The flags, such as `durable` or `superseded`, that any of these nodes has set on the entry."""
     busy: bool = False
     """True while the take that makes this snapshot still runs."""
     shares: dict[int, HeldShare] = field(default_factory=dict)
-    """By the number of their tree."""
+    """By the number of their tree. Empty if it is pinned by index."""
 
     @property
     def lost_trees(self) -> list[int]:
-        """The numbers of the trees whose share is complete on none of `nodes`."""
+        """The trees whose share no node has in full. Always empty if the snapshot is pinned by index."""
         complete = {tree for tree, share in self.shares.items() if share.complete}
         return [tree for tree in range(self.pin.trees) if tree not in complete]
 
 
 class CacheInventory:
-    """What some nodes have cached of a job, or of all jobs.
+    """What some nodes have cached of a job, or with `job=None` of all jobs. The constructor asks them.
 
-    :param names: ask for the names of all objects, not only for those of snapshots that have no shares.
+    :param limit: the timeout. An agent that is up but misses it is asked once more.
+    :param names: have the agents list the objects of every entry, for `having`. By default they need to list
+        only those of entries that are pinned by index.
     """
 
     def __init__(
@@ -150,36 +168,31 @@ class CacheInventory:
         """The size of each node's cache in bytes. Nodes without a cache are left out."""
         self.errors: dict[str, CwError] = {}
         self.pinned: dict[str, PinnedSnapshot] = {}
-        """The snapshots that at least one node's cache has marked complete (pinned), by the name of their
-        cache folder.
-        """
+        """The snapshots that at least one node has pinned, by the name of their entry."""
         self.unpinned: set[str] = set()
-        """The takes' cache folders for which no node has a readable pin file, the file that marks a cached
-        snapshot complete.
-        """
+        """The entries for which no node has a readable pin."""
         self.damaged: set[str] = set()
-        """The takes' cache folders whose pin file, which describes the cached snapshot, exists but can be
-        read on no node.
-        """
+        """Those of the `unpinned` entries that have an unreadable pin on some node."""
         self.having: dict[tuple[str, int], list[str]] = {}
         """The nodes whose caches hold each pack, index or manifest. The key is the object's name and its size
         in bytes.
         """
         self.peers: dict[str, tuple[str, int, str]] = {}
-        """How to reach each node's cache; see `CacheLocations`."""
+        """The host, port and access key of each node's cache server."""
         self.older_agents: set[str] = set()
-        """The nodes whose agents know no shares."""
+        """The nodes whose agents can only pin by index."""
         question = CacheLook(step="look", job=job, brief=not names)
         questions = {node: question for node in nodes if node in cluster.nodes}
         answers = ask_caches(cluster, questions, limit)
-        # Without its cache, a node restores from the repository, and all others wait minutes for it.
+        # Ask slow agents again. A node whose cache we overlook would restore from the repository, and all
+        # other nodes would wait minutes for it.
         slow = slow_nodes(cluster, answers)
         if slow:
             answers |= ask_caches(cluster, dict.fromkeys(slow, question), CALL_TIMEOUT)
         for node, answer in answers.items():
             if isinstance(answer, CwError):
                 self.errors[node] = answer
-            elif answer:
+            elif answer:  # a node without a cache sends an empty answer
                 host = cluster.host(node)
                 self.limits[node] = answer["limit"]
                 self.peers[node] = (host, answer["port"], answer["key"])
@@ -191,6 +204,7 @@ class CacheInventory:
         self.damaged -= self.pinned.keys()
 
     def _add(self, node: str, entry: CacheEntryJson) -> None:
+        """Merge what one node reports about one entry into the inventory."""
         for name_and_size in entry["objects"].items():
             if node not in self.having.setdefault(name_and_size, []):
                 self.having[name_and_size].append(node)
@@ -202,22 +216,26 @@ class CacheInventory:
             snapshot.busy |= entry["busy"]
             if pin.has_commit:
                 snapshot.pin = pin
-            if "complete" in entry:  # agents that know no shares don't send this
+            agent_knows_shares = "complete" in entry  # the key lists the shares that lack no object
+            if agent_knows_shares:
                 for tree, objects in pin.shares.items():
                     share = snapshot.shares.setdefault(int(tree), HeldShare(objects))
                     share.nodes.append(node)
                     share.complete |= tree in entry["complete"]
         else:
             self.unpinned.add(entry["name"])
-            if entry["pin"] is not None:
+            has_unreadable_pin = entry["pin"] is not None
+            if has_unreadable_pin:
                 self.damaged.add(entry["name"])
 
     def is_complete(self, snapshot: PinnedSnapshot) -> bool:
         """Return whether the answering nodes' caches have all of a snapshot."""
+        # `lost_trees` checks a pin by shares, and `missing` a pin by index. Each is empty for the other
+        # format.
         return snapshot.pin.has_commit and not snapshot.lost_trees and not self.missing(snapshot.pin)
 
     def missing(self, pin: CachePin) -> list[str]:
-        """Return those objects that a pin names which are in none of the answering nodes' caches."""
+        """Return the objects of a pin by index that are in none of the answering nodes' caches."""
         return [name for name, size in pin.objects.items() if (name, size) not in self.having]
 
     def locations(self, objects: Mapping[str, int]) -> CacheLocations:

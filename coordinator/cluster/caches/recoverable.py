@@ -1,9 +1,15 @@
 """Find the snapshots from which a job can still be recovered, in the store and in the caches of
 living nodes.
 
-If the caches have a snapshot, a recovery waits about a second for the repository. It waits 30 s if a newer
-snapshot is known there, or only former nodes have the cached snapshot. It waits 2 minutes if the job did not
-come from the cached snapshot.
+"The store" here is the repository's directory or bucket. A cached snapshot is described by its pin, a file
+that also has copies of the `small` objects: the repository's config and keys, and on some nodes the commit.
+So it can be restored without the store. `inventory.py` says more about pins.
+
+How long the store is waited for depends on the caches:
+
+- They have no restorable snapshot: until the store answers or fails.
+- The store is known to have a newer one, or only nodes that the job has left have theirs: at least 30 s.
+- Otherwise: the caller's `patience`, by default a second.
 """
 
 from __future__ import annotations
@@ -110,6 +116,7 @@ class _StoreListing:
     """The repository's config and key objects, by name."""
     snapshots: set[str]
     bad: set[str]
+    """The ids of the snapshots that are marked as bad."""
 
 
 def _list_store(url: str, job: str) -> _StoreListing:
@@ -143,6 +150,9 @@ class _SnapshotSearch:
     """Searches the store and the nodes' caches in parallel for the snapshots from which a job can be
     recovered. If the store does not answer, it opens the repository with the cached copy of its config and
     keys.
+
+    The constructor asks both and waits for them. Then call `candidates`, which fills `whole` and completes
+    the attributes that `RecoverySources` describes, and last `repository`.
     """
 
     def __init__(
@@ -168,7 +178,7 @@ class _SnapshotSearch:
         needs_silent_caches = inventory.errors and not any(
             map(inventory.is_complete, inventory.pinned.values())
         )
-        if needs_silent_caches and listing.exception():
+        if needs_silent_caches and listing.exception():  # `exception` waits for the listing to end
             # The store has failed too, so only a slow agent's cache can help. Ask again, and wait longer.
             inventory = CacheInventory(cluster, alive, job, CALL_TIMEOUT)
         self._inventory = inventory
@@ -195,6 +205,7 @@ class _SnapshotSearch:
         self._listing = self._from_store(
             listing, restorable, newer=all(SUPERSEDED in snapshot.flags for snapshot in restorable)
         )
+        """None if the store has failed or is late. `restorable` is not empty then."""
         self._config_and_keys = self._listing.small if self._listing else restorable[-1].pin.small
         self._pinned = [
             snapshot for snapshot in pinned if is_same_repository(snapshot.pin.small, self._config_and_keys)
@@ -207,6 +218,8 @@ class _SnapshotSearch:
     def _from_store(self, answer: Future[_T], cached: Sequence[object], *, newer: bool) -> _T | None:
         """Wait for the store's answer to a request. If the store fails or is late, and the nodes' caches have
         snapshots (`cached`), add a message for the user and return None.
+
+        :param newer: the store is thought to have a newer snapshot than these, so wait longer for it.
         """
         if not cached:
             return answer.result()
@@ -224,10 +237,12 @@ class _SnapshotSearch:
             return None
 
     def candidates(self) -> list[RecoverySnapshot]:
+        """Return the usable snapshots, newest first. Add to `notes` why newer ones can't be used."""
         listing = self._listing
         flagged_durable = {pinned.pin.snapshot for pinned in self._pinned if DURABLE in pinned.flags}
         durable = listing.snapshots if listing else flagged_durable
         faults = dict.fromkeys(listing.bad if listing else (), "it is marked as bad")
+        # A snapshot that a cache flags as durable, but the store does not list, has been deleted.
         commits = self._cached_commits(durable, flagged_durable - durable, faults)
         if listing:
             self._read_commits(listing, commits, faults)
@@ -240,7 +255,7 @@ class _SnapshotSearch:
                 usable.append(
                     RecoverySnapshot(commit, "durable" if commit.snapshot in durable else "recoverable")
                 )
-            elif not usable:  # only what is newer than the best is a loss
+            elif not usable:  # report a faulty snapshot only if it is newer than every usable one
                 self._pass_over(commit.snapshot, faults[commit.snapshot])
         return usable
 
@@ -274,13 +289,14 @@ class _SnapshotSearch:
         return commits
 
     def _locate(self, pinned: PinnedSnapshot, commit: Commit, *, in_store: bool) -> str:
-        """Record where the objects of a cached snapshot can be read. Return why it can't be restored, or ""
-        if it can.
+        """Return why a cached snapshot can't be restored, or "" if it can. If its restore needs no index from
+        the store, also record the locations of its objects in `whole`.
         """
         pin = pinned.pin
         lost_trees = [commit.nodes[tree] for tree in pinned.lost_trees]
         missing = {name: pin.objects[name] for name in self._inventory.missing(pin)}
-        # A manifest is uploaded after the rest of its share.
+        # A tree that the caches have lost may have been uploaded. Its manifest is uploaded after its other
+        # objects, so it is enough to look for that.
         missing |= {layout.manifest_name(tree.digest): tree.size for tree in lost_trees}
         if missing and in_store:
             # It is restored through the store's index, because a prune may have moved its chunks.

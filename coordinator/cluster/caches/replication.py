@@ -1,5 +1,9 @@
-"""Make a take's snapshot recoverable: copy each tree's share (`cache/shares.py`) from its node's cache to
-that of a partner, and pin it on both, which protects it from eviction.
+"""Make a take's snapshot recoverable, by copying each tree's data to the cache of a second node, its partner.
+
+A take writes to one entry in each node's cache. A tree's share is the repository objects that it needs. Once
+a node has its own shares and its second copies, it pins the entry: it stores a file that describes the
+snapshot and prevents its eviction. If an agent is too old for shares, `IndexReplication` copies and pins
+instead. `inventory.py` compares the two formats.
 
 A one-node job's second copy goes to the first of the cluster file's next four nodes that has a cache. The
 next four in other zones come before those.
@@ -132,6 +136,7 @@ class Replication:
         """Copy each object of the snapshot to a second node's cache, and mark the snapshot complete there.
         Call it once all trees are in their own nodes' caches. Return whether that worked on all nodes.
 
+        :param pending: the commit that the take is going to write.
         :param index: the chunks that the store had before this take, if the take has loaded them.
         :param trees: each participant's result.
         """
@@ -160,6 +165,7 @@ class Replication:
         inventory = CacheInventory(self._cluster, self._nodes, self._job, CALL_TIMEOUT, names=not by_shares)
         self._left_out |= self._obstacles(inventory)
         if by_shares:
+            # From here on, each call of `entry` adds the nodes that fail to `self._left_out`.
             entry = replace(entry, left_out=self._left_out)
             held = self._copy_shares(entry, pending, [result["share"] for result in results], inventory)
             self._pin_shares(entry, pending, pin, held)
@@ -179,8 +185,8 @@ class Replication:
         """Have each node complete the shares of its trees, and then its partner copy them. Return the shares
         that each node then holds, by the number of their tree.
 
-        A node lacks the packs that it reused but did not cache. The members of its group may have them, or
-        their partners.
+        A node's share is incomplete at first if its tree reuses packs that the node has not cached. It looks
+        for those on the nodes of the trees with which it shares chunks (`tree.peers`), and on their partners.
         """
 
         def fill(shares_by_node: Mapping[str, Sequence[HeldShare]]) -> None:
@@ -223,7 +229,7 @@ class Replication:
     ) -> None:
         """Have each node pin the shares that it holds. Only a few nodes, the keepers, also get the commit."""
         keepers = commit_keepers(held)
-        if self._cluster.zones:  # all of them may be in one zone
+        if self._cluster.zones:  # all keepers may be in one zone, so their partners get the commit too
             keepers += [self._partner_of[node] for node in keepers]
         pins = {}
         for node, shares in held.items():

@@ -1,5 +1,8 @@
 """List, find and delete snapshots that are in the nodes' caches, for `list`, `rm`, `verify` and `stop`.
 
+A cached snapshot counts once a node has pinned it: stored the file that describes it (see `inventory.py`).
+A `pending` commit is the copy in such a pin, which may never have reached the repository.
+
 Where no cache is in use, this asks no node and does not import gRPC.
 """
 
@@ -154,7 +157,8 @@ class CachedSnapshots:
         else:
             repository.delete_snapshot(ref)
             self.forget(repository, [ref])
-        if is_only_cached and self.notes:  # a silent node may come back with it
+        some_cache_has_failed = bool(self.notes)
+        if is_only_cached and some_cache_has_failed:  # a silent node may come back with the snapshot
             mark_bad(repository, ref)
 
     def forget(self, repository: Repository, refs: Collection[SnapshotRef]) -> None:

@@ -1,6 +1,15 @@
 """Says from one survey whether a job is whole, ended, lost or in need of proof. Pure.
 
-`recover`, standbys, the policy, `ps` and the status page all call :func:`assess`.
+`recover`, standbys, the policy, `ps` and the status page all call :func:`assess`. It works in two steps.
+
+1. Find the lost trees, and the suspects: the silent nodes that may still run a tree. There are three cases:
+   a scheduler has restarted all the job's containers; the job has a record; or only its containers are known.
+2. Look for a proof of each suspect's death (`proofs.py`). The last resort is to fence the job's lease, which
+   means that the witnesses stop renewing it.
+
+A standby "stays" if it keeps its container after its tree has ended, to wait for a rollback: a restore into
+the same containers. Such a tree has a `RollbackOrder`, which names the nodes that were declared dead or
+broken. An empty order still asks for a rollback; only None does not.
 
 Invariant: every node on which a tree of the job may run either answers, so that the tree can be killed, or is
 a suspect. A job is `LOST`, and may be brought back, only when each suspect is proven dead.
@@ -180,7 +189,8 @@ def _assess_by_record(survey: JobSurvey, job: ClusterJob) -> JobAssessment:
 
     lost = _gone_or_broken(job, current, survey.broken)
     if not lost and assessment.exit_codes:
-        # Trees that a restart or a recovery has killed did not fail. That command failed, or was interrupted.
+        # `leaving` has the nodes that an unfinished restart or recovery was moving the job off. That command
+        # has killed the trees, so their exit codes are no failure of the job.
         lost = [number for number, node in enumerate(job.nodes) if node in job.leaving]
     lost = lost or list(survey.refusing)
     # Without the silent node, nobody learns the migration's outcome, and the job stays paused.
@@ -203,8 +213,9 @@ def _has_finished(job: ClusterJob, current: Mapping[int, TreeRecord]) -> bool:
     """Return whether every tree was seen to exit with 0. One rank may outlive the others, to save a model."""
     if job.exit_code is not None:
         return job.exit_code == 0
-    # An older release has recorded no job's end. Its finished jobs must stay so when a node is removed.
-    all_are_seen = len(current) == len(job.nodes) or job.should_run is None
+    # Older releases never record a job's end. Their finished jobs must stay finished when a node is removed.
+    is_older_record = job.should_run is None
+    all_are_seen = len(current) == len(job.nodes) or is_older_record
     return all_are_seen and {tree.exit_code for tree in current.values()} == {0}
 
 
@@ -252,7 +263,8 @@ def _newest_containers(trees: Sequence[TreeRecord]) -> tuple[int, dict[int, Tree
     """Return the newest incarnation of which a container is left, and its trees by number."""
     with_container = [tree for tree in trees if tree.has_container]
     incarnation = max(tree.incarnation for tree in with_container)
-    # At a first start, each node may have had to skip numbers that it had used.
+    # Trees that were started together, and never restored, may differ in their incarnation: each node may
+    # have skipped the numbers that it had used before.
     numbers_may_differ = not any(tree.restored_from for tree in with_container)
     current = []
     for tree in trees:
@@ -299,7 +311,8 @@ def _may_fence(survey: JobSurvey, assessment: JobAssessment) -> bool:
         return False
     nodes = survey.record.nodes
     unproven = set(assessment.unproven)
-    # An agent that is only late would cost a spare, and the job would wait for a whole term.
+    # A node whose tree still renews its lease may only have a slow agent. Giving it up would cost a spare,
+    # and the job would wait for the lease's whole term.
     if any(survey.silent[node].renews for node in unproven):
         return False
     # Containers restore as soon as their survivors have ended, so nobody could wait for a lease after that.

@@ -1,7 +1,7 @@
 """Which proof that a silent node is dead counts for which kind of job. Pure.
 
 Invariant: a job is started anew only when each node that may still run it has one of the proofs in its row of
-:data:`ACCEPTED_PROOFS`. A wrong entry makes a job run twice (P10).
+:data:`ACCEPTED_PROOFS`. A wrong entry makes a job run twice.
 """
 
 from __future__ import annotations
@@ -90,7 +90,9 @@ class SilentNode:
     may_be_host: bool = True
     """False only if a record that can't be out of date says that the job is elsewhere."""
     seen_running_the_job: bool = False
-    """Whether the waiting container has seen the job there. Then it was not started in the job's place."""
+    """Whether the waiting container has seen the job run there. Such a container was started beside the job,
+    so it does not show that a scheduler has given the node up.
+    """
 
     def shows(self, proof: Proof) -> bool:
         silence_counts = self.long_silent and not self.seen_running_the_job

@@ -1,8 +1,10 @@
 """Has a Job make a second pod of one index, by tainting the first pod's node and taking that pod out of the
 Job; and undoes both. See docs/internals/pods.md.
 
-Each change is one request, which also marks its object with the job's id. So whoever is killed, the marks
-tell what is left to do.
+A migration needs that second pod as its destination. "Job" is Kubernetes' object, and "job" is ours.
+
+Each change is one request, which also marks its pod or node with the job's id, by the label and annotation
+`MIGRATING`. So whoever is killed, the marks tell what is left to do. In a patch, None deletes a key.
 """
 
 from __future__ import annotations

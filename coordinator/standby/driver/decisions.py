@@ -1,7 +1,14 @@
 """Decides from a run's record whether a pod resumes or starts, and whether its stop signal is held. Pure.
 
-A run is the pods of one workload. A generation is its life from one start from the beginning to the next. It
-is adopted once the agents have recorded it as a job. A census is a summary of one listing of the run's pods.
+Our driver on each node calls these rules when a pod's cw-standby asks it (docs/internals/unchanged-pods.md).
+A pod is `unwrapped` if our admission webhook has not given it a cw-standby.
+
+A run is the pods of one workload, and a census is a summary of one listing of them. A generation is the run's
+life from one start from the beginning to the next; `record.anew` begins the next. Its `state` is `starting`,
+then `adopted` once the agents have recorded it as a job, and `ended` once a rank has exited by itself.
+
+A pod's stop signal is held back while the job is saved. The generation's `eviction` follows that: "" (no
+signal), `asked` (a pod has got one), `saving` (the take has begun), or `unsaved` (the save was given up).
 
 Invariant: once a generation is adopted, a pod is told to run its command only together with a new generation,
 which tells all other pods the same. None of these rules does so while a restore is under way.
@@ -34,14 +41,20 @@ _SILENT_RESTORE = 6 * HEARTBEAT_SECONDS
 
 
 class PodStart(StrEnum):
-    """The answers to `start`; native/standby/pod.h explains them."""
+    """The answers to a pod's question `start`, as in native/standby/pod.h."""
 
     WAIT = "wait"
+    """Ask again."""
     RUN = "run"
+    """Start the command, and offer it to the agent for adoption."""
     PLAIN = "plain"
+    """Start the command without protection."""
     EXEC = "exec"
+    """Likewise, but in cw-standby's place, because it must be pid 1."""
     RESUME = "resume"
+    """Wait for the agent's restore."""
     OVER = "over"
+    """The run's owner has ended it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +81,11 @@ def needs_census(record: PodRunRecord, now: float) -> bool:
 
 
 def with_census(record: PodRunRecord, census: PodCensus) -> PodRunRecord:
-    """Return the record with a new census. Restart its `resume_wait` if no restore could have begun."""
+    """Return the record with a new census.
+
+    A run that is not restored within `resume_wait` seconds starts from the beginning. If no restore could
+    have begun so far, this restarts that wait by setting `incomplete_at`.
+    """
     previous = record.generation.census
     generation = replace(record.generation, census=census)
     # A pod may wait for a node for hours. A pod that is deleted but not gone may still run, and a tree must
@@ -88,11 +105,12 @@ def decide_start(record: PodRunRecord, waited: float, now: float) -> PodStartDec
     :param waited: the seconds since the pod began to ask.
     """
     generation = record.generation
-    if record.reason:
+    if record.reason:  # the run is not protected
         return PodStartDecision(PodStart.PLAIN, record)
     if generation.state == "starting":
         return PodStartDecision(_first_start(record, waited, now), record)
-    if now - generation.restoring_at < _SILENT_RESTORE:
+    restore_is_under_way = now - generation.restoring_at < _SILENT_RESTORE
+    if restore_is_under_way:
         return PodStartDecision(PodStart.RESUME, record)
     # Resumed, a job that has failed by itself would fail again. It may have checkpoints of its own.
     if generation.state == "ended":
@@ -116,6 +134,7 @@ def _must_agree(record: PodRunRecord) -> bool:
 
 
 def _first_start(record: PodRunRecord, waited: float, now: float) -> PodStart:
+    """Answer a pod of a new generation. If all pods must agree, wait a while for a census of them all."""
     if not _must_agree(record):
         return PodStart.RUN
     census = record.generation.census
@@ -145,7 +164,7 @@ def _why_not_resumed(record: PodRunRecord, census: PodCensus, waited: float, now
     if census.failed_at > excused_until and record.run.size == 1:  # one of several may only have lost a peer
         return _OWN_END
     if not generation.may_have_snapshot:
-        # A Job makes the next pod as soon as the old one is deleted.
+        # A Job makes the next pod as soon as the old one is deleted, so the old one's save may be yet to come.
         save_is_due = generation.eviction != "unsaved" and now - census.evicted_at < SIGNAL_COMES_WITHIN
         return "" if save_is_due else "it has no snapshot"
     if generation.failures >= MOST_FAILURES:

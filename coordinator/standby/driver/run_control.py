@@ -1,4 +1,9 @@
-"""Applies the driver's decisions: reads pods and their owners, and writes the records of runs."""
+"""Applies the driver's decisions: reads pods and their owners, and writes the records of runs.
+
+The driver is our daemon on each node that tells wrapped pods, those that our webhook has put behind
+cw-standby, how to start. A run is the pods of one workload. Its record has its current generation: its life
+since it last started from the beginning, under one job id. `decisions.py` has the rules.
+"""
 
 from __future__ import annotations
 
@@ -73,8 +78,10 @@ class PodRunControl:
     namespace: str
 
     def start(self, pod: AskingPod, waited: float) -> PodStartOrder:
+        """Tell a pod how to start. `waited` is the seconds since it began to ask."""
         began = runtime.time() - waited
-        if pod.run:
+        has_joined_run = bool(pod.run)
+        if has_joined_run:
             record = self.documents.find(pod.namespace, pod.run)
             if record is None or is_over(record.run, self._read):
                 # Uninstalling our Helm chart removes the records, although the run goes on.
@@ -131,7 +138,10 @@ class PodRunControl:
         return self.api.get(path, dict, cached=False)
 
     def _join(self, pod: AskingPod) -> PodStartOrder:
-        """Find a new container's run, and make its record. An order without a record is final."""
+        """Find a new container's run, and make the run's record if need be.
+
+        If the result has a record, its answer is a placeholder, and `_decide` gives the real one.
+        """
         pod_object = self._read(pod_path(pod.namespace, pod.name))
         # Such a container is about to be stopped. Its command could empty the files of saved work.
         if _is_deleted(pod_object):
@@ -168,6 +178,7 @@ class PodRunControl:
         return record_by_policy(run, pod_object, policies)
 
     def _decide(self, pod: AskingPod, record: PodRunRecord, rank: int, began: float) -> PodStartOrder:
+        """Decide on the pod's start within one update of the run's record, and report a start anew."""
         census = self._census(record)
         answer = PodStart.WAIT
         is_anew = False

@@ -1,4 +1,16 @@
-"""Answers the wrapped pods of this node. native/standby/pod.c asks."""
+"""Answers the wrapped pods of this node: those that our admission webhook has put behind cw-standby.
+
+native/standby/pod.c asks one question on each connection (docs/internals/unchanged-pods.md):
+
+- `command`: what would the image run? The question's number is nonzero if the pod has `args`.
+- `start`: how is the pod to start? The number is the seconds that it has waited. The answer is a `PodStart`,
+  with options for cw-standby and variables for the job.
+- `term`: the pod has got its stop signal. The answer is to `hold` it back for a save, or to `pass` it on.
+- `ended`, `started`, `no-agent`: the job has exited, has started without our answer, or finds no agent. The
+  answer is `noted`.
+
+A number after an answer is the seconds until the pod is to ask again.
+"""
 
 from __future__ import annotations
 
@@ -85,6 +97,7 @@ class PodDriver:
         """Fill the folder that wrapped pods mount, and answer them until this process ends."""
         listener = local_socket.listen(folder / "pod/driver.sock")
         install_standby(folder / "pod")
+        # Install our libraries for jobs only if the folder has no build of them yet.
         # The agent's build stays the current one, since the agent must be able to take the jobs that load it.
         if not (folder / BUILDS / CURRENT).exists():
             LibraryBuilds.publish(

@@ -1,4 +1,8 @@
-"""Why a task on this node can't be protected. `policy/fleet/reasons.py` has the words for each code."""
+"""Why a Slurm task on this node can't be protected: snapshotted, and resumed after a requeue.
+
+Our Slurm plugin wraps a task by putting cw-task in front of it. Below that runs cw-reaper, and below that the
+task's command, the root of its tree. `policy/fleet/reasons.py` has the words for each reason's code.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +40,7 @@ def of_unwrapped(pid: int) -> UnprotectedReason | None:
     """Return why the plugin has put no cw-task in front of a task; None if that is only starting."""
     if procfs.read_stat(pid).comm == "cw-task":
         return None
+    # If the plugin has chosen not to wrap the task, this variable has the code of its reason.
     state = environment_of(pid).get(_STATE_VARIABLE, "")
     if re.fullmatch(r"[a-z-]{1,20}", state):
         return UnprotectedReason(state)
@@ -43,7 +48,11 @@ def of_unwrapped(pid: int) -> UnprotectedReason | None:
 
 
 def of_wrapped(reaper: int, root: int, *, is_batch: bool) -> UnprotectedReason | None:
-    """Return what is known beforehand to keep a task from being resumed. A take checks the rest."""
+    """Return what is known beforehand to keep a task from being resumed. A take checks the rest.
+
+    :param reaper, root: the pids of its cw-reaper and of its command.
+    :param is_batch: the task is the job's batch script, and not one that srun has started.
+    """
     names = _first_processes(root)
     if not {"cw-snapshot", "cw-standby"}.isdisjoint(names.values()):
         return UnprotectedReason("own-wrapper")

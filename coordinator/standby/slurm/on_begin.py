@@ -1,4 +1,13 @@
-"""Answers a task that waits after a requeue: whether it starts from the top, or is being restored."""
+"""Answers a task that waits after a requeue: whether it starts from the top, or is being restored.
+
+Slurm runs a requeued job's batch script again, as a new attempt. Our wrapper cw-task holds back a task and
+repeats its question until the answer is final (docs/internals/slurm.md).
+
+- The batch script starts at once, unless it was saved itself. It is told which of its steps may resume.
+- For a step, rank 0 looks for a matching saved step, and starts a process that restores it (`restorer.py`).
+  All tasks follow the outcome in the job's record, `record.starts[step]`. It is `waiting` or `restoring`, and
+  in the end `resumed`, `anew` (start from the top) or `failed`.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +38,7 @@ _OLD_TIME = (
 )
 _answers = SingleFlightCache[str]()
 _restoring: set[int] = set()
-"""The step daemons for which a restorer of this agent runs."""
+"""The steps for which a restorer of this agent runs, each as the pid of its slurmstepd."""
 
 
 def answer(caller: CallingTask, waited: int) -> str:
@@ -76,6 +85,7 @@ def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int
     step = caller.step.step
     documents = caller.documents
     is_first = caller.facts.rank == 0
+    # At rank 0's first question, `match` compares the step with the saved ones, and enters it in `starts`.
     task = wrapped_task(caller.peer.pid) if is_first and step not in record.starts else None
     if task:
         digests = step_digests(step, task["folder"], task["command"], node_lists.parse(record.nodes))
@@ -104,6 +114,7 @@ def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int
 
 
 def _start(caller: CallingTask, record: SlurmJobRecord, steps: str, why: str) -> str:
+    """Return the answer `start`. With a reason `why` saved work is given up, also put back checkpoints."""
     if not why:
         return f"start {steps}"
     why = "".join(filter(str.isprintable, " ".join(why.split())))  # it may have names of files

@@ -1,4 +1,10 @@
-"""Decides whether a task holds the SIGTERM that Slurm has sent it. In any doubt it does not."""
+"""Decides whether a task holds back the SIGTERM that Slurm has sent it. In any doubt it does not.
+
+Our wrapper cw-task gets the signal first, and asks the agent again and again. If the job is preempted, the
+signal waits so that the policy runner can save the job. The grace time for that lasts from the time
+`job.preempted` (0 without a preemption) to `job.ends`. The tasks of a step on this node share their answers,
+which are cached by the pid of the step's slurmstepd (`caller.daemon`).
+"""
 
 from __future__ import annotations
 
@@ -25,12 +31,13 @@ def must_hold(caller: CallingTask) -> bool:
     job = _jobs.get(caller.daemon, partial(slurm_queue.single_job, caller.step.job), caller.poll_seconds)
     if job is None or not job.preempted:
         return False
-    # The task asks again and again, and delivers a second SIGTERM without asking.
+    # Slurm need not be asked at each repeated question: cw-task delivers a second SIGTERM without asking us.
     _jobs.keep(caller.daemon, _RUNNER_SECONDS)
     return _verdicts.get(caller.daemon, partial(_may_be_saved, caller, job), caller.poll_seconds)
 
 
 def _may_be_saved(caller: CallingTask, job: SqueueJob) -> bool:
+    """Note the preemption in the job's record, and return whether the step may still be saved."""
     record = caller.job_record()
     if record and not record.cause.resumes:
         # Without a grace time, Slurm forgets the preemption before the runner has seen it.

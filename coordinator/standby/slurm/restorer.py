@@ -2,6 +2,13 @@
 
     python -I -m cw_snapshot.coordinator.standby.slurm.restorer JOB STEP UID SECONDS
 
+The agent of the step's rank 0 starts this process. The tasks follow the step's outcome in the Slurm job's
+record. It goes from `waiting` to `restoring`, and ends as one of:
+
+- `resumed`: all trees run;
+- `anew`: no tree runs, and the tasks start their commands from the top;
+- `failed`: the restore has failed but may have left trees running, so the tasks must not start.
+
 Invariant: the record says `restoring` whenever a tree may run, so nobody is told to start then.
 """
 
@@ -144,6 +151,7 @@ class StepRestorer:
         return False
 
     def _resume(self, survey: StepSurvey, repository: Repository) -> str:
+        """Restore the newest snapshot that works. Return why none was restored, or "" on success."""
         if not self._change_outcome("waiting", "restoring"):
             return "its tasks were told to start"
         outcome = resume(

@@ -1,4 +1,10 @@
-"""Keeps the plugin's rules on this node, and answers its cw-tasks.
+"""Stores the rules by which our Slurm plugin wraps this node's tasks in cw-task, and answers those cw-tasks.
+
+The questions are (docs/internals/slurm.md):
+
+- `begin SECONDS`: the task has waited so long after a requeue. Is it to start, or is it being restored?
+- `term`, whose number is not used: is it to `hold` back a SIGTERM for a save, or `pass` it on?
+- `ended STATUS`, `terminated STATUS`: it has exited by itself, or after a SIGTERM.
 
 Each question has its own connection, and a task asks again until it gets a final answer. So an agent may be
 restarted at any time. Threads answer, since a process would delay `scancel` by its start.

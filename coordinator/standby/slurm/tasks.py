@@ -1,4 +1,9 @@
-"""Finds the tasks of Slurm's steps on this node, and records them as trees."""
+"""Finds the tasks of Slurm's steps on this node (`find`), and records them as trees (`adopt`).
+
+Each step has a daemon on the node, slurmstepd, whose children are its tasks. A task that our Slurm plugin has
+wrapped is a chain: cw-task, then cw-reaper, then the user's command, which is the tree's root. The pid in a
+`WrappedTask` is cw-reaper's. A step's `reason` says why it can't be snapshotted (docs/internals/slurm.md).
+"""
 
 from __future__ import annotations
 
@@ -54,6 +59,7 @@ def find(_node: str, _settings: Settings, question: SlurmTasksQuestion) -> Slurm
             inspections[str(step)] = _inspections[pid]
 
     runtime.completed_within(inspections.values(), _STEP_SECONDS)
+    # With the reason `no-agent`, the asker counts this node as silent for that step.
     timed_out = StepOnNode(tasks=[], reason="no-agent", evidence="")
     steps = {
         name: inspection.result() if inspection.done() else timed_out

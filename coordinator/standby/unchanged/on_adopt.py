@@ -1,5 +1,8 @@
 """Handles the request `adopt`: a wrapped pod has started its command, which is to become a tree.
 
+A wrapped pod is one that our webhook has put behind cw-standby. It starts its command without the agent, and
+sends the command's pid as `request.number`. Each start of its workload from the beginning is a generation,
+which goes from `starting` to `adopted` here (docs/internals/unchanged-pods.md).
 The standby repeats the request until it gets `done`, so every step may be repeated.
 """
 

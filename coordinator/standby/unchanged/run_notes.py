@@ -1,6 +1,12 @@
 """Writes the progress of saves and restores into the record of a wrapped pod's run.
 
-The nodes' drivers decide by that record; `driver/decisions.py` explains runs and generations.
+A wrapped pod is one that our webhook has put behind cw-standby, and its run is its workload. The record has
+the run's generation: its life since it last started from the beginning. Our driver on each node reads it
+(`driver/decisions.py`):
+
+- While `eviction` is `saving`, the pods hold back their stop signals.
+- While `restoring_at` is recent, the pods wait for the restore. It is 0 between restores.
+- After too many `failures`, or `resume_wait` seconds without a restore, the run starts from the beginning.
 """
 
 from __future__ import annotations
@@ -129,7 +135,11 @@ def restoring(caller: StandbyClient) -> Iterator[None]:
 
 
 def after_failure(generation: RunGeneration, *, error: CwError, began: float, now: float) -> RunGeneration:
-    """Count a failed restore either as one of its tries, or towards `resume_wait`."""
+    """Return the generation after a failed restore.
+
+    After a temporary failure or a signal, `resume_wait` just runs on. Any other failure is counted, and
+    restarts that wait by setting `incomplete_at`.
+    """
     was_turned_away = error.retry == Retry.LATER and now - began < HEARTBEAT_SECONDS
     is_temporary = was_turned_away or error.exit_code in _TEMPORARY_FAILURES
     if is_temporary or causing_signal(error):

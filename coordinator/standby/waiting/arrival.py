@@ -1,7 +1,8 @@
 """How a waiting standby learns that another process has restored or migrated a tree into its container.
 
-If the agent dies while a tree is `arriving`, the answer `none` to `ended` makes the standby ask `begin`
-again.
+A migration builds its copy of the tree before it is committed, and kills the copy if it is aborted. So the
+standby is first told to `expect` a tree, and gets `restored` only once the tree is there for good. If the
+agent dies in between and the copy ends, the standby asks for a job again instead of exiting.
 """
 
 from __future__ import annotations
@@ -65,7 +66,10 @@ class ArrivalWatch:
         return True
 
     def _join_hosts(self) -> None:
-        """Enter this node among the hosts of a pod's job. Tree 0's standby removes them at the job's end."""
+        """Add this node to the cluster store's list of the nodes that may run a pod's job.
+
+        The list names the standby of tree 0 as its writer, which empties it at the job's end.
+        """
         caller = self._caller
         if not caller.container.namespace:
             return

@@ -1,6 +1,7 @@
 """The standbys' part in a same-step recovery. See "In containers" in docs/internals/same-step.md.
 
-To rescue is to save the surviving ranks' newest state. In the replay, the restored job skips to that step.
+To rescue is to save the surviving ranks' newest state. In the replay, the restored job skips to that step,
+and then checks the result: the proof. Without a replay, the job is only rolled back to its snapshot.
 
 Invariant: of all who see a loss, only the standby that gets the first lost tree ends the survivors, after it
 has rescued them. `recover` does that only if this standby doesn't.
@@ -39,7 +40,9 @@ class StandbyReplay:
         self._save(leading=True)
         survey = rollback.survey()
         self._recovery = recovery = SameStepRecovery(caller.job, rollback.cluster, survey.awake)
+        # The survivors were rescued before they were ended. With no trees given, this only finds that state.
         recovery.rescue([], snapshot)
+        # Whoever has ended the survivors may have noted in its order why there can be no replay.
         order = survey.loss.order if survey.loss else None
         why = order.get("no_replay") if order else None
         if why:
@@ -81,6 +84,7 @@ class StandbyReplay:
         return not (view and view.runs)
 
     def _save(self, *, leading: bool) -> None:
+        """Record in the state directory that the replay is being led, or else its final report."""
         report = None
         traffic = None
         if not leading:

@@ -1,7 +1,11 @@
 """How a spare follows its job, to wait as long as that lives and no longer.
 
+A spare here is a container whose standby has no tree, and may take any that the job loses. The standby of
+tree 0 (the "first") leads a restore. If that one is lost, a spare leads in its place.
+
 While the job runs, the spare asks one of its nodes every few seconds, whatever the job's size. Only when that
 node no longer runs the job does one of the job's spares ask all nodes, on behalf of the other spares too.
+That spare is the surveyor (`shared_survey.py`).
 """
 
 from __future__ import annotations
@@ -47,6 +51,7 @@ class ObservedJobState(Enum):
     SILENT = auto()
     """None of the nodes that have last run it answers."""
     ABSENT = auto()
+    """No node that answers runs it, and none of its containers waits."""
     ENDED = auto()
     """It has run, and been absent for longer than its containers need to ask for a restore."""
 
@@ -93,6 +98,7 @@ class SpareWatch:
         self._deadline = deadline
         self._job_state = ObservedJobState.ABSENT
         self._hosts = list[str]()
+        """The nodes on which the job was last seen. Empty as long as this spare has never seen it run."""
         self.since = runtime.monotonic()
         """Since when the job has been as it was last seen, on the monotonic clock."""
         self._first_nodes: list[str] = []
@@ -147,6 +153,7 @@ class SpareWatch:
         return ObservedJobState.ENDED if self._hosts and lasted > patience else state
 
     def _ask(self, pause: float) -> ObservedJobState | None:
+        """Find out the job's state, trying three cheap checks before a survey of all nodes."""
         job = self._caller.job
         spare = self._caller.standby
         try:
@@ -193,6 +200,7 @@ class SpareWatch:
         return any(tree["tree"] == 0 and tree["state"] != "running" for tree in of_owner)
 
     def _require_same_slurm_job(self, cluster: Cluster, first_node: str) -> None:
+        """Raise OtherSlurmJobError if the job is known to run in another Slurm job than this spare."""
         caller = self._caller
         spares_slurm_job = caller.standby.target.labels.get(JOB_LABEL)
         if not spares_slurm_job:

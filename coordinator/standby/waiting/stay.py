@@ -1,8 +1,18 @@
 """`cw-standby --stay`: after the loss of a tree, the job is rolled back in the containers that it still has.
 See "Rollbacks" in docs/internals/standby.md.
 
-`recovery.decision` says when the survivors are killed. A tree that has ended by itself, and whose container
-has left, ends the job.
+A rollback has three stages:
+
+1. A tree fails or is killed. `reason_to_stay` decides whether its container stays, to wait for a new tree.
+   A tree that has ended by itself, and whose container has left, ends the job.
+2. Each waiting standby runs `watch_for_loss`. Once silent nodes are proven dead, and there are a snapshot and
+   a container for each lost tree, the surviving trees are killed. Each is marked with an order, which makes
+   its container stay too. If the job has the same-step hook, their newest state is first saved ("rescued").
+3. The standby of tree 0 finds all standbys with `gather_for_rollback`, and then restores the job.
+
+A survey asks all nodes for the job's containers. Usually one standby surveys, and the others get its
+`LossSummary` from an agent, the arbiter (`shared_survey.py`). `is_own` says that this standby has surveyed.
+A standby's `place` identifies it in the cluster.
 """
 
 from __future__ import annotations
@@ -59,7 +69,7 @@ from cw_snapshot.storage.format.commit import Commit
 
 _RANKS_SHOWN = 8
 _LATE_TREES_POLLED = 16
-"""Once so many of the late standbys wait, nearly all do."""
+"""How many of the standbys that don't wait yet are polled. Once these wait, nearly all do."""
 
 
 class NoRollbackError(CwError):
@@ -205,7 +215,8 @@ def _follow(caller: StandbyClient, summary: LossSummary, *, is_own: bool) -> str
     if caller.is_first_replacement and not is_own:
         # Only this standby may rescue. It may also reach a node or a store that the surveyor can't.
         summary = _survey_and_act(caller)
-    # A wrapped pod also stays when its job was saved, and its driver says when that is over.
+    # A pod that our webhook has wrapped (`request.run`) also stays after its job was saved and stopped. Our
+    # driver on its node ends that wait, not we.
     waits_in_vain = caller.stayed and summary["why_over"]
     if waits_in_vain and not caller.request.run:
         refusal = NoRollbackError(job=caller.job, why=summary["why_over"])
@@ -225,6 +236,10 @@ def _is_changing(rollback: ContainerRollback, survey: ContainerSurvey) -> bool:
 class _StandbySteps(Party, Effects):
     """The steps of a recovery, as a waiting standby carries them out after one survey. `drive` calls them
     (docs/internals/recovery.md).
+
+    A step raises `JobChangedError` if the survey (`latest`) is out of date, and the next survey starts over.
+
+    :param held: keeps the audit record and the mark of a rescue open until the survivors are ended.
     """
 
     _newest: Commit
@@ -249,10 +264,14 @@ class _StandbySteps(Party, Effects):
         return Knowledge(survey.job.kind, loss, Role.STANDBY, others_end_survivors=none_runs)
 
     def give_up(self, known: Knowledge) -> None:
+        """Raise the error that names the nodes which are not proven dead."""
         self._rollback.require_proof(self.latest)
 
     def settle(self, known: Knowledge) -> None:
-        """A restore that has ended since the survey is left to `confirm`, before anything is killed."""
+        """Raise if a restore is under way, or a migration is undecided.
+
+        A restore that has ended since the survey is left to `confirm`, before anything is killed.
+        """
         if known.others_end_survivors:
             return
         job = self._caller.job
@@ -264,6 +283,7 @@ class _StandbySteps(Party, Effects):
             raise error
 
     def choose_replacements(self, known: Knowledge) -> None:
+        """Only check that a container waits for each lost tree: `plan` raises otherwise."""
         try:
             self._rollback.plan(self.latest)
         except CwError:
@@ -292,6 +312,7 @@ class _StandbySteps(Party, Effects):
         return replace(known, needs_rescue=has_hook(self._newest) and bool(known.loss.lost))
 
     def confirm(self, known: Knowledge) -> Knowledge:
+        """Survey again, to check that nothing has changed before any tree is killed."""
         caller = self._caller
         new_survey = self._rollback.survey()  # the store may have been slow, and a silent node may be back
         if new_survey.loss and new_survey.loss.unproven:
@@ -342,6 +363,8 @@ def gather_for_rollback(
     """If a rollback is under way, return the standby of each tree, and the survey; otherwise None.
 
     A new container does not prove a silent node dead here: it may be a migration's destination.
+
+    This updates `caller.late_trees`, and `caller.request` if the rollback's order replaces --files.
 
     :raises CwError: the standbys are not all there, a node is not proven dead, or another standby decides.
     """

@@ -1,4 +1,9 @@
-"""Sums up the pods of one run. Pure."""
+"""Sums up the pods of one run, which is the pods that train together. Pure.
+
+Our driver on each node decides from this census whether a new pod waits for a restore
+(standby/driver/decisions.py). A pod is wrapped if our webhook has put it behind cw-standby. Times are seconds
+since 1970, and 0 means never.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +28,7 @@ def census_of(pods: Sequence[Any], jobs: Sequence[Any], now: float) -> PodCensus
 
     :param jobs: the run's Jobs. They remember a completed index even when its pod is evicted and gone.
     """
+    # `has_ended` also holds for a pod that is being deleted. Such a pod is `leaving` while it still runs.
     created = [pod for pod in pods if not has_ended(pod)]
     leaving = [pod for pod in pods if has_ended(pod) and pod["status"]["phase"] == "Running"]
     unwrapped_names = (pod["metadata"]["name"] for pod in created if not is_wrapped(pod))
@@ -66,7 +72,7 @@ def _created_at(pod: Any) -> float:
 def _is_on_silent_node(pod: Any) -> bool:
     """Return whether the pod's kubelet has stopped reporting.
 
-    The node controller then takes back only the condition `Ready`. A kubelet would take back both.
+    The node controller then clears only the condition `Ready`. A kubelet would clear `ContainersReady` too.
     """
     conditions = true_conditions(pod)
     return "ContainersReady" in conditions and "Ready" not in conditions
