@@ -108,8 +108,7 @@ def nodes_that_may_run(jobs: ClusterJobStore, job: ClusterJob | None) -> list[st
     if job is None:
         return []
     migration = jobs.open_migration(job.id)
-    is_undecided = migration is not None and not migration.verdict
-    if migration and is_undecided:
+    if migration and not migration.verdict:  # its outcome is not recorded yet
         return [*job.may_run_on, *migration.nodes]
     return list(job.may_run_on)
 

@@ -9,7 +9,8 @@ How long the store is waited for depends on the caches:
 
 - They have no restorable snapshot: until the store answers or fails.
 - The store is known to have a newer one, or only nodes that the job has left have theirs: at least 30 s.
-- Otherwise: the caller's `patience`, by default a second.
+- Otherwise: the caller's `patience`, by default a second. A recovery waits 2 minutes if the job did not come
+  from the cached snapshot.
 """
 
 from __future__ import annotations

@@ -164,7 +164,7 @@ def _why_not_resumed(record: PodRunRecord, census: PodCensus, waited: float, now
     if census.failed_at > excused_until and record.run.size == 1:  # one of several may only have lost a peer
         return _OWN_END
     if not generation.may_have_snapshot:
-        # A Job makes the next pod as soon as the old one is deleted, so the old one's save may be yet to come.
+        # A Job makes the next pod as soon as the old one is deleted, perhaps before the save has begun.
         save_is_due = generation.eviction != "unsaved" and now - census.evicted_at < SIGNAL_COMES_WITHIN
         return "" if save_is_due else "it has no snapshot"
     if generation.failures >= MOST_FAILURES:
