@@ -149,8 +149,8 @@ def without_cuda(pids: Sequence[int]) -> list[int]:
     ]
 
 
-def _restore_instructions(replaced: Mapping[str, str]) -> list[str]:
-    return ["half-made", *(f"gpu {old} {new}" for old, new in replaced.items())]
+def _restore_instructions(replaced_gpus: Mapping[str, str]) -> list[str]:
+    return ["half-made", *(f"gpu {old} {new}" for old, new in replaced_gpus.items())]
 
 
 class _ArenaGuard:

@@ -148,8 +148,8 @@ class TreeRoutes:
             before = route_records.read(folder)
             # A connection that needs no translation any more is tracked again, and its first packet after the
             # fence would clash with a stale NAT entry. So its entry goes first.
-            direct = [flow.to(old) for flow, old, new in before.fenced if new == flow.remote]
-            _forget([*map(Flow._make, routes["own"]), *direct])
+            untranslated = [flow.to(old) for flow, old, new in before.fenced if new == flow.remote]
+            _forget([*map(Flow._make, routes["own"]), *untranslated])
 
             targets = _targets(routes)
             redirects = [list(redirect) for redirect in old_addresses.single_ports(targets)]
@@ -166,7 +166,7 @@ class TreeRoutes:
                     if redirect.kind == "tcp"
                 }
 
-            all_tcp = not self._switch_remembered(targets, routes)
+            all_tcp = not self._update_bpf_table(targets, routes)
             if routes["former"] is not None:
                 table = old_addresses.table_name(self.job)
                 old_addresses.update(table, self._former, routes["former"], all_tcp=all_tcp)
@@ -192,7 +192,7 @@ class TreeRoutes:
         self.notes.append(note)
         _log.warning("warning: job %s: %s", self.job, note)
 
-    def _switch_remembered(self, targets: Mapping[str, str], routes: RouteChanges) -> bool:
+    def _update_bpf_table(self, targets: Mapping[str, str], routes: RouteChanges) -> bool:
         """Make the tree's `bind` and `connect` calls for earlier addresses use the present ones. Return
         whether this node can do that.
         """

@@ -288,7 +288,7 @@ def predicted_findings(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> lis
     places = list[RequiredPath]()
     locked = set[str]()
     container = lookup.of_pid(tree.root.pid)
-    facts = describe.root_process_info(tree.root)
+    job = describe.root_process_info(tree.root)
     root = root_of(tree.root.pid, container) if container else root_folder(tree.root.pid)
     mapped: set[str] = set()
     for member in tree.living:
@@ -298,20 +298,20 @@ def predicted_findings(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> lis
             folder = procfs.PROC / str(member.pid) / "cwd"
             if folder.stat().st_nlink:
                 places.append(RequiredPath(os.readlink(folder), PathKind.FOLDER))
-    warnings = access_findings.findings(files, {place.path: os.X_OK for place in places}, root, facts)
+    warnings = access_findings.findings(files, {place.path: os.X_OK for place in places}, root, job)
 
     # Work out which files a take would copy into the snapshot.
-    mappings = {record.path: record for record in files if record.mapped}
+    mapped_records = {record.path: record for record in files if record.mapped}
     pids = [member.pid for member in tree.living]
-    temporary = TemporaryFiles(root, pids, facts.uid, facts.began, facts.shared_folders)
+    temporary = TemporaryFiles(root, pids, job.uid, job.began, job.shared_folders)
     temporary.survey(pids, {record.path for record in files})
-    files = with_tmpdirs((mappings.get(record.path, record) for record in files), temporary.tmpdirs)
+    files = with_tmpdirs((mapped_records.get(record.path, record) for record in files), temporary.tmpdirs)
     in_memory = tmpfs_below(root)
     large = copy_selection.large_files_to_copy(
-        files, in_memory, outputs_of(facts.stdio), large_files.copy_budget(carry_size)
+        files, in_memory, outputs_of(job.stdio), large_files.copy_budget(carry_size)
     )
     files = _mark_copied(files, copy_selection.small_files(files, in_memory) + large)
-    inputs = OwnInputs(facts.uid, facts.began, large_files.copy_budget(own_inputs.TAKE_BYTES))
+    inputs = OwnInputs(job.uid, job.began, large_files.copy_budget(own_inputs.TAKE_BYTES))
     files = _mark_copied(files, file_evidence.copied_after_pause(files, inputs))
     places = temporary.with_places(places, files)
     if isinstance(root, ContainerRoot):
@@ -320,7 +320,7 @@ def predicted_findings(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> lis
         places = [place for place in places if not container_areas.is_stored(place.path)]
 
     warnings += (
-        findings(files, places, root, facts, locked, goes_on=goes_on, mapped=mapped) + temporary.findings
+        findings(files, places, root, job, locked, goes_on=goes_on, mapped=mapped) + temporary.findings
     )
     # A running job keeps changing its files, so a mismatch now says nothing about its snapshot.
     return [finding for finding in warnings if finding.code != NOT_RESTORABLE]

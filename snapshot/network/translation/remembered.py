@@ -50,12 +50,12 @@ def usable_targets(targets: Mapping[str, str], arrived_at: Collection[str]) -> d
     """
     stale = {f"tcp {address} 0" for address in arrived_at}
     usable = {target: new for target, new in targets.items() if target not in stale}
-    ports: dict[str, list[str]] = {}
+    ports_by_address: dict[str, list[str]] = {}
     for kind, address, port in (target.split() for target in usable if " " in target):
         if kind == "tcp" and port != "0":
-            ports.setdefault(address, []).append(port)
+            ports_by_address.setdefault(address, []).append(port)
     for old, new in _whole_addresses(usable).items():
-        for port in ports.get(new, ()):
+        for port in ports_by_address.get(new, ()):
             usable.setdefault(f"tcp {old} {port}", new)
     return usable
 
@@ -74,12 +74,12 @@ def entries_for(targets: Mapping[str, str], own: Mapping[str, str], here: Collec
     :param here: the addresses that the tree has now.
     """
     whole_addresses = _whole_addresses(targets)
-    ports = list[tuple[str, int]]()
+    redirected_ports = list[tuple[str, int]]()
     by_port_targets = dict[str, str]()
     for target, new in targets.items():
         if target.startswith("tcp ") and not target.endswith(" 0"):
             _, old, port = target.split()
-            ports.append((old, int(port)))
+            redirected_ports.append((old, int(port)))
             by_port_targets[old] = new
 
     entries = {
@@ -87,7 +87,9 @@ def entries_for(targets: Mapping[str, str], own: Mapping[str, str], here: Collec
     }
     # nftables redirects such a port, and maybe to another tree than the rest of its address. So the program
     # must leave it alone, and its entry maps the address to itself.
-    entries |= {(packed(old), port, CONNECT): packed(old) for old, port in ports if old in whole_addresses}
+    entries |= {
+        (packed(old), port, CONNECT): packed(old) for old, port in redirected_ports if old in whole_addresses
+    }
 
     # The tree may bind an old address that now leads to its own node. Later mappings take precedence.
     bindable: dict[str, str] = {}

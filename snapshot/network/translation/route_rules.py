@@ -170,22 +170,22 @@ class _FamilyRules:
         """
         sources = dict(socket_addresses)
         # Routing drops a packet whose source is one of our own addresses, so those get theirs afterwards.
-        late = {wire: source for wire, source in sources.items() if source in self._record.here}
-        early = {wire: source for wire, source in sources.items() if wire not in late}
+        after_routing = {wire: source for wire, source in sources.items() if source in self._record.here}
+        before_routing = {wire: source for wire, source in sources.items() if wire not in after_routing}
         rewrite = f"{self._ip} saddr set {key} map"
-        if early:
-            reference = self._declare(f"{name}_in", early)
+        if before_routing:
+            reference = self._declare(f"{name}_in", before_routing)
             self._chains["arrive"].append(
                 f"{rewrite} {reference} {extra_statement} {_CLEAR} | {_DONE} accept"
             )
             self._chains.setdefault("arrived", [])
-        if late:
+        if after_routing:
             # Conntrack would cache a checksum that nft then gets wrong for IPv6, and UDP trusts the cache
             # (net/ipv6/ip6_checksum.c, udp6_csum_init).
             extra_statement = "notrack" if self._version == 6 else extra_statement
-            reference = self._declare(f"{name}_ours", dict.fromkeys(late, ""))
+            reference = self._declare(f"{name}_ours", dict.fromkeys(after_routing, ""))
             self._chains["arrive"].append(f"{key} {reference} {extra_statement} {_CLEAR} | {_LATE} accept")
-            reference = self._declare(f"{name}_late", late)
+            reference = self._declare(f"{name}_late", after_routing)
             self._chains["late"].append(f"{_MARK_IS} {_LATE} {rewrite} {reference} {_CLEAR}")
 
     def _redirects(self) -> None:

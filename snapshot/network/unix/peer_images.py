@@ -55,17 +55,17 @@ def patch_images(folder: Path) -> list[Finding]:
 
     recorded = peers_file.read_bytes()
     real_sockets = diag.parse(_diag_answers(recorded), socket_entries)
-    names = _peer_names(recorded)
-    listeners = {client: sock for sock in real_sockets.values() for client in sock.waiting}
+    peer_names = _peer_names(recorded)
+    listener_by_client = {client: sock for sock in real_sockets.values() for client in sock.waiting}
     next_id = max(entry.id for entry in entries) + 1
 
     warnings = []
     for inode, end in real_sockets.items():
         image = socket_entries[inode].usk
-        name = names.get(inode, b"")
-        listener = listeners.get(inode)
-        peer_is_in_job = end.peer in real_sockets and (name or real_sockets[end.peer].peer == inode)
-        sends_datagrams_to_name = end.type == socket.SOCK_DGRAM and end.peer and name
+        peer_name = peer_names.get(inode, b"")
+        listener = listener_by_client.get(inode)
+        peer_is_in_job = end.peer in real_sockets and (peer_name or real_sockets[end.peer].peer == inode)
+        sends_datagrams_to_name = end.type == socket.SOCK_DGRAM and end.peer and peer_name
         if listener:  # the socket waits for a listener of the job to accept it
             if end.unsent:
                 raise NotAcceptedError(evidence=[diag.name_text(listener.name)])
@@ -78,10 +78,10 @@ def patch_images(folder: Path) -> list[Finding]:
             image.peer = end.peer
             if end.peer not in socket_entries:
                 socket_entries[end.peer] = _external(
-                    socket_entries[inode], next_id + len(socket_entries), end.peer, name
+                    socket_entries[inode], next_id + len(socket_entries), end.peer, peer_name
                 )
         else:
-            warnings += _leave_unconnected(image, end, name)
+            warnings += _leave_unconnected(image, end, peer_name)
 
     others = [entry for entry in entries if not entry.HasField("usk")]
     images.store(folder / "files.img", others + _peers_first(socket_entries))

@@ -66,8 +66,10 @@ def findings(
     """
     pids = CudaBackend.find(facts)
     gpu_processes = [process for process in facts if process.member.pid in pids]
-    copied = sum(gpu.used for gpu in gpus)
-    all_findings = [finding for process in gpu_processes for finding in _check_process(process, gpus, copied)]
+    gpu_bytes = sum(gpu.used for gpu in gpus)
+    all_findings = [
+        finding for process in gpu_processes for finding in _check_process(process, gpus, gpu_bytes)
+    ]
     all_findings += [
         refusal(
             "gpu-mig",
@@ -89,12 +91,12 @@ def findings(
                 "the job is not a client",
             )
         )
-    if pids and copied:
+    if pids and gpu_bytes:
         job_groups = cgroups.memory_of(pids)
         all_findings.append(
-            check_arena_memory(copied, rewritable, cgroups.memory_of([os.getpid()]), job_groups)
+            check_arena_memory(gpu_bytes, rewritable, cgroups.memory_of([os.getpid()]), job_groups)
             if arenas
-            else check_host_memory(copied, rewritable, job_groups)
+            else check_host_memory(gpu_bytes, rewritable, job_groups)
         )
     all_findings.append(
         Finding(
@@ -164,7 +166,7 @@ def check_non_cuda_processes(facts: Sequence[ProcessInfo], pids: Collection[int]
     return refusals
 
 
-def _check_process(process: ProcessInfo, gpus: Sequence[GpuDevice], copied: int) -> Iterator[Finding]:
+def _check_process(process: ProcessInfo, gpus: Sequence[GpuDevice], gpu_bytes: int) -> Iterator[Finding]:
     who = process.who
     thread_names = set()
     with suppress(procfs.ProcessGoneError):
@@ -183,7 +185,7 @@ def _check_process(process: ProcessInfo, gpus: Sequence[GpuDevice], copied: int)
 
     environment = initial_environment(process.member.pid)
     if any(name.startswith("pt_nccl") for name in thread_names):
-        yield from _check_watchdog(environment, who, copied)
+        yield from _check_watchdog(environment, who, gpu_bytes)
     has_nccl = any("/libnccl.so" in mapping.name for mapping in process.mappings)
     wrong = settings_that_break_restore(environment) if has_nccl else []
     if wrong:
@@ -229,13 +231,13 @@ def _contexts(process: ProcessInfo, gpus: Sequence[GpuDevice]) -> int:
     return max(1, len(set(filter(_ONE_GPU.fullmatch, process.files))))
 
 
-def _check_watchdog(environment: Mapping[str, str], who: str, copied: int) -> Iterator[Finding]:
+def _check_watchdog(environment: Mapping[str, str], who: str, gpu_bytes: int) -> Iterator[Finding]:
     """Warn if the pause may exceed torch's timeout for an NCCL call, or for its NCCL watchdog thread. The
     pause stops that thread too, and torch kills a process whose watchdog has made no progress for too long.
     """
     heartbeat = environment.get(_HEARTBEAT, "")
     limit = int(heartbeat) if heartbeat.isdigit() else _HEARTBEAT_SECONDS
-    pause = 2 * copied / _COPY_BYTES_PER_SECOND  # to the host and back
+    pause = 2 * gpu_bytes / _COPY_BYTES_PER_SECOND  # to the host and back
     if environment.get("TORCH_NCCL_ENABLE_MONITORING") != "0" and pause > limit:
         yield Finding(
             "gpu-watchdog",
@@ -293,16 +295,16 @@ def mps_server(
 
 
 def check_arena_memory(
-    copied: int, rewritable: int, ours: Sequence[cgroups.MemoryGroup], jobs: Sequence[cgroups.MemoryGroup]
+    gpu_bytes: int, rewritable: int, ours: Sequence[cgroups.MemoryGroup], jobs: Sequence[cgroups.MemoryGroup]
 ) -> Finding:
     """Return a finding on whether arenas for the job's GPU memory fit into host memory. They count in our own
     cgroups, `ours`, until the snapshot is stored. What the job rewrites matters only where those are the
     job's too.
     """
     shared = [group for group in ours if group.place in {job_group.place for job_group in jobs}]
-    worst = check_host_memory(copied, 0, ours)
+    worst = check_host_memory(gpu_bytes, 0, ours)
     if worst.severity is Severity.OK and shared:
-        with_rewrites = check_host_memory(copied, rewritable, shared)
+        with_rewrites = check_host_memory(gpu_bytes, rewritable, shared)
         if with_rewrites.severity > worst.severity:
             worst = with_rewrites
     fix = (
@@ -312,12 +314,12 @@ def check_arena_memory(
     return worst if worst.severity is Severity.OK else replace(worst, fix=fix)
 
 
-def check_host_memory(copied: int, rewritable: int, groups: Sequence[cgroups.MemoryGroup]) -> Finding:
+def check_host_memory(gpu_bytes: int, rewritable: int, groups: Sequence[cgroups.MemoryGroup]) -> Finding:
     """Return a finding on whether a copy of the job's GPU memory fits into the host memory that its cgroups
     have left. In a take, the driver copies all GPU memory into the job's processes at once. Their shadows
     share that copy, and free it as it is stored.
     """
-    needed = copied + 2 * copied // _BYTES_PER_TABLE_BYTE
+    needed = gpu_bytes + 2 * gpu_bytes // _BYTES_PER_TABLE_BYTE
     available = min(group.headroom - reserve(group) for group in groups)
     evidence = f"up to {needed >> 20} MiB are needed, {available >> 20} MiB are left"
     fix = "raise the job's memory limit, or free memory elsewhere"

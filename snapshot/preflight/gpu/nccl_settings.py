@@ -22,8 +22,8 @@ _FORGETS_ITS_PLUGIN = range(22700, 23003)
 unload the plugin when the last communicator is destroyed, and afterwards look only for libnccl-net.so
 (plugin/net.cc). Tuner and profiler plugins are not affected: NCCL reads their variables again.
 """
-_UNLOADS_BY_DEFAULT = 22800
-_USUAL_PLUGIN = "libnccl-net.so"
+_UNLOADS_BY_DEFAULT_SINCE = 22800
+_DEFAULT_PLUGIN = "libnccl-net.so"
 _RELEASE = re.compile(rb"NCCL version (\d)\.(\d\d?)\.(\d\d?)[^\0 ]{0,20}\+cuda")
 """Matches the version text in an NCCL library (VERSION_STRING in its init.cc)."""
 _BLOCK = 4 << 20
@@ -34,16 +34,16 @@ _POSITIVE = re.compile(r"\s*\+?(0x)?0*[1-9]")
 
 
 def findings(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
-    releases: dict[tuple[str, int], int] = {}
+    nccl_versions: dict[tuple[str, int], int] = {}
     for status in statuses:
         who = f"pid {status['pid']}"
         settings = settings_of(status)
         # Libraries of earlier releases don't report these variables.
-        as_read = settings if "NCCL_NVLS_ENABLE" in settings else initial_environment(status["pid"])
+        environment = settings if "NCCL_NVLS_ENABLE" in settings else initial_environment(status["pid"])
         if status["comms"]:
-            yield from check_environment(as_read, f"{who} ")
+            yield from check_environment(environment, f"{who} ")
         with suppress(procfs.ProcessGoneError):
-            plugin = _lost_plugin(status, settings, releases)
+            plugin = _lost_plugin(status, settings, nccl_versions)
             if plugin:
                 yield Finding(
                     "nccl-plugin",
@@ -55,7 +55,7 @@ def findings(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
                     "`--gpu` sets that variable unless you have set it",
                 )
         has_peers = any(comm["size"] > 1 for comm in status["comms"])
-        why = _why_unconnected(status, settings) if has_peers else ""
+        why = _why_connects_lazily(status, settings) if has_peers else ""
         if why:
             yield Finding(
                 "nccl-connect",
@@ -98,7 +98,7 @@ def start_findings(environment: Mapping[str, str]) -> Iterator[Finding]:
         yield Finding("nccl-plugin", Severity.WARNING, what, evidence, f"start the job with {name}=1")
 
 
-def _why_unconnected(status: NcclStatus, settings: Mapping[str, str]) -> str:
+def _why_connects_lazily(status: NcclStatus, settings: Mapping[str, str]) -> str:
     if not status.get("connects"):
         return "has an older libcwnccl.so"
     setting = settings.get("NCCL_RUNTIME_CONNECT", "")
@@ -110,12 +110,12 @@ def _why_unconnected(status: NcclStatus, settings: Mapping[str, str]) -> str:
 
 
 def _lost_plugin(
-    status: NcclStatus, settings: Mapping[str, str], releases: dict[tuple[str, int], int]
+    status: NcclStatus, settings: Mapping[str, str], nccl_versions: dict[tuple[str, int], int]
 ) -> str:
     """Return the path of a process's NCCL net plugin if NCCL would unload it when a take destroys the
     communicators, and not find it again; else "".
 
-    :param releases: caches the version of each NCCL library that was read, by device and inode.
+    :param nccl_versions: caches the version of each NCCL library that was read, by device and inode.
     """
     ref_count = settings.get("NCCL_NET_PLUGIN_REF_COUNT", "")
     if _POSITIVE.match(ref_count):
@@ -133,25 +133,25 @@ def _lost_plugin(
     if not plugin:
         return ""
 
-    release = status.get("release", 0)
+    nccl_version = status.get("release", 0)
     for path, mapping in files.items():
-        if not release and path.name.startswith("libnccl.so"):
-            key = mapping.device, mapping.inode
-            if key not in releases:
-                releases[key] = _release_of(pid, mapping)
-            release = releases[key]
-    if not release:  # an unknown release may be one that forgets its plugin
+        if not nccl_version and path.name.startswith("libnccl.so"):
+            file_id = mapping.device, mapping.inode
+            if file_id not in nccl_versions:
+                nccl_versions[file_id] = _nccl_version_of(pid, mapping)
+            nccl_version = nccl_versions[file_id]
+    if not nccl_version:  # an unknown release may be one that forgets its plugin
         return plugin
     # Here the variable is unset or not positive. Releases before 2.28 unload only if it is set.
-    unloads = bool(ref_count) or release >= _UNLOADS_BY_DEFAULT
-    return plugin if unloads and release in _FORGETS_ITS_PLUGIN else ""
+    unloads = bool(ref_count) or nccl_version >= _UNLOADS_BY_DEFAULT_SINCE
+    return plugin if unloads and nccl_version in _FORGETS_ITS_PLUGIN else ""
 
 
 def _plugin_names(variable: str) -> list[str]:
     """Return the file names of the plugins in a value of NCCL_NET_PLUGIN, except the default libnccl-net.so.
     Some NCCL versions don't find the others again after a take has destroyed the communicators.
     """
-    entries = (name for name in variable.split(",") if name.lower() not in ("", "none", _USUAL_PLUGIN))
+    entries = (name for name in variable.split(",") if name.lower() not in ("", "none", _DEFAULT_PLUGIN))
     return [PurePosixPath(name).name for name in entries]
 
 
@@ -170,16 +170,18 @@ def _plugin_named_later(pid: int, files: Collection[PurePosixPath], settings: Ma
     none, and that NCCL would not find as libnccl-net.so; else "". The job's code or nccl.conf must have
     selected it after the process started.
     """
-    others = [settings.get(f"NCCL_{kind}_PLUGIN", "") for kind in ("PROFILER", "TUNER")]
+    other_plugins = [settings.get(f"NCCL_{kind}_PLUGIN", "") for kind in ("PROFILER", "TUNER")]
     for path in files:
-        if not path.name.startswith("libnccl-net") or any(other.endswith(path.name) for other in others):
+        if not path.name.startswith("libnccl-net") or any(
+            other.endswith(path.name) for other in other_plugins
+        ):
             continue
-        if not os.path.lexists(f"{procfs.PROC}/{pid}/root{path.with_name(_USUAL_PLUGIN)}"):
+        if not os.path.lexists(f"{procfs.PROC}/{pid}/root{path.with_name(_DEFAULT_PLUGIN)}"):
             return str(path)
     return ""
 
 
-def _release_of(pid: int, mapping: procfs.Mapping) -> int:
+def _nccl_version_of(pid: int, mapping: procfs.Mapping) -> int:
     path = procfs.PROC / str(pid) / "map_files" / f"{mapping.start:x}-{mapping.end:x}"
     with suppress(OSError):
         # The library is opened through map_files, since its name may be another file's by now. It must be a

@@ -121,7 +121,9 @@ class ShadowBudget:
         self._shared = {group.place for group in cgroups.memory_of([os.getpid()])}
         to_store = facts.private_bytes + facts.gpu_bytes + facts.shared_bytes + facts.carried_bytes
         self._ours = min(buffers, 2 * to_store) + self._needs.images + facts.carried_bytes
-        self._short_of_tasks = [group for group in _task_limits(pids) if tasks_to_add(group, facts.processes)]
+        self._crowded_pids_groups = [
+            group for group in _task_limits(pids) if tasks_to_add(group, facts.processes)
+        ]
         self._gpu_copy = 0
 
     def _oom_groups(self) -> list[MemoryGroup]:
@@ -143,7 +145,7 @@ class ShadowBudget:
         """
         everything = self._facts.private_bytes + self._facts.gpu_bytes
         largest_excess = max((excess(group, self._demand(group)) for group in self._groups), default=0)
-        return everything if self._short_of_tasks else min(largest_excess, everything)
+        return everything if self._crowded_pids_groups else min(largest_excess, everything)
 
     @property
     def spare_bytes(self) -> int:
@@ -190,7 +192,7 @@ class ShadowBudget:
 
         if not goes_on:
             return
-        for crowded in self._short_of_tasks:
+        for crowded in self._crowded_pids_groups:
             yield Finding(
                 "pids-max",
                 Severity.WARNING,
@@ -226,7 +228,7 @@ class ShadowBudget:
         before any page is stored. Call it in the pause, once the shadows exist.
         """
         if not self._groups:
-            return not self._short_of_tasks
+            return not self._crowded_pids_groups
         measured_bytes = self._facts.small_pages * procfs.PAGE_SIZE + self._facts.huge_pages * HUGE_BYTES
         present_bytes = 0
         for member in stopped.living:
@@ -243,4 +245,6 @@ class ShadowBudget:
         cgroup's usage includes it already, and the job frees it before it computes again.
         """
         rooms = (room(group, self._own_bytes_in(group)) for group in self._oom_groups())
-        return not self._short_of_tasks and all(held - self._gpu_copy <= free_bytes for free_bytes in rooms)
+        return not self._crowded_pids_groups and all(
+            held - self._gpu_copy <= free_bytes for free_bytes in rooms
+        )
