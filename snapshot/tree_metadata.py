@@ -2,6 +2,10 @@
 
 `images/metadata/describe.py` writes it, and `images/metadata/schema.py` checks it. Older releases refuse a
 snapshot with a new field in a `closed` object. So a field that they may ignore belongs at the top level.
+
+A `@closed` object allows no undeclared fields, and `@other_fields(T)` allows those of type T. The check
+applies the ranges and predicates in `Annotated`, and skips what is `Unchecked`. A *stream* is a named piece
+of a snapshot's data, such as the copy of a file.
 """
 
 # No postponed annotations: every restore evaluates these, which costs more from strings.
@@ -111,6 +115,8 @@ class FileJson(TypedDict):
 
 @closed
 class RequiredPathJson(TypedDict):
+    """A `RequiredPath`, which explains the fields: a folder, FIFO or socket path that a restore needs."""
+
     path: _Path
     need: Literal["folder", "fifo", "socket", "above"]
     made: bool  # released name
@@ -255,6 +261,8 @@ class GpuDeviceJson(TypedDict):
 
 @closed
 class ArenaJson(TypedDict):
+    """The size of the stored copy of what one process had on one GPU (gpu/arenas.py)."""
+
     pid: Count
     uuid: Annotated[str, matching(r"GPU-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")]
     bytes: Count
@@ -274,7 +282,9 @@ class NicRequirement(TypedDict):
 
 @closed
 class KeptLayout(TypedDict):
-    """What a tree with kept communicators needs of a node, besides the models of its GPUs."""
+    """What a tree needs of a node, besides the models of its GPUs, if the take has kept its NCCL
+    communicators instead of destroying them.
+    """
 
     links: dict[str, _Text]
     """As :func:`inventory.links` returns them."""
@@ -374,7 +384,9 @@ class MetadataParts(TypedDict, total=False):
 
     uids: list[_Id]
     began: Count
+    """When the job began, in seconds since 1970."""
     stopped_ms: Count
+    """A time within the pause, in milliseconds since 1970."""
     tuning: TuningJson
     boot: Unchecked[str]
     """Only in a migration: the boot id of the source's kernel."""
@@ -383,6 +395,7 @@ class MetadataParts(TypedDict, total=False):
     temporary: TemporaryFilesJson
     whole_digests: dict[str, _Text]
     input_copies: dict[str, _Text]
+    """By path, the stream with the copy of an input file. `library_copies` has the same for libraries."""
     input_folders: list[RequiredPathJson]
     library_copies: dict[str, _Text]
     locked_files: list[_Text]
@@ -390,7 +403,9 @@ class MetadataParts(TypedDict, total=False):
     folder_positions: list[FolderPosition]
     node_needs: NodeNeedsJson
     given_streams: list[_Text]
+    """The paths of the files that root has opened as the job's stdin, stdout or stderr."""
     opens: dict[str, Annotated[int, range(8)]]
+    """By path, the access(2) bits that the job needs for its folders, FIFOs and devices."""
     kernel_files: list[KernelFileJson]
     path_variables: dict[str, str]
 
@@ -415,6 +430,7 @@ class TreeMetadata(MetadataParts):
     root: Count
     shell_job: bool
     stopped_before: list[Count]
+    """The pids of the processes that were stopped before the take, and stay so after a restore."""
     processes: list[ProcessJson]
     files: list[FileJson]
     directories: list[_Path]

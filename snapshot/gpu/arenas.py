@@ -1,5 +1,9 @@
 """Arenas: files in memory that hold a job's GPU memory while the GPUs are empty, if the driver's custom
 storage calls are used (docs/internals/gpu.md). There is one for each process and GPU.
+
+cw-gpu, our helper that calls the driver, fills them. An arena has no path, and is lost when its last
+descriptor closes. So a second cw-gpu, called the *guard* in this file, holds them too. If a take has to leave
+the job stopped, the command `gpu-back` later reopens them through that guard.
 """
 
 from __future__ import annotations

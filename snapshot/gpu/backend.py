@@ -2,6 +2,14 @@
 
 Two implementations that save nothing are here too: one for jobs without GPUs, and one that refuses AMD's. The
 working one, for NVIDIA, is in cuda.py.
+
+A take calls the steps in this order:
+
+1. `prepare` and `pin`, while the job runs. `pin` matters only with *arenas*: in-memory files that receive the
+   GPU memory in place of the job's own processes (arenas.py).
+2. `lock` and `checkpoint` move the GPU memory to the host.
+3. `open` hands the job's threads over to criu, and `close` takes them back after the dump.
+4. `restore` and `unlock` bring the GPU memory back, and let the job continue.
 """
 
 from __future__ import annotations

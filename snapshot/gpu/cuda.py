@@ -3,8 +3,20 @@
 cw-gpu isolates driver calls, which may hang or crash. If we die, it restores the processes' GPU state by
 itself.
 
-We write one command a line to cw-gpu's stdin, and it answers each step with a line of JSON. An arena is a
-file in memory that holds a process's GPU memory (arenas.py).
+We write one command a line to cw-gpu's stdin, and it answers each step with a line of JSON. backend.py
+describes the steps; cw-gpu calls the last one `back` instead of `unlock`. Other lines get no answer. Most of
+them say what cw-gpu must do when its stdin closes, as it does if we die:
+
+| line        | what cw-gpu then does                                                         |
+|-------------|-------------------------------------------------------------------------------|
+| `guard PID` | waits until the take's guard has exited (0: no wait), and resumes the job     |
+| `half-made` | kills the processes, because their restore is incomplete                      |
+| `keep`      | only holds the arenas, so that `cw-snapshot gpu-back` can resume the job      |
+| `dismissed` | exits and leaves the processes stopped; a migration's outcome decides on them |
+| `done`      | nothing: the operation has ended                                              |
+
+An *arena* is a file in memory that holds a process's GPU memory (arenas.py). A take with arenas starts a
+second cw-gpu to hold them, the :class:`_ArenaGuard`. That is another process than the take's guard.
 """
 
 from __future__ import annotations
@@ -80,9 +92,11 @@ class DriverOutcome(TypedDict):
     seconds: dict[str, float]
     """How long each call of the driver took."""
     outcome: str
+    """`done`, `refused` by the driver, `late` or `crashed`."""
     # Unless the outcome is `done`:
     call: NotRequired[str]
     result: NotRequired[int]
+    """The driver's error number, which `name` spells out; or the signal of a crash."""
     name: NotRequired[str]
     needs_driver: NotRequired[int]
 
@@ -212,7 +226,8 @@ class CudaBackend(GpuBackend):
     ) -> None:
         super().__init__(pids, log)
         self._arenas = arenas
-        self._guard = _ArenaGuard() if arenas and replaced is None else None
+        is_restore = replaced is not None
+        self._guard = _ArenaGuard() if arenas and not is_restore else None
         self.seconds: dict[str, float] = {}
         """Maps the name of each kind of GPU driver call to the total seconds spent in it. The processes make
         each call concurrently, so only the slowest one's time is added.
@@ -223,6 +238,7 @@ class CudaBackend(GpuBackend):
         this process dies. They are kept so that we can send them again to a restarted cw-gpu.
         """
         self._half_made = replaced is not None
+        """Whether the processes belong to an unfinished restore, and so must be killed if it fails."""
         if replaced is not None:
             self._crash_instructions = _restore_instructions(replaced)
         self._only_prepared = False
@@ -328,6 +344,9 @@ class CudaBackend(GpuBackend):
     def _try_step(self, name: str, limit: timedelta) -> list[str]:
         """Have the driver do one step, such as lock or restore, in all processes. Return lines of evidence if
         it failed, else an empty list.
+
+        If cw-gpu has died, a step that resumes the job is repeated with a new cw-gpu. The answer updates our
+        record of the processes' states, the times of the calls, and the arenas' sizes.
         """
         if name == "prepare":
             self._only_prepared = True
@@ -357,6 +376,7 @@ class CudaBackend(GpuBackend):
         return [text for text in [answer["why"], *map(describe, processes)] if text]
 
     def _request(self, name: str, limit: timedelta) -> _GpuStepAnswer:
+        """Send a step to cw-gpu, and return its answer. That is `waits` if a stopped process blocks it."""
         self._send(f"{name} {round(limit.total_seconds() * 1000)}")
         answer = self._read_answer()
         # Skip the answers to earlier steps, which we did not read because a signal interrupted us.
@@ -374,6 +394,7 @@ class CudaBackend(GpuBackend):
         self._request("close", limit)
 
     def _names(self) -> list[str]:
+        """Return the processes as cw-gpu's arguments: PID:THREAD once the driver's threads are known."""
         return [f"{process['pid']}:{process['thread']}" for process in self._processes] or list(
             map(str, self.pids)
         )
@@ -438,6 +459,7 @@ class CudaBackend(GpuBackend):
         self._end_guard("guard 0", wait=False)
 
     def _end_guard(self, line: str, *, wait: bool) -> None:
+        """Send a last line to the arenas' guard, if there is one, and close its stdin."""
         guard = self._guard
         self._guard = None
         if guard:

@@ -6,6 +6,9 @@ hides no other.
 If nvidia-smi fails as a whole, each GPU is queried by its index. An unhealthy GPU stays in the list, because
 the driver wants a replacement for it. Its UUID comes from /proc/driver/nvidia if need be, and its model from
 its neighbours.
+
+The functions from :func:`attribute_to_job` on compute how much of that memory is a job's. A take needs this
+because it moves the job's GPU memory to the host, and must find as much free to copy it back.
 """
 
 from __future__ import annotations
@@ -408,11 +411,12 @@ def needed_back(before: Sequence[GpuDevice], read: Callable[[], list[GpuDevice]]
     """Return, for each GPU's UUID, the bytes that must be free to copy a job's memory back. Call it right
     after that memory has moved to the host.
 
-    That is what the job had at the lock, since the driver counts freed memory as used for a while. But where
-    the driver does not list processes, that figure includes other jobs' memory and its own, so as much may
-    never become free. Only then do we wait for :data:`LAG`, and take what has been freed.
+    Normally that is all that the job used before the move. But where the driver does not list processes,
+    that figure includes other jobs' memory and the driver's own, and so much may never become free. Then we
+    use what the move has freed. The driver shows freed memory late, so we watch it for :data:`LAG`.
 
-    :param before: the job's GPUs at the lock, as :func:`attribute_to_job` returns them.
+    :param before: the job's GPUs just before the move, as :func:`attribute_to_job` returns them.
+    :param read: returns the GPUs with their current use of memory.
     """
     deadline = time.monotonic() + LAG.total_seconds()
     needed = {gpu.uuid: gpu.used if gpu.shared else 0 for gpu in before}

@@ -1,7 +1,11 @@
 """The layout of GPUs and NICs that kept NCCL communicators depend on, and its comparison with another node's.
 
+A take normally destroys a job's communicators and recreates them. *Kept* ones stay in the snapshot instead.
 NCCL chooses its rings, transports and NICs when it makes a communicator. Recreated communicators choose anew,
 but kept ones go on with the old node's choices (docs/internals/keeping-communicators.md).
+
+So the take records the layout (:func:`describe`), and a restore checks it (:func:`compare`). It has three
+parts: the links between GPUs, and the NICs and RDMA ports that our net plugin for NCCL uses.
 """
 
 from __future__ import annotations
@@ -74,6 +78,7 @@ def compare_links(
     """Return a line for each two GPUs whose replacements are linked in another way, and a warning if some
     can't be compared. A link that only one side tells counts as another one, unless the GPUs are the same.
 
+    :param had: the kind of link between each two GPUs at the take, by "UUID UUID". `here` has this node's.
     :param targets: for each GPU with memory of the job, in the job's order, the GPU that gets that memory.
     """
     differences = []
@@ -116,7 +121,8 @@ def compare_ports(
     """Return a line if our net plugin would find another number of RDMA ports. Recreated communicators can
     cope with more ports, but a kept connection is tied to the ports (rails) that it was made with.
 
-    :param had: 0 if the ports could not be read at the take.
+    :param had: the number of ports at the take; 0 if they could not be read.
+    :param here: this node's ports; None if they can't be read.
     """
     ports = here or ()
     if had != len(ports):

@@ -3,6 +3,12 @@
 Monitors and launchers have GPU device files open through NVML without using CUDA. The driver can't checkpoint
 such a process, and criu can't dump those files. So our preloaded library shuts NVML down on request, and
 initializes it again in the program's next call (docs/internals/monitors.md).
+
+The command `release` does that, and also blocks new NVML calls until the command `resume`. The block is a
+*lease*: it runs out by itself unless we repeat `release`, so the job goes on if we die.
+
+Processes that do use CUDA get the same command, but need not close their files. They only must stay out of
+NVML while the driver blocks their GPU calls (the *lock*) and saves their GPU memory (the *checkpoint*).
 """
 
 from __future__ import annotations
@@ -104,7 +110,7 @@ def resume(pids: Iterable[int]) -> None:
 
 
 def _ask(pid: int, line: str, limit: timedelta = LEASE) -> _Obstacle | None:
-    """Send a command to our library in a process, and return what its answer has against a take."""
+    """Send a command to our library in a process. Return why the process is not ready; None if it is."""
     try:
         # A stopped process would not answer, and criu can't dump the connection that we would leave.
         if procfs.read_stat(pid).state in "Tt":
@@ -196,6 +202,7 @@ class TreeMonitors:
     def __init__(self) -> None:
         self._cuda: list[int] = []
         self._others: set[int] = set()
+        """The pids of the processes without CUDA that we have asked to close their device files."""
         self._renewal: threading.Thread | None = None
         self._stop_renewal = threading.Event()
 
@@ -254,7 +261,9 @@ class TreeMonitors:
             self._renewal.join()
 
     def before_checkpoint(self) -> None:
-        """Renew the CUDA processes' lease a last time. It stands still once their threads are held."""
+        """Renew the CUDA processes' lease a last time. It can't run out during the checkpoint, which keeps
+        their threads from running.
+        """
         self._end_renewal()
         self._block_cuda("checkpoint")
 
@@ -268,6 +277,7 @@ class TreeMonitors:
         _raise_if_open(_wait_for(self._others, _close_devices))
 
     def _holders(self, tree: Tree) -> list[trees.TreeProcess]:
+        """Return the tree's processes without CUDA that have a GPU's device file open."""
         return [member for member in tree.living if member.pid not in self._cuda and _has_devices(member.pid)]
 
     def before_stop(self, tree: Tree) -> None:

@@ -3,6 +3,8 @@
 NCCL's own transport keeps a device's name, so a restored job needs the same names (docs/internals/verbs.md).
 With our net plugin it needs only as many ports (docs/internals/nccl.md). All is read through the job's own
 /dev and /sys: with SR-IOV each pod has other devices, which the agent may not see.
+
+A *rail* is an RDMA port that our net plugin for NCCL uses.
 """
 
 from __future__ import annotations

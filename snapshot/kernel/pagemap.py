@@ -206,6 +206,7 @@ class Pagemap:
         except (FileNotFoundError, ProcessLookupError) as error:  # ESRCH: a zombie has no memory
             raise ProcessGoneError(pid=pid) from error
         self._categories = supported_categories() if use_scan else 0
+        """The page categories that PAGEMAP_SCAN knows here; 0 means that we read the file instead."""
         self._vector = np.empty((_REGIONS, 3), np.uint64)
 
     def close(self) -> None:

@@ -27,6 +27,7 @@ class TakeLimits:
     """How long each phase of a take may take."""
 
     open: timedelta
+    """The limit for preparations before the pause, such as starting criu."""
     stop: timedelta
     """The limit for each attempt to stop the tree."""
     stop_tries: int
@@ -52,6 +53,7 @@ class RestoreLimits:
 
     skeleton: timedelta
     go: timedelta
+    """The limit for each of the other waits, such as for criu to finish."""
 
 
 @dataclass(slots=True)
@@ -62,6 +64,7 @@ class PauseTimes:
     """CLOCK_MONOTONIC of the first SIGSTOP."""
     stopped: float = 0.0
     frozen: float = 0.0
+    """Seconds into the pause at which criu had taken hold of the stopped tasks."""
     dumped: float = 0.0
     read: float = 0.0
     """Seconds into the pause at which we had finished reading the files and memory mappings that must be read

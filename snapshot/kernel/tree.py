@@ -176,7 +176,9 @@ def _threads(pid: int) -> list[int]:
 
 
 class _StopAttempt:
-    """One attempt to stop a tree."""
+    """One attempt to stop a tree. It stops one level (generation) of processes at a time, from the root down,
+    and then the orphans and their descendants in the same way. :func:`stop` explains the parameters.
+    """
 
     def __init__(
         self,
@@ -195,8 +197,10 @@ class _StopAttempt:
         self._on_stopped = on_stopped
         self._deadline = time.monotonic() + limit.total_seconds()
         self._parents: set[int] = set()
+        """The pids that :meth:`_hide_stop_from` has dealt with."""
         self.members: list[TreeProcess] = []
         self.signalled: list[TreeProcess] = []
+        """The processes that we have sent SIGSTOP. The caller resumes them if the attempt fails."""
         self.stopped_before: set[int] = set()
 
     def run(self) -> Tree:

@@ -5,6 +5,10 @@ The lock dies with its holder, so we can recognize a folder left by any dead pro
 Anybody can create names in /dev/shm, so a folder counts only if we own it and nobody else can write it. Work
 folders live in a private base folder there, which is never removed. The sticky bit keeps others from renaming
 it, so paths below a checked base folder are safe to use.
+
+A work folder holds one operation's temporary files. Among them is the *guard file*, whose lines tell the
+operation's guard what to undo (docs/internals/guard.md). Two lines matter here: `guard PID STARTTIME` names
+the guard, and `seen-from INODE` the pid namespace in which the file's pids are valid.
 """
 
 from __future__ import annotations
@@ -30,7 +34,7 @@ _OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH
 _OTHERS_ANY = stat.S_IRWXG | stat.S_IRWXO
 
 GUARD_FILE = "guard"
-"""The name of the file, in the temporary folder of a take or restore, that tells the guard what it would have
+"""The name of the file, in the work folder of a take or restore, that tells the guard what it would have
 to undo. If the file is missing, the operation has ended.
 """
 
@@ -95,7 +99,7 @@ def _base_folders() -> list[Path]:
 
 
 def private_base_folder() -> Path:
-    """Return our private folder in /dev/shm in which each take or restore creates its temporary folder;
+    """Return our private folder in /dev/shm in which each take or restore creates its work folder;
     create it if needed. If another user has taken its usual name, it gets a random one.
 
     :raises UnsafeTmpfsError: other users could rename our folders in /dev/shm.
@@ -180,7 +184,7 @@ def read_guard_file(path: Path) -> list[str]:
 
 
 def in_other_pid_namespace(path: Path) -> bool:
-    """Return whether the take or restore that owns this temporary folder ran in another pid namespace, in a
+    """Return whether the take or restore that owns this work folder ran in another pid namespace, in a
     container that shares our /dev/shm. The pids that it recorded then mean nothing here, so we can't repair
     its job.
     """
@@ -189,7 +193,7 @@ def in_other_pid_namespace(path: Path) -> bool:
 
 
 def remove_folder(path: Path) -> None:
-    """Remove an operation's temporary folder. The file that the guard reads goes last, so that the guard
+    """Remove an operation's work folder. The file that the guard reads goes last, so that the guard
     still finishes the cleanup if we die midway.
     """
     entries = path.iterdir() if path.is_dir() else []  # a guard that has acted has removed the folder
@@ -203,7 +207,7 @@ def remove_folder(path: Path) -> None:
 
 
 def abandoned_folders() -> list[Path]:
-    """Return the temporary folders in /dev/shm of takes and restores whose process and guard have
+    """Return the work folders in /dev/shm of takes and restores whose process and guard have
     both died.
     """
     return [path for path in work_folders() if not _in_use(path)]
@@ -230,7 +234,7 @@ def _in_use(path: Path) -> bool:
 
 @contextmanager
 def lock_if_abandoned(path: Path) -> Iterator[bool]:
-    """Yield whether the take or restore that owns this temporary folder and its guard have both died. If so,
+    """Yield whether the take or restore that owns this work folder and its guard have both died. If so,
     the folder is locked during the `with` block, so that the caller alone cleans it up.
     """
     try:
@@ -261,7 +265,7 @@ def _guard_is_alive(path: Path) -> bool:
 @contextmanager
 def registration_lock() -> Iterator[None]:
     """Hold the node-wide lock under which a take checks that no other take has the same processes, and then
-    registers itself by creating its temporary folder.
+    registers itself by creating its work folder.
     """
     private_base_folder()
     with ExitStack() as locks:

@@ -10,6 +10,9 @@ retransmits what was dropped meanwhile.
 The table has the name that criu's own would have, so that guards and `doctor` can remove a leftover one. A
 migration's table has another name, because it must stay until the migration is committed or aborted, even if
 one of our processes dies.
+
+A restore calls :func:`lock` and :func:`unlock`. A migration's table is made by :func:`lock_for_migration`,
+and deleted by :func:`release`. Throughout, `folder` holds criu's images of the tree.
 """
 
 from __future__ import annotations
@@ -133,7 +136,8 @@ def lock(folder: Path, table: str = "") -> None:
     :raises NetworkLockFailedError: the packets may still pass.
     """
     locked = list(connections(folder))
-    if table:
+    is_migration = bool(table)
+    if is_migration:
         lock_for_migration(table, folder)
     else:
         routes.remove_ended()
@@ -142,7 +146,7 @@ def lock(folder: Path, table: str = "") -> None:
     # Only after locking, so that no reset reaches a restored peer.
     _destroy_stale_sockets(locked)
     _free_ports(folder, locked)
-    if table or not locked:
+    if is_migration or not locked:
         return
     # Only after locking, so that no packet gets them tracked again.
     try:
@@ -211,6 +215,7 @@ def lock_for_migration(table: str, folder: Path) -> None:
     :raises NetworkLockFailedError: nothing changed.
     """
     locked = list(connections(folder))
+    # If the images were rewritten to the peers' present addresses, also lock those that the sockets see.
     dumped = real_addresses.original_images(folder)
     if dumped.is_dir():
         locked += connections(dumped)

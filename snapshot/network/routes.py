@@ -1,8 +1,23 @@
 """Keeps a tree's connections working when their other ends migrate (docs/internals/routes.md).
 
 An open socket keeps its peer's old address, and nftables translates it. So a connection has two forms: a
-`flow` has the addresses that the socket sees, and a `wire` has those in the packets on the network. To fence
-a connection is to drop its incoming packets while its peer migrates.
+`flow` has the addresses that the socket sees, and a `wire` has those in the packets on the network. Where a
+flow is paired with its wire, the wire is only the remote address.
+
+A migration calls these methods of :class:`TreeRoutes`:
+
+1. `read_former` and `prepare` do the slow work before the pause.
+2. `fence` drops the incoming packets of the connections whose peer is migrating.
+3. `switch` replaces the fence with the translation. After an abort, `cancel` removes the fence instead.
+4. `complete` cleans up after the pause.
+
+`switch` also leads new traffic to the new nodes. A *redirect* is NAT for new connections to one moved port,
+and an *alias* translates a moved UDP port in both directions. *Former* addresses are those that the job had
+before a restore. They are redirected as a whole, in a table of their own (translation/old_addresses.py).
+
+A tree's rules are generated from its *record*, a file in its own *folder* in /run. Its *holder* is cw-routes,
+the process that owns its nftables table. translation/route_records.py explains each field of the record and
+of `routes`. The functions from :func:`abandoned` on repair and remove tables between migrations.
 """
 
 from __future__ import annotations
@@ -70,6 +85,7 @@ class TreeRoutes:
         migration, and no longer are. :meth:`complete` deletes their conntrack entries.
         """
         self._remembered: TreeAddresses | None = None
+        """The tree's part of the BPF table that replaces old addresses in its `bind` and `connect` calls."""
         self._former: dict[str, str] = {}
         self.notes: list[str] = []
         """What the tree lacks after :meth:`switch` and :meth:`complete`, for the migration's report."""
@@ -146,8 +162,9 @@ class TreeRoutes:
     def _switch(self, folder: Path, routes: RouteChanges) -> None:
         with _locked(folder):
             before = route_records.read(folder)
-            # A connection that needs no translation any more is tracked again, and its first packet after the
-            # fence would clash with a stale NAT entry. So its entry goes first.
+            # Two kinds of connections need no translation now: a migrated tree's own, and those whose peer is
+            # back at the address that the socket sees. Conntrack tracks them again, and their first packet
+            # would clash with a stale NAT entry. So those entries are deleted before the fence goes.
             untranslated = [flow.to(old) for flow, old, new in before.fenced if new == flow.remote]
             _forget([*map(Flow._make, routes["own"]), *untranslated])
 
@@ -156,8 +173,8 @@ class TreeRoutes:
             after = switched(before, routes | {"redirects": redirects})
             _store(folder, after)
             self._reserve_ports(folder, after)
-            # Until its translation was installed, only this entry kept a redirected connection's packets from
-            # going to the address that was dialled.
+            # The other fenced connections lose their conntrack entries only now. Until the translation was
+            # installed, only its entry kept a redirected connection from sending to the old address.
             _forget(flow.to(old) for flow, old, new in before.fenced if new != flow.remote)
             if not after.redirects:
                 self._ended |= {
@@ -166,6 +183,8 @@ class TreeRoutes:
                     if redirect.kind == "tcp"
                 }
 
+            # Without the BPF table, nftables must redirect former addresses for all TCP connections of the
+            # node.
             all_tcp = not self._update_bpf_table(targets, routes)
             if routes["former"] is not None:
                 table = old_addresses.table_name(self.job)
@@ -304,6 +323,7 @@ def switched(record: RouteRecord, routes: RouteChanges) -> RouteRecord:
         for flow, wire in flows.items()
         if flow.remote != wire or (flow.kind, wire, flow.remote_port) in aliased
     )
+    # Port 0 stands for all other ports of an address. The BPF table handles those, and nftables does not.
     redirects = tuple(redirect for redirect in map(Redirect._make, routes["redirects"]) if redirect.port)
     return RouteRecord(
         needed_flows,
@@ -340,6 +360,7 @@ def _as_socket_sees(wire: Flow) -> Flow:
 
 
 def _store(folder: Path, record: RouteRecord) -> None:
+    """Write a tree's record, and make its nftables tables match. An empty record removes all of that."""
     holder = RouteHolder(folder)
     route_records.write(folder, record)  # first, so that whoever comes after our death can finish
     if record.empty:
@@ -447,6 +468,9 @@ def _maintain_here() -> None:
 
 
 def _maintain_one(folder: Path) -> None:
+    """Remove one tree's tables if they are not needed. Otherwise repair them and, unless the tree is paused,
+    drop closed connections and leftover fences.
+    """
     holder = RouteHolder(folder)
     record = route_records.read(folder)
     if record.empty or not route_records.tree_is_alive(folder):

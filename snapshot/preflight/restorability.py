@@ -3,6 +3,15 @@
 The checks that a restore makes of the job's files are run twice: against this machine as it is, and as if
 /tmp, /run and /dev/shm were empty, as on another node. What the job has written since its pause is not
 reported, nor are the ports and sockets that it still holds.
+
+Each file comes as a `FileRecord`. Three of its fields decide most cases:
+
+- `carried`: the snapshot stores a copy of the file, under this name.
+- `volatile`: the file is in a temporary folder, so no other node has it.
+- `mapped`: the job has mapped it shared and writable. The parameters called `mapped` that hold paths are
+  wider: they list files with any kind of mapping.
+
+Start at :func:`findings`. :func:`predicted_findings` runs it without a take, on records built from /proc.
 """
 
 from __future__ import annotations
@@ -105,6 +114,7 @@ def findings(
 ) -> list[Finding]:
     """Return warnings about the files and folders that may keep a snapshot from being restored.
 
+    :param places: the folders, FIFOs and socket paths that a restore needs.
     :param root: our path to the job's file system root.
     :param locked: the files that the job has locked.
     :param goes_on: the job keeps running after the take.
@@ -125,6 +135,7 @@ def findings(
             problems.append(("own-inputs", f"{record.path}, {record.size} bytes"))
 
     for place in places:
+        # If the take has listed a temporary folder in the pause, it has warned of the missing files already.
         if not place.volatile or place.listed:
             continue
         if place.entries or _is_refused_if_missing(place):
@@ -167,7 +178,8 @@ def _may_be_deleted(record: FileRecord, job: describe.RootProcessInfo, mapped: C
     """Return whether the snapshot lacks an input that the job is likely to delete."""
     if record.carried or record.volatile:  # a temporary file has a warning of its own
         return False
-    # Shards are read through and evicted. A cache that is mapped, as that of `datasets.map`, stays.
+    # A job reads the shards of a data set once, and then deletes them. But it keeps a cache that it has
+    # mapped, such as that of `datasets.map`.
     is_cache = record.path in mapped and not own_inputs.is_checkpoint_file(record.path)
     return not is_cache and OwnInputs(job.uid, job.began).includes(record)
 
@@ -207,6 +219,7 @@ def _check_later_writes(
     record: FileRecord, current: CurrentFile, kind: FileKind
 ) -> Iterator[tuple[str, str]]:
     """As :func:`_check_file`, for what the job will write to a file after the take."""
+    # A restore can undo later writes if it has a copy of the file, or only needs to cut off its end.
     can_be_rewound = record.carried or record.append
     if kind in (FileKind.DATABASE, FileKind.IDLE_SQLITE):
         yield "database" if kind is FileKind.DATABASE else _IDLE_SQLITE, record.path
@@ -226,7 +239,7 @@ def _is_being_saved(record: FileRecord, kind: FileKind) -> bool:
         return True
     is_appended_or_mapped = record.append or record.mapped
     if kind in (FileKind.PLAIN, FileKind.TEMPORARY) and not is_appended_or_mapped:
-        # The job will rotate that folder away, with the files that it has closed there.
+        # A job deletes old checkpoint folders, including the files there that it has already closed.
         return any(is_checkpoint_folder(str(folder)) for folder in Path(record.path).parents[:3])
     return kind is FileKind.IN_TEMPORARY_FOLDER
 
@@ -327,6 +340,7 @@ def predicted_findings(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> lis
 
 
 def _mark_copied(files: Sequence[FileRecord], chosen: Sequence[FileRecord]) -> list[FileRecord]:
+    """Return `files` with the `chosen` ones marked as stored in the snapshot, under a placeholder name."""
     paths = {record.path for record in chosen}
     return [replace(record, carried="planned") if record.path in paths else record for record in files]
 

@@ -1,5 +1,11 @@
 """Tests over which NICs a job's ranks can reach each other for NCCL's bootstrap: the TCP connections with
 which they set up a communicator. It listens and connects as they would, in their network namespace.
+
+Each node opens test listeners (:func:`listening`), tries those of other nodes
+(:meth:`BootstrapGroup.reachable_nics`), and tells its ranks which NIC to use (:meth:`BootstrapGroup.bind`).
+
+A *status* is the report of libcwnccl.so, our wrapper of NCCL, about one rank. If it has no `address`, the
+wrapper is an older one, which can neither report its bootstrap address nor bind to another.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
 """Sends commands to libcwnccl.so, our wrapper of NCCL, in the processes of a tree
 (docs/internals/nccl-library.md).
+
+The wrapper answers each command with its *status* (status.py). A job keeps the wrapper that it was started
+with, so a status may lack the fields that later versions have added.
 """
 
 from __future__ import annotations
@@ -49,7 +52,9 @@ def validate_status(answer: Mapping[str, object]) -> NcclStatus:
         name: answer[name] for name in NcclStatus.__annotations__ if name in answer and name != "pid"
     }
     required = FIRST_FIELDS
-    if "connects" in answer:
+    # NEWER_FIELDS were added together, so a wrapper that reports one of them must report all.
+    has_newer_fields = "connects" in answer
+    if has_newer_fields:
         required |= NEWER_FIELDS
     else:
         known_fields = {name: value for name, value in known_fields.items() if name not in NEWER_FIELDS}
@@ -175,7 +180,8 @@ class NcclRanks:
         peers_on_any_port = {f"{old}/0": new for old, new in peers.items()}
         moves = {**own, **_by_port(endpoints), **peers_on_any_port}
         for status in self.send("move", [moves] * len(self.pids)):
-            # A rank that keeps its communicators resumes its plugin itself, once its imports are back.
+            # A rank whose communicators were kept, and not destroyed, resumes its net plugin itself. It first
+            # has to map its peers' GPU memory again.
             if status.get("keep", {}).get("released"):
                 continue
             pid = status["pid"]

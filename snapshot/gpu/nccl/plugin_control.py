@@ -145,8 +145,8 @@ def request(
 
 
 def rdma_rails(pid: int) -> tuple[list[str], str] | None:
-    """Return the names of the rails of our net plugin in a process, and the NCCL_IB_HCA that chose them; None
-    if the process does not use the plugin's RDMA transport.
+    """Return the names of the RDMA ports (rails) of our net plugin in a process, and the NCCL_IB_HCA that
+    chose them; None if the process does not use the plugin's RDMA transport.
 
     :raises PluginSilentError: the plugin does not answer.
     """

@@ -1,4 +1,8 @@
-"""The declared type of the status that libcwnccl.so reports (docs/internals/nccl-library.md)."""
+"""The declared type of the status that libcwnccl.so reports (docs/internals/nccl-library.md).
+
+That library is our wrapper of NCCL inside each rank. A job keeps the version that it was started with, so the
+newer fields may be missing.
+"""
 
 from typing import Annotated, Any, NotRequired, TypedDict
 
@@ -14,22 +18,32 @@ class NcclCommunicator(TypedDict):
     rank: int
     size: int
     fresh: NotRequired[Annotated[str, matching("([0-9a-f]{256})?")] | None]
+    """The new unique id from which the communicator is recreated, on the rank that has made that id."""
 
 
 class NcclSteps(TypedDict):
+    """The training steps that a rank has ended, for a take between two (docs/internals/between-steps.md)."""
+
     number: _UInt64
     longest_ms: _UInt64
     before: _UInt64
+    """The GPU allocator's bytes before its cache was freed. `after` were left, and `live` are in use."""
     after: _UInt64
     live: _UInt64
     stands: bool
+    """Whether the training's thread waits at the end of a step."""
     trimmed: bool
+    """Whether that thread has freed the allocator's cache."""
     failure: str
 
 
 class NcclKeeping(TypedDict):
+    """Reported only by a rank that was started to keep its communicators through a take."""
+
     obstacle: str
+    """Why they can't be kept; empty if they can."""
     released: bool
+    """Whether the rank has given up its connections and its peers' GPU memory for this take."""
 
 
 class NcclStatus(TypedDict, total=False):
@@ -41,15 +55,22 @@ class NcclStatus(TypedDict, total=False):
     state: str
     why: str
     busy: bool
+    """Whether `counts` may still change."""
     comms: list[NcclCommunicator]
     counts: dict[_CountKey, int]
+    """How many NCCL calls were made, by a communicator's `ID`, or by `ID:FROM:TO` between two ranks."""
     refusals: list[Any]
+    """The features of NCCL in use that stand against a take."""
     verbs: bool
+    """Whether our stand-in for libibverbs is in use."""
     # `NEWER_FIELDS`:
     connects: bool
+    """Whether the library can connect communicators as soon as it has recreated them."""
     release: int
+    """NCCL's version, numbered as by ncclGetVersion."""
     settings: dict[str, str]
     address: str
+    """The IP address at which NCCL listens to set up communicators."""
     # Still later versions have added these, each by itself:
     why_no_rdma: str
     steps: NcclSteps

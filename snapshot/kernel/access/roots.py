@@ -6,8 +6,8 @@ there one name at a time. Never append a path to that root and open the result: 
 container's absolute symbolic links against our root.
 
 No link is followed, and a file is opened only after an `O_PATH` descriptor has shown it to be regular.
-Changes are read and written with openat2(2), which also refuses to enter another mount. For a sandbox in a
-user namespace, a thread with the user's file permissions does that work.
+The files that a container has changed are read and written with openat2(2), which also refuses to enter
+another mount. For a container in a user namespace, a thread with the user's file permissions does that work.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class ContainerRoot:
         self.pid = pid
         self.upper = upper
         self.is_nodes = False
-        """Whether it is the node's own root folder, as a Slurm task sees it."""
+        """Whether it is the node's own root folder, as a Slurm task sees it. The creator sets this."""
         try:
             self._fd = os.open(procfs.PROC / str(pid) / "root", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
             weakref.finalize(self, os.close, self._fd)

@@ -1,4 +1,12 @@
-"""Empties a tree's TCP accept queues before its pause, and verifies after the dump that they were empty."""
+"""Empties a tree's TCP accept queues before its pause, and verifies after the dump that they were empty.
+
+criu dumps only sockets that a descriptor holds. It misses the *unheld* ends of connections: those that wait
+to be accepted, and closed ones that still have data to deliver (in_transit.py). Such an end is *awaited* if
+the job has the other end and can still receive on it. A restore would then lose data, so the take aborts.
+
+:class:`AcceptQueueDrain` is used in this order: `begin` before the pause, `check` after the dump,
+`refuse_awaited` with the other trees' unheld ends, and `end`.
+"""
 
 from __future__ import annotations
 
@@ -46,11 +54,13 @@ class AcceptQueueDrain:
         self._limit = limit
         self._alone = alone
         self._namespace: BinaryIO | None = None
+        """The tree's network namespace. It is open from :meth:`begin` until :meth:`end`."""
         self._announce: Callable[[str], None] = lambda _: None
         self._listeners: set[int] = set()
         """The inodes of the listening sockets whose incoming SYNs our nftables table drops."""
         self._blocked_since = 0.0
         self._receivers: set[PortPair] = set()
+        """The ports of the tree's connections that can still receive data. Set by :meth:`check`."""
         self.facts: DumpedConnections = {}
         """What :meth:`check` found after the dump, as JSON for the coordinator. `unheld` lists the TCP
         connection ends that criu left out because no descriptor holds them, and `addresses` the local
@@ -104,6 +114,7 @@ class AcceptQueueDrain:
         return count
 
     def _wait(self, ports: set[int]) -> None:
+        """Wait until the accept queues at these ports are empty, stop shrinking, or the time is up."""
         fewest = None
         stalled_at = 0.0
         deadline = time.monotonic() + self._limit.total_seconds() / 3
@@ -132,8 +143,8 @@ class AcceptQueueDrain:
             return
         listeners = {sock.ino for sock in sockets if sock.state == TcpState.LISTEN}
         with self._network():
-            # Until the other trees are locked too, they may connect. So the table must last, and must cover
-            # the listeners that were opened since it was made.
+            # Other trees may still connect until criu blocks their packets too. So our table must not expire
+            # yet, and must cover the listeners that were opened since it was made.
             expires_soon = time.monotonic() - self._blocked_since > self._limit.total_seconds()
             needs_renewal = expires_soon or not listeners <= self._listeners
             if needs_renewal and not self._alone:
@@ -144,7 +155,8 @@ class AcceptQueueDrain:
                 unheld = _on_the_wire(unheld, folder, root_pid)
         encoded_addresses = {tuple(sock.src_addr) for sock in sockets if sock.dst_port}
         addresses = [str(unmapped(address)) for address in map(from_words, encoded_addresses) if address]
-        # A tree that is alone may reach itself through somebody else's NAT, so there the ports decide.
+        # A job's only tree may reach itself through somebody else's NAT, under an address that is not its
+        # own. So its ends are matched by their ports alone.
         self.refuse_awaited(unheld if self._alone else in_transit.sent_to(unheld, addresses))
         self.facts = {"unheld": unheld, "addresses": addresses}
 

@@ -1,6 +1,8 @@
 """The BPF program that replaces a remembered address in a job's calls of `bind` and `connect`, and the layout
 of its table (docs/internals/routes.md). No I/O.
 
+A *remembered* address is one of an earlier node, which the job still uses after a restore or migration. The
+program looks it up in the table, a BPF hash map that `remembered.py` fills.
 It runs for every process of the node, and never refuses a call. A process belongs to a job by its pid
 namespace. The kernel gives that namespace's inode to the next one at once, so the start time of its pid 1 is
 part of the key. An entry that outlives its tree therefore matches nobody.

@@ -1,4 +1,7 @@
-"""Lets a migration send only the changes to a job's former addresses, which grow with its nodes. No I/O."""
+"""Lets a migration send only the changes to a job's former addresses, which grow with its nodes. No I/O.
+
+That table maps each address that the job had before a restore to the address to which it is redirected now.
+"""
 
 from __future__ import annotations
 

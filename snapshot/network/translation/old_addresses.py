@@ -8,6 +8,9 @@ images were rewritten. A new address must never be translated, even if it was an
 Of TCP, only connections that begin with a SYN are redirected, although conntrack also treats one that it
 first sees midstream as new. The reason: the socket of a killed rank keeps retransmitting to its dead peer. If
 that were redirected, it would have the same addresses and ports as the restored connection.
+
+In the table, the map `former` has the addresses that are redirected as a whole, and a single redirected port
+has a rule of its own. The *dialled* address is the old one, which the job has asked for and its socket sees.
 """
 
 from __future__ import annotations
@@ -98,8 +101,8 @@ def rules(
     ones. With nothing to translate, they delete it.
 
     :param targets: the new address for each `ADDRESS`, or `KIND ADDRESS PORT`, which takes precedence.
-    :param all_tcp: False if `remembered.py` leads the job's TCP connections to an `ADDRESS`, so that those of
-        other processes can be left alone.
+    :param all_tcp: whether whole addresses are redirected for TCP too, which affects every process of the
+        node. False if the BPF program of `remembered.py` already does that for the job alone.
     :param present: what :func:`read_map` has found. Only the elements that differ from it are written.
     """
     lines = []
@@ -124,6 +127,7 @@ def rules(
 
 
 def _whole_addresses(targets: Mapping[str, str], version: int) -> dict[str, str]:
+    """Return those of the `targets` that are for a whole address of this IP version, and not for one port."""
     return {old: new for old, new in targets.items() if " " not in old and (":" in old) == (version == 6)}
 
 

@@ -1,8 +1,18 @@
 """Lets one tree `bind` and `connect` to the addresses that its job remembers, on any port, without touching
 the node's other processes (docs/internals/routes.md).
 
-All trees of a node share one table and its programs (`address_program.py`). They are attached to the root
-cgroup and need no process of ours. They go when the table is empty.
+A job *remembers* the addresses of its earlier nodes in variables that we can't rewrite. So BPF programs
+(`address_program.py`) replace an old address in those two calls, by looking it up in a BPF map, the *table*.
+All trees of a node share the table and its programs. They are attached to the root cgroup and need no process
+of ours. They go when the table is empty.
+
+The input, `targets`, gives the new address for keys of three forms:
+
+| key                 | meaning                                              |
+|---------------------|------------------------------------------------------|
+| `ADDRESS`           | a whole address that the job has left in a restore   |
+| `tcp ADDRESS 0`     | a whole address that the job has left in a migration |
+| `KIND ADDRESS PORT` | one `tcp` or `udp` port, which nftables redirects    |
 
 `bpftool cgroup show` lists the programs as `cw_addresses_1`. The agent removes a tree's entries some seconds
 after its end. On a node without an agent they stay until the next boot.
@@ -43,10 +53,12 @@ class UnavailableError(Exception):
 def usable_targets(targets: Mapping[str, str], arrived_at: Collection[str]) -> dict[str, str]:
     """Return a job's redirections as a node must install them. Pure.
 
-    A call that our program leads from A to B must not be redirected again by a rule of nftables for a port of
-    B. So that port of A gets a rule of its own, and the program leaves it alone.
+    Suppose that the address A leads to B, and one port of B leads to C. A call for that port of A would be
+    translated twice, by our program and then by nftables, and end at C. So that port of A gets an nftables
+    rule of its own, to B, and the program leaves it alone.
 
-    :param arrived_at: addresses that trees have just got. Commands of 56b7c01c keep their entries for port 0.
+    :param arrived_at: addresses that trees have just got, and that must no longer be redirected as a whole. A
+        coordinator of the older release 56b7c01c still sends `tcp ADDRESS 0` for them, so we drop that here.
     """
     stale = {f"tcp {address} 0" for address in arrived_at}
     usable = {target: new for target, new in targets.items() if target not in stale}
@@ -99,7 +111,8 @@ def entries_for(targets: Mapping[str, str], own: Mapping[str, str], here: Collec
 
 
 class TreeAddresses:
-    """One tree's part of the node's table. Making it is slow, so do that before a pause.
+    """One tree's part of the node's table. The constructor attaches the programs if need be, removes the
+    entries of ended trees, and reads this tree's. That is slow, so do it before a pause.
 
     :param pid: a process of the tree.
     :raises UnavailableError: from here and from :meth:`update`.
@@ -112,6 +125,7 @@ class TreeAddresses:
                 raise UnavailableError("the job has no pid namespace of its own")
             _check_own_clock()
             self._init = init
+            # The table knows a tree by its pid namespace, and by the start time (in ticks) of its pid 1.
             self._identity = (procfs.namespace(init, "pid"), procfs.read_stat(init).starttime & _TICKS_MASK)
             with _locked_root() as root, ExitStack() as stack:
                 table = _attach(root, stack)

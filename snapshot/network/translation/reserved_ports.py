@@ -5,7 +5,8 @@ that has left. A listener that the kernel happened to give such a port would nev
 many after each take. So those ports are listed in `net.ipv4.ip_local_reserved_ports`, which covers TCP and
 UDP over both versions of IP.
 
-Invariant: a port that somebody else had reserved before us stays reserved.
+Invariant: a port that somebody else had reserved before us stays reserved. For that, a file (the *record*)
+lists the ports that each of our nftables tables needs, and those that we have added to the setting.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ def release_unused() -> None:
         return
     with suppress(OSError, nft.NftError), _locked():
         by_table, added = _read()
-        # A tree's owned table has this suffix, and outlives the plain one in a flush.
+        # A tree has two equal tables, NAME and NAME-held (route_holder.py). Either one keeps its ports.
         installed = {name.removesuffix("-held") for _, name in nft.list_tables()}
         remaining_tables = {table: ports for table, ports in by_table.items() if table in installed}
         if remaining_tables != by_table or not remaining_tables:

@@ -1,6 +1,14 @@
 """Generates the nftables rules that translate a tree's addresses after a migration
 (docs/internals/routes.md). No I/O.
 
+The input is a `RouteRecord` (route_records.py). Each of its parts gets its own rules:
+
+- `flows`: open connections, each with its `wire` address, where the peer really is. The chain `leave` writes
+  that into outgoing packets. `arrive`, or `late` after routing, puts the old one back into incoming packets.
+- `aliases`: UDP ports that have moved. The same chains translate them.
+- `redirects`: moved ports to which NAT leads new connections, in the chain `dial`.
+- `fenced`: connections whose peer is migrating now. The chain `fence` drops their incoming packets.
+
 At netfilter priority 0, where criu and we drop a paused job's packets, every packet has the addresses that
 its socket sees.
 
@@ -157,8 +165,13 @@ class _FamilyRules:
             self._translate_incoming(name, self._incoming(kind), socket_addresses, "notrack")
 
     def _translate_outgoing(self, name: str, key: str, wires: Mapping[_Key, str]) -> None:
+        """Add the rule that gives outgoing packets their real destination.
+
+        :param key: the nft expression of the packet's fields that are looked up in `wires`.
+        """
         reference = self._declare(f"{name}_out", wires)
         self._chains["leave"].append(f"{self._ip} daddr set {key} map {reference} {_CLEAR} | {_DONE} accept")
+        # The chain must exist for its first rule, which clears the mark.
         self._chains.setdefault("left", [])
 
     def _translate_incoming(
@@ -189,6 +202,7 @@ class _FamilyRules:
             self._chains["late"].append(f"{_MARK_IS} {_LATE} {rewrite} {reference} {_CLEAR}")
 
     def _redirects(self) -> None:
+        """Add the NAT rules for new connections to ports that have moved."""
         record = self._record
         redirects = [redirect for redirect in record.redirects if self._in_family(redirect.to)]
         # On loopback a packet is tracked only as it leaves, so NAT can't be undone on top of an alias.

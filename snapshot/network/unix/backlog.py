@@ -2,6 +2,10 @@
 
 Only accept(2) can reach that data, and nothing can put a connection back into a listener's queue. So the job
 has to accept it. Outside clients that are still connected don't matter: a restored job loses them anyway.
+
+Each turn of :func:`stop` stops the whole tree, and looks for *blocked* listeners, which have such a
+connection. If there are any, only their processes run for a moment. If that does not help, the whole tree
+runs for a moment, and the next turn begins.
 """
 
 from __future__ import annotations
@@ -62,7 +66,9 @@ class _BlockedListener:
 
     listener: diag.UnixSocket
     clients: frozenset[int]
+    """The inodes of those clients' sockets; 0 stands for any that is closed."""
     holders: Sequence[TreeProcess]
+    """The processes that have the listener open."""
 
 
 def stop(

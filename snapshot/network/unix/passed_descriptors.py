@@ -30,7 +30,8 @@ class DescriptorsCrossError(CwError):
 
 
 def order_pairs(folder: Path) -> list[Finding]:
-    """Put each socket with descriptors in its queue before its peer in criu's images. There are no findings.
+    """Put each socket with descriptors in its queue before its peer in criu's images. Returns an empty list,
+    because the caller collects findings from every step that patches the images.
 
     :raises DescriptorsCrossError: both ends have some, in different processes, so that no order is right.
     """

@@ -60,6 +60,7 @@ def patch_images(folder: Path) -> list[Finding]:
     next_id = max(entry.id for entry in entries) + 1
 
     warnings = []
+    # `end` is a socket as the kernel reported it, and `image` is the same socket as criu has saved it.
     for inode, end in real_sockets.items():
         image = socket_entries[inode].usk
         peer_name = peer_names.get(inode, b"")

@@ -1,5 +1,9 @@
 """Findings about GPU use that prevents a take.
 
+A take copies the job's GPU memory to the host: either into the job's own processes, or into *arenas*, which
+are in-memory files of ours (snapshot/gpu/arenas.py). "Our library" is libcwnccl.so, which `run --gpu`
+preloads into the job.
+
 Sources: NVIDIA/cuda-checkpoint's README and issues, and users' measurements with drivers 580 and 595; we have
 not seen a real driver ourselves (docs/guides/gpu.md).
 """
@@ -167,6 +171,7 @@ def check_non_cuda_processes(facts: Sequence[ProcessInfo], pids: Collection[int]
 
 
 def _check_process(process: ProcessInfo, gpus: Sequence[GpuDevice], gpu_bytes: int) -> Iterator[Finding]:
+    """Yield the findings about one GPU process. `gpu_bytes` is the GPU memory of the whole tree."""
     who = process.who
     thread_names = set()
     with suppress(procfs.ProcessGoneError):
@@ -199,7 +204,8 @@ def _check_process(process: ProcessInfo, gpus: Sequence[GpuDevice], gpu_bytes: i
         )
 
     yield from sharing_findings.findings(process)
-    # The next two signs are side effects. They also show in a process that has not loaded our library.
+    # That check needs our library in the process. The next two see shared and managed memory without it, by
+    # the files that CUDA opens and maps for them.
     ipc = [name for name in process.files if name.startswith(_IPC)]
     if ipc:
         yield refusal(
@@ -297,9 +303,10 @@ def mps_server(
 def check_arena_memory(
     gpu_bytes: int, rewritable: int, ours: Sequence[cgroups.MemoryGroup], jobs: Sequence[cgroups.MemoryGroup]
 ) -> Finding:
-    """Return a finding on whether arenas for the job's GPU memory fit into host memory. They count in our own
-    cgroups, `ours`, until the snapshot is stored. What the job rewrites matters only where those are the
-    job's too.
+    """Return a finding on whether arenas for the job's GPU memory fit into host memory.
+
+    :param ours: this process's memory cgroups. The arenas count there until the snapshot is stored.
+    :param jobs: the job's memory cgroups. Its `rewritable` bytes matter only in those that are ours too.
     """
     shared = [group for group in ours if group.place in {job_group.place for job_group in jobs}]
     worst = check_host_memory(gpu_bytes, 0, ours)

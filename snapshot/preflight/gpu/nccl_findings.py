@@ -1,5 +1,15 @@
 """Checks a job before libcwnccl.so destroys its NCCL communicators for a take, and verifies afterwards that
 nothing of them is left.
+
+libcwnccl.so is our wrapper of NCCL inside each rank, and a *status* is its report about that rank
+(snapshot/gpu/nccl/status.py). A take deals with communicators in one of two ways:
+
+- *Teardown*: the ranks destroy them, and recreate them later. :func:`after_teardown` checks what is left.
+- *Keeping* (docs/internals/keeping-communicators.md): the ranks only *release* their connections and their
+  *imports*, the GPU memory that they have mapped from other ranks. :func:`before_release` and
+  :func:`after_release` check that. If any rank reports an *obstacle* to keeping, all fall back to teardown.
+
+:func:`before_teardown` adapts preflight's findings in both cases.
 """
 
 from __future__ import annotations
@@ -59,6 +69,7 @@ _LEFTOVERS = {
         "keep other libraries than NCCL on TCP",
     ),
 }
+"""By the path prefix of a file that must be closed after a teardown: the refusal's code, text and fix."""
 
 
 def before_teardown(findings: Sequence[Finding], statuses: Sequence[NcclStatus]) -> list[Finding]:
@@ -101,6 +112,7 @@ def predict_not_kept(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
     """
     first_pid_by_obstacle: dict[str, int] = {}
     for status in statuses:
+        # Only a rank that was started to keep its communicators reports `keep`.
         has_obstacle = "keep" in status and not can_keep(status)
         if has_obstacle and not refusals_of(status):
             first_pid_by_obstacle.setdefault(status["keep"]["obstacle"][:200], status["pid"])
@@ -108,6 +120,7 @@ def predict_not_kept(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
 
 
 def _feature_refusal(status: NcclStatus, feature: str) -> Finding:
+    """Return the refusal for a feature of NCCL that a rank uses. `feature` is the wrapper's name for it."""
     pid = status["pid"]
     evidence = f"pid {pid} {feature[:100]}"
     fix = (
@@ -116,7 +129,8 @@ def _feature_refusal(status: NcclStatus, feature: str) -> Finding:
     )
     if feature == GRAPHS:
         fix = framework_switches.against_graphs(_command_and_files(pid))
-        if "keep" in status:
+        was_started_to_keep = "keep" in status
+        if was_started_to_keep:
             evidence += f"; it can't keep its communicators: {status['keep']['obstacle'][:200]}"
             fix = f"remove that obstacle; or {fix}"
         else:
@@ -153,8 +167,10 @@ def _is_about_rdma(finding: Finding) -> bool:
 def _rdma_users(
     findings: Sequence[Finding], statuses: Sequence[NcclStatus]
 ) -> tuple[set[int], list[Finding]]:
-    """Return the pids of the ranks whose RDMA devices our verbs library or our net plugin will close, and a
-    refusal for each in which NCCL has also opened them itself, beside the plugin. It never closes those.
+    """Return the pids of the ranks whose RDMA devices will be closed for the take, and refusals.
+
+    Our stand-in for libibverbs (the status says `verbs`) and our net plugin each close their own devices. A
+    rank with the plugin is refused if NCCL has also opened devices itself, because NCCL never closes those.
     """
     closing = {status["pid"] for status in statuses if status["verbs"]}
     rank_pids = {status["pid"] for status in statuses}
@@ -240,8 +256,8 @@ def after_teardown(tree: Tree) -> list[Finding]:
 
 
 def before_release(tree: Tree, statuses: Sequence[NcclStatus]) -> list[Finding]:
-    """Return a refusal for each process that has an NCCL communicator which our wrapper does not know. Its
-    calls are not held, so a take that keeps communicators would release imports beneath its kernels.
+    """Return a refusal for each process that has an NCCL communicator which our wrapper does not know. The
+    wrapper can't pause its calls, so its GPU kernels might still use the imports that the take releases.
     """
     known_counts = {status["pid"]: len(status["comms"]) for status in statuses}
     refusals = []

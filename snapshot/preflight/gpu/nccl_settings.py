@@ -1,5 +1,22 @@
 """Checks for NCCL environment variables with which the communicators that a take destroys and recreates would
 work differently afterwards.
+
+There are three findings:
+
+- `nccl-environment`: the new communicators would fail, or mix up their data.
+- `nccl-plugin`: NCCL would lose its net plugin, the library through which it uses the network.
+- `nccl-connect`: the new communicators would connect lazily, in the job's first calls.
+
+The input is each rank's *status*: the report of libcwnccl.so, our wrapper of NCCL, which runs inside the rank
+(snapshot/gpu/nccl/status.py). Its `settings` are the variables as NCCL has read them, and its `release` is
+NCCL's version.
+
+A job keeps the wrapper that it was started with, so an older cw-snapshot's wrapper may report less:
+
+| wrapper  | does not report                          | we use instead                                    |
+|----------|------------------------------------------|---------------------------------------------------|
+| oldest   | `settings`, `release` and `connects`     | the rank's initial environment, and NCCL's binary |
+| older    | the variables behind `nccl-environment`  | the rank's initial environment                    |
 """
 
 from __future__ import annotations
@@ -23,6 +40,7 @@ unload the plugin when the last communicator is destroyed, and afterwards look o
 (plugin/net.cc). Tuner and profiler plugins are not affected: NCCL reads their variables again.
 """
 _UNLOADS_BY_DEFAULT_SINCE = 22800
+"""From this version on, NCCL unloads its plugin even if NCCL_NET_PLUGIN_REF_COUNT is unset."""
 _DEFAULT_PLUGIN = "libnccl-net.so"
 _RELEASE = re.compile(rb"NCCL version (\d)\.(\d\d?)\.(\d\d?)[^\0 ]{0,20}\+cuda")
 """Matches the version text in an NCCL library (VERSION_STRING in its init.cc)."""
@@ -34,12 +52,15 @@ _POSITIVE = re.compile(r"\s*\+?(0x)?0*[1-9]")
 
 
 def findings(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
+    """Yield the findings about the running ranks that have reported these statuses."""
     nccl_versions: dict[tuple[str, int], int] = {}
     for status in statuses:
         who = f"pid {status['pid']}"
         settings = settings_of(status)
-        # Libraries of earlier releases don't report these variables.
-        environment = settings if "NCCL_NVLS_ENABLE" in settings else initial_environment(status["pid"])
+        # Today's wrapper reports the variables of check_environment() even if they are unset. So if one of
+        # them is missing, the wrapper is an older one.
+        has_checked_variables = "NCCL_NVLS_ENABLE" in settings
+        environment = settings if has_checked_variables else initial_environment(status["pid"])
         if status["comms"]:
             yield from check_environment(environment, f"{who} ")
         with suppress(procfs.ProcessGoneError):
@@ -99,8 +120,11 @@ def start_findings(environment: Mapping[str, str]) -> Iterator[Finding]:
 
 
 def _why_connects_lazily(status: NcclStatus, settings: Mapping[str, str]) -> str:
-    if not status.get("connects"):
+    """Return why a rank's recreated communicators would connect only in their first calls; else ""."""
+    wrapper_can_connect = status.get("connects")
+    if not wrapper_can_connect:
         return "has an older libcwnccl.so"
+    # NCCL connects lazily unless this variable turns that off.
     setting = settings.get("NCCL_RUNTIME_CONNECT", "")
     return (
         f"NCCL_RUNTIME_CONNECT is {setting[:20] or 'unset'}"
@@ -115,9 +139,10 @@ def _lost_plugin(
     """Return the path of a process's NCCL net plugin if NCCL would unload it when a take destroys the
     communicators, and not find it again; else "".
 
-    :param nccl_versions: caches the version of each NCCL library that was read, by device and inode.
+    :param nccl_versions: a cache that this call fills: the version of each NCCL library, by device and inode.
     """
     ref_count = settings.get("NCCL_NET_PLUGIN_REF_COUNT", "")
+    # With a positive count, NCCL never unloads the plugin.
     if _POSITIVE.match(ref_count):
         return ""
     pid = status["pid"]
@@ -126,13 +151,16 @@ def _lost_plugin(
         for mapping in procfs.mappings(pid)
         if mapping.inode
     }
-    if "settings" not in status and "NCCL_NET_PLUGIN" not in settings:
+    # With the oldest wrapper, `settings` is only the initial environment, which lacks a later choice.
+    is_oldest_wrapper = "settings" not in status
+    if is_oldest_wrapper and "NCCL_NET_PLUGIN" not in settings:
         plugin = _plugin_named_later(pid, files, settings)
     else:
         plugin = _named_plugin(files, settings.get("NCCL_NET_PLUGIN", ""))
     if not plugin:
         return ""
 
+    # If the wrapper does not report NCCL's version, search the mapped library for it. 0 means unknown.
     nccl_version = status.get("release", 0)
     for path, mapping in files.items():
         if not nccl_version and path.name.startswith("libnccl.so"):
@@ -140,10 +168,11 @@ def _lost_plugin(
             if file_id not in nccl_versions:
                 nccl_versions[file_id] = _nccl_version_of(pid, mapping)
             nccl_version = nccl_versions[file_id]
-    if not nccl_version:  # an unknown release may be one that forgets its plugin
+    if not nccl_version:  # an unknown version may be one that forgets its plugin
         return plugin
-    # Here the variable is unset or not positive. Releases before 2.28 unload only if it is set.
-    unloads = bool(ref_count) or nccl_version >= _UNLOADS_BY_DEFAULT_SINCE
+    # A positive count has returned above, so a count that is set allows NCCL to unload the plugin.
+    user_allows_unloading = ref_count != ""
+    unloads = user_allows_unloading or nccl_version >= _UNLOADS_BY_DEFAULT_SINCE
     return plugin if unloads and nccl_version in _FORGETS_ITS_PLUGIN else ""
 
 
@@ -156,6 +185,9 @@ def _plugin_names(variable: str) -> list[str]:
 
 
 def _named_plugin(files: Collection[PurePosixPath], variable: str) -> str:
+    """Return the path of the net plugin among a process's mapped `files`, if NCCL_NET_PLUGIN (`variable`)
+    names another than the default one; else "".
+    """
     names = _plugin_names(variable)
     if not names:
         return ""
@@ -182,6 +214,7 @@ def _plugin_named_later(pid: int, files: Collection[PurePosixPath], settings: Ma
 
 
 def _nccl_version_of(pid: int, mapping: procfs.Mapping) -> int:
+    """Return the version of the NCCL library that a process has mapped; 0 if it can't be read."""
     path = procfs.PROC / str(pid) / "map_files" / f"{mapping.start:x}-{mapping.end:x}"
     with suppress(OSError):
         # The library is opened through map_files, since its name may be another file's by now. It must be a

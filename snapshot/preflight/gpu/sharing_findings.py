@@ -1,7 +1,12 @@
 """Findings about GPU memory that a process shares with others.
 
-The driver accepts the lock of such a process. It then hangs in the checkpoint (multicast objects, IPC), or
-fails the restore for good (imports), and the job is lost. So these refusals must come before the checkpoint.
+A take first has the driver *lock* a process (block its GPU calls), and then *checkpoint* it (move its GPU
+memory to the host). The driver locks a process that shares memory without complaint. But it then hangs in the
+checkpoint (multicast objects, IPC), or fails the restore for good (memory imported from another process), and
+the job is lost. So these refusals must come before the checkpoint.
+
+Our preloaded library, libcwnccl.so, counts each process's shared objects in a table
+(snapshot/gpu/sharing.py). We read it in preflight, and again after the lock.
 """
 
 from __future__ import annotations
@@ -74,8 +79,8 @@ def check_locked(pids: Iterable[int]) -> None:
         except (OSError, procfs.ProcessGoneError) as error:
             raise GpuMemorySharedError(evidence=[f"pid {pid} could not be checked: {error}"]) from error
         for objects in table or ():
-            # NCCL exports the job's own buffers when they are registered. Its peers' imports are gone, or
-            # they are refused themselves, and an export alone does no harm.
+            # NCCL exports the job's own buffers when they are registered. An export alone does no harm, and a
+            # peer that still imports it gets a refusal of its own.
             if objects.by_nccl and objects.kind in _EXPORTS:
                 continue
             all_findings.append(_finding(f"pid {pid}", objects))

@@ -108,7 +108,10 @@ def require_room_for_copies(pids: Iterable[int]) -> None:
 
 
 def findings(tree: Tree, facts: TreeSize, *, goes_on: bool) -> Iterator[Finding]:
-    """Yield findings about memory, pids and tmpfs space that a take of this running tree would lack."""
+    """Yield findings about memory, pids and tmpfs space that a take of this running tree would lack.
+
+    :param goes_on: the job keeps running while its shadows are read; false with `take --stop`.
+    """
     pids = [member.pid for member in tree.living]
     need = overhead(facts)
     yield from check_memory(need, cgroups.memory_of(pids), goes_on=goes_on)
@@ -131,6 +134,7 @@ def check_memory(need: TakeOverhead, groups: Sequence[MemoryGroup], *, goes_on: 
             f"{tightest}; private memory {need.rewritable // _MIB} MiB",
             "raise the limit, or take with `--stop`",
         )
+    # The reserve is the free memory below which a take kills its shadows to protect the job.
     if any(group.headroom - reserve(group) < need.clone for group in groups):
         yield Finding(
             "clone-headroom",

@@ -1,17 +1,16 @@
 """Decides how much of a job's memory must be stored during the pause, in cgroups where the shadows could
 otherwise harm the running job.
 
-With memory.oom.group, the kernel kills the whole job if its writes make the shadows exceed the memory limit,
-and we can't be sure to kill the shadows first. Such a job stays stopped while its pages are stored, until the
-remaining ones would fit even if it overwrote them all. In cgroup v2, shadows also count in pids.max. If that
-could make the job's next fork fail, the job stays stopped until all pages are stored.
+A shadow costs memory for each page that the running job overwrites. It unmaps the pages that are stored,
+so its worst cost falls as the take goes on. Two limits can keep the job stopped meanwhile:
 
-The shadows unmap what has been read. The job may resume once they hold no more than the headroom, less twice
-the reserve, and less our own buffers if we run in that cgroup. Pages that forked processes share are freed
-only with their last shadow, which can make the pause longer than predicted.
-
-Shadows count in pids.max only in cgroup v2, where memory and tasks have one hierarchy: a shadow must stay
-where the job's memory is. They must fit there beside pids.peak. They always count in RLIMIT_NPROC.
+- Memory, in a cgroup with memory.oom.group. At that limit the kernel kills the whole job, and we can't be
+  sure to kill the shadows first. So the job stays stopped until the pages that are not yet stored fit into
+  the cgroup's :func:`room`. Pages that forked processes share are freed only with their last shadow, which
+  can make the pause longer than predicted.
+- Tasks, in cgroup v2. A shadow must stay in the job's memory cgroup, and so counts in its pids.max too. If
+  the shadows don't fit beside the most tasks that the job has had (pids.peak), its next fork could fail. So
+  it stays stopped until all pages are stored. Shadows always count in RLIMIT_NPROC, which is not checked.
 """
 
 from __future__ import annotations
@@ -97,6 +96,7 @@ def _task_limits(pids: Sequence[int]) -> list[PidsGroup]:
     """Return the task limit and task counts of each pids cgroup that contains these processes. The peak count
     is set to 0 for cgroups above the job's own and its pod's: there it includes other jobs, and never falls.
     """
+    # The folders come innermost first: the job's cgroup, its pod's, and then those shared with other jobs.
     shared = set(map(str, cgroups.folders(pids[:1], "pids")[2:]))
     return [replace(group, peak=0) if group.place in shared else group for group in cgroups.pids_of(pids)]
 
@@ -110,7 +110,8 @@ class ShadowBudget:
     """
 
     def __init__(self, tree: Tree, facts: TreeSize, buffers: int) -> None:
-        # Arenas are in our cgroups, and neither in the job's processes nor in their shadows.
+        # GPU memory is copied either into the job's processes, or into in-memory files of ours (arenas).
+        # Those count in our cgroups and not in the shadows, so their bytes are kept apart from the job's.
         self._arenas = facts.gpu_bytes if facts.arena_gpus else 0
         pids = [member.pid for member in tree.living]
         self._facts = replace(facts, gpu_bytes=facts.gpu_bytes - self._arenas)
@@ -125,8 +126,10 @@ class ShadowBudget:
             group for group in _task_limits(pids) if tasks_to_add(group, facts.processes)
         ]
         self._gpu_copy = 0
+        """The bytes of the shadows that are the host's copy of GPU memory. Set by :meth:`fits_whole`."""
 
     def _oom_groups(self) -> list[MemoryGroup]:
+        """Read the present usage of the job's cgroups in which running out of memory kills the whole job."""
         return [group for group in cgroups.memory_groups(self._folders) if group.kills_all]
 
     def _own_bytes_in(self, group: MemoryGroup) -> int:
@@ -226,6 +229,8 @@ class ShadowBudget:
     def fits_whole(self, stopped: Tree) -> bool:
         """Return whether the job's cgroup limits leave room for the complete shadows, so that it may resume
         before any page is stored. Call it in the pause, once the shadows exist.
+
+        It also measures the host's copy of GPU memory, for later calls of :meth:`fits`.
         """
         if not self._groups:
             return not self._crowded_pids_groups
@@ -234,7 +239,8 @@ class ShadowBudget:
         for member in stopped.living:
             with suppress(procfs.ProcessGoneError):
                 present_bytes += procfs.status_bytes(procfs.status(member.pid), "RssAnon", "VmSwap")
-        # Pages that forked processes share count once in `private_bytes`. The growth since counts in full.
+        # `private_bytes` was measured before the pause, and counts a page that forked processes share once.
+        # What the processes have gained since then is added in full. It includes the copy of GPU memory.
         growth = present_bytes - measured_bytes
         self._gpu_copy = min(max(0, growth), self._facts.gpu_bytes)
         return self.fits(self._facts.private_bytes + max(0, growth))

@@ -4,8 +4,12 @@ A pause is the sum of what its parts cost. The constants below are a least-error
 that each stress one or two parts, with criu 4.1 on Linux 6.18 (2 cores, AMD EPYC). Each constant covers a
 part in which those pauses differed. Calibration (calibration.py) scales them to other machines.
 
-- GPU memory is copied at the median rate of the last five takes that copied it the same way. The driver's
-  copy is also forked, in equal shares for the CUDA processes. Arenas are not.
+:func:`predict` combines three inputs: the tree's :class:`TreeSize` (`facts`), the machine's
+:class:`Calibration` (`pace`), and the :class:`MeasuredRates` of earlier takes (`rates`).
+
+- GPU memory goes to the host in one of two ways. The driver copies it into the job's processes, whose forks
+  then take longer. Or it goes to *arenas*, in-memory files of ours, which are not forked. Its rate is the
+  median of the last five takes that copied it the same way.
 - Multi-size THP makes page tables cheaper than predicted. Shared memory costs more if the hypervisor has to
   allocate it first (512 MiB: 1.9 s once, then 0.3 s).
 - Bytes are stored at the median rate of the job's last five takes, else of those into the repository, else at
@@ -380,6 +384,7 @@ _BEFORE_AND_AFTER_SECONDS = 0.1
 commit.
 """
 _BEFORE_AND_AFTER_OF_PROCESS = 0.015
+"""The seconds that each process adds to that."""
 
 
 def parallel(costs: Sequence[float], cores: int) -> float:

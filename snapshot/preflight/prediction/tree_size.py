@@ -70,9 +70,12 @@ class _TreeTotals:
     forks: list[ForkSize] = field(default_factory=list)
     sockets: set[int] = field(default_factory=set)
     shared: dict[Identity, int] = field(default_factory=dict)
+    """The bytes of each shared memory object or deleted file, which criu copies in the pause."""
     nccl_zero_bytes: int = 0
     carried: dict[Identity, int] = field(default_factory=dict)
+    """The bytes of each writable file on a tmpfs, which we copy in the pause ourselves."""
     anonymous: dict[int, list[Mapping]] = field(default_factory=dict)
+    """By pid, the private mappings without a file. `mapped` has all mappings."""
     mapped: dict[int, list[Mapping]] = field(default_factory=dict)
 
 
@@ -182,7 +185,8 @@ def _add(totals: _TreeTotals, pid: int) -> None:
     totals.mappings += len(mappings)
     totals.queues += sum(descriptor.target.startswith(("pipe:", "socket:")) for descriptor in descriptors)
     totals.page_table_bytes += _bytes(status, "VmPTE")
-    if not supported_categories():
+    has_pagemap_scan = bool(supported_categories())
+    if not has_pagemap_scan:  # then criu checks every page of these mappings, present or not
         totals.reserved_bytes += sum(mapping.size for mapping in mappings if mapping.private)
     totals.private_bytes += private
 

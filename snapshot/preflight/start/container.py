@@ -1,5 +1,8 @@
 """Checks, when a job starts in a container, whether a take or restore would refuse what the job inherits
 there: capabilities, security label and open descriptors.
+
+The job does not exist yet. So the checks look at `start.placeholder`, the process that waits for it in the
+container, such as cw-standby. The job gets that process's credentials and descriptors.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 the user's own choice of a network may make NCCL use TCP although RDMA devices are there, and if our net
 plugin's RDMA transport is chosen but may not be used.
 
+NCCL must reach RDMA devices through a library of ours, which can close them for a take: our net plugin
+(docs/internals/net-plugin.md), or our verbs library, a stand-in for libibverbs (docs/internals/verbs.md).
+
 Where the user has chosen no network, the ranks keep RDMA by themselves and report a failure
 (native/nccl_ckpt/network/), so there is nothing to warn of at the start. With a choice, the result depends on
 the NCCL that the job will load. Setting NCCL_NET rules a fallback out: NCCL then fails rather than use
@@ -97,6 +100,13 @@ def _check_plugin(start: StartFacts) -> Iterator[Finding]:
 
 
 def _check_rdma(start: StartFacts) -> Iterator[Finding]:
+    """Warn about a `--gpu` job that has RDMA devices and has not chosen our net plugin's RDMA transport. The
+    first case that applies decides:
+
+    1. The user has chosen TCP or our plugin: no warning.
+    2. NCCL_NET or NCCL_IB_DISABLE lets NCCL open the devices itself: takes may be refused.
+    3. The user has set only a variable about net plugins: NCCL may fall back to TCP.
+    """
     environment = start.environment
     net = environment.get("NCCL_NET", "").lower()
     ib_disable = environment.get(_IB_DISABLE, "")
