@@ -450,10 +450,10 @@ class Agent:
         one of its writes meets the end of the call, grpc.aio reports an internal error instead of our status
         (aio/_call.py, `_write`).
         """
-        with ExitStack() as slot:
-            yield from self._operate(messages, context, slot)
+        with ExitStack() as call_scope:
+            yield from self._operate(messages, context, call_scope)
 
-    def _admit(self, begin: wire.Begin, caller: dict[str, Any], slot: ExitStack) -> None:
+    def _admit(self, begin: wire.Begin, caller: dict[str, Any], call_scope: ExitStack) -> None:
         """Count the operation against its caller's limits and record its epoch, or raise `CwError`."""
         if begin.protocol > service.PROTOCOL:
             raise remote_errors.NewerProtocolError(
@@ -463,7 +463,7 @@ class Agent:
                 version=version("cw-snapshot"),
             )
         check_begin(begin)
-        slot.enter_context(self.calls.counting("operate", caller))
+        call_scope.enter_context(self.calls.counting("operate", caller))
         if begin.HasField("restore"):
             uid = caller_context.ordinary_uid(caller)
             if uid is not None:
@@ -479,7 +479,7 @@ class Agent:
             raise OldEpochError(epoch=begin.epoch, job=begin.job, seen=newest_epoch)
 
     def _operate(
-        self, messages: Iterator[wire.ToNode], context: grpc.ServicerContext, slot: ExitStack
+        self, messages: Iterator[wire.ToNode], context: grpc.ServicerContext, call_scope: ExitStack
     ) -> Iterator[wire.FromNode]:
         try:
             caller = self.authenticate("operate", context)
@@ -492,7 +492,7 @@ class Agent:
         begin = first_message.begin
         set_thread_operation(begin.operation)
         try:
-            self._admit(begin, caller, slot)
+            self._admit(begin, caller, call_scope)
         except Exception as error:  # a full disk, for example
             audit.denied(self._settings, begin.WhichOneof("kind") or "", error, job=begin.job, who=caller)
             _log.info("refused tree %d of job %s: %s", begin.tree, begin.job, error)
@@ -515,14 +515,14 @@ class Agent:
         forwarding = runtime.start_thread(_forward, messages, frames, name="forward")
 
         voted_no = False
-        may_commit = False
+        voted_for_commit = False
         try:
             while True:
                 message = frames.receive(wire.FromNode())
                 if message is None:
                     break
                 voted_no |= message.HasField("vote") and not message.vote.yes
-                may_commit |= message.vote.yes and message.vote.phase == Phase.YIELD
+                voted_for_commit |= message.vote.yes and message.vote.phase == Phase.YIELD
                 yield message
             frames.end()
             status = worker.wait()
@@ -537,7 +537,7 @@ class Agent:
             self._under_way.remove(begin)
             self._sweeper.note(begin.job)
             is_migration = begin.HasField("move") and not service.is_plan(begin)
-            if is_migration and not may_commit:
+            if is_migration and not voted_for_commit:
                 # A commit needs every node's vote. Others can now learn that, even if the decider dies.
                 with dropping(OSError, CwError):
                     self.moves.settle(begin.operation, MigrationOutcome.ENDED)

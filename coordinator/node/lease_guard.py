@@ -144,28 +144,28 @@ def _readable(fds: list[int], seconds: float = 0) -> bool:
     return bool(poll.poll(max(0, seconds) * 1000))
 
 
-def _has_ended(init: int) -> bool:
+def _has_ended(traced_pid: int) -> bool:
     """Return whether cw-init has exited. If it has only stopped, resume it: a tracee stops at each signal
     that it has not blocked.
     """
-    pid, status = os.waitpid(init, os.WNOHANG)
+    pid, status = os.waitpid(traced_pid, os.WNOHANG)
     if pid and os.WIFSTOPPED(status):
         signal_to_deliver = 0 if os.WSTOPSIG(status) == signal.SIGSTOP else os.WSTOPSIG(status)
         with suppress(OSError):
-            _call_libc("ptrace", _PTRACE_CONT, init, 0, signal_to_deliver)
+            _call_libc("ptrace", _PTRACE_CONT, traced_pid, 0, signal_to_deliver)
         return False
     return bool(pid)
 
 
-def _detach(init: int) -> None:
+def _detach(traced_pid: int) -> None:
     """Stop tracing a container's pid 1, so that it outlives this process. Only a stopped tracee can be
     detached.
     """
     with suppress(OSError):  # it has ended too
-        _call_libc("ptrace", _PTRACE_INTERRUPT, init, 0, 0)
-        _, status = os.waitpid(init, 0)
+        _call_libc("ptrace", _PTRACE_INTERRUPT, traced_pid, 0, 0)
+        _, status = os.waitpid(traced_pid, 0)
         stopped_by_signal = os.WIFSTOPPED(status) and not status >> 16  # the upper bits name a ptrace event
-        _call_libc("ptrace", _PTRACE_DETACH, init, 0, os.WSTOPSIG(status) if stopped_by_signal else 0)
+        _call_libc("ptrace", _PTRACE_DETACH, traced_pid, 0, os.WSTOPSIG(status) if stopped_by_signal else 0)
 
 
 def _reply(text: str) -> None:
@@ -186,7 +186,7 @@ def _guard(lease: Lease, request: dict[str, Any], shared_deadline: mmap.mmap) ->
     """
     renewer = _LeaseRenewer(lease, request["tree"], request["node"], request["mark"])
     kill_timer = _KillTimer()
-    init = request["init"]
+    traced_pid = request["init"]
     pidfd = request["pidfd"]
     give_up_at = now() + request["patience"]
     while True:
@@ -206,25 +206,25 @@ def _guard(lease: Lease, request: dict[str, Any], shared_deadline: mmap.mmap) ->
     # The timer comes first, so that the tree is never traced without a deadline.
     kill_timer.set(deadline)
     try:
-        _call_libc("ptrace", _PTRACE_SEIZE, init, 0, _PTRACE_O_EXITKILL)
+        _call_libc("ptrace", _PTRACE_SEIZE, traced_pid, 0, _PTRACE_O_EXITKILL)
     except OSError as error:
-        return _reply(f"cw-init (pid {init}) can't be traced: {error}")
+        return _reply(f"cw-init (pid {traced_pid}) can't be traced: {error}")
     shared_deadline[:] = _DEADLINE.pack(deadline)
     _reply("ready")
 
     interval = min(lease.term / _ROUNDS_A_TERM, _LONGEST_ROUND)
     lead = min(lease.term * _LEAD_SHARE, _LONGEST_LEAD)
-    while not _has_ended(init):
+    while not _has_ended(traced_pid):
         if _readable([pidfd]):
             shared_deadline[:] = _DEADLINE.pack(0)  # the lease has not ended this tree
-            return _detach(init)
+            return _detach(traced_pid)
         deadline = renewer.step(interval, pidfd, deadline - lead)
         kill_timer.set(deadline)
         shared_deadline[:] = _DEADLINE.pack(deadline)
         if now() >= deadline - lead and not _readable([pidfd]):
             # The job's log then blames the lease, and not the guard.
             shared_deadline[:] = _DEADLINE.pack(now())
-            abortive_close.prepare([init, *abortive_close.descendants(init)])
+            abortive_close.prepare([traced_pid, *abortive_close.descendants(traced_pid)])
             os.kill(os.getpid(), signal.SIGKILL)
     return None
 

@@ -61,25 +61,27 @@ class LeaseGuardProcess:
     :raises NotGuardedError: the tree has no pid namespace by which it could be ended.
     """
 
-    def __init__(self, lease: LeaseJson, node: str, store: JobStore, tree: int, init: int, log: Path) -> None:
+    def __init__(
+        self, lease: LeaseJson, node: str, store: JobStore, tree: int, watched_pid: int, log: Path
+    ) -> None:
         # Late, so that a restore's command starts sooner.
         from cw_snapshot.snapshot.runtimes import lookup
 
         self._job = lease["job"]
         self._tree = tree
-        traced_pid = lookup.namespace_init(init)
+        traced_pid = lookup.namespace_init(watched_pid)
         if traced_pid is None:
             raise NotGuardedError(tree=tree, job=self._job, why="the tree has no pid namespace of its own")
         request = {"lease": lease, "node": node, "tree": tree, "init": traced_pid}
         # Not in the job's record: snapshots and `ps` would show the key.
         lease_record = {
             "lease": lease,
-            "init": [init, procfs.read_stat(init).starttime],
+            "init": [watched_pid, procfs.read_stat(watched_pid).starttime],
             "traced": traced_pid,
         }
         write_json(store.folder(self._job) / _FILE, lease_record, durable=False)
         with ExitStack() as stack, os.fdopen(os.memfd_create("lease"), "w+") as request_file:
-            fds = {"pidfd": os.pidfd_open(init), "log": _open_log(log)}
+            fds = {"pidfd": os.pidfd_open(watched_pid), "log": _open_log(log)}
             for fd in fds.values():
                 stack.callback(os.close, fd)
             options = {"patience": FIRST_GRANT_TIMEOUT.total_seconds(), "mark": old_addresses.EXEMPT}

@@ -81,10 +81,10 @@ def in_container(node: str, settings: Settings, question: ContainerFlowQuestion)
     :raises CwError: the tree does not run here.
     """
     job = question["job"]
-    key = question["standby"]
-    if key:
+    standby_key = question["standby"]
+    if standby_key:
         targets = (standby.target for standby in StandbyRegistry(settings.state_dir).waiting(job))
-        pid = next((target.placeholder.pid for target in targets if target.key == key), 0)
+        pid = next((target.placeholder.pid for target in targets if target.key == standby_key), 0)
         if not pid:
             return {"problem": f"the container on {node} no longer waits", "stopped": ""}
     else:

@@ -291,17 +291,17 @@ class RestoreParticipant(Participant):
         """Find what the job has made after the snapshot. First put back what the snapshot needs."""
         request = self._request
         tree_restore, _ = self._restoring
-        lost = self._record.get("lost")
-        if lost is None:  # an older coordinator
+        lost_period = self._record.get("lost")
+        if lost_period is None:  # an older coordinator
             return {"checkpoints": [], "others": [], "unfinished": []}
         job_folder = working_folder(request.into.pid) if request.into else self._record.get("folder", "")
         self._later_files = later = tree_restore.later_files(
-            request.job, job_folder, self._record.get("command", ()), lost["since"]
+            request.job, job_folder, self._record.get("command", ()), lost_period["since"]
         )
         if not request.plan_only:
             tree_restore.notes += later.put_back()
         our_paths = [str(self._settings.state_dir), str(self._log.parent), self._settings.repository]
-        later.search(lost["until"], list(filter(None, our_paths)), only_local=request.tree > 0)
+        later.search(lost_period["until"], list(filter(None, our_paths)), only_local=request.tree > 0)
         return {
             "checkpoints": [entry.path for entry in later.entries if entry.is_checkpoint][:_MOST_REPORTED],
             "others": [entry.path for entry in later.entries if not entry.is_checkpoint][:_MOST_REPORTED],

@@ -110,7 +110,9 @@ def start_run(_node: str, settings: Settings, question: ProbeStartQuestion) -> N
         write_json(settings.state_dir / ALWAYS_ON_FILE, {"plan": question, "ports": ports})
         assert run.deadline
         run.deadline.cancel()
-        threading.Thread(target=_keep, args=(run, question, ports), name="probes", daemon=True).start()
+        threading.Thread(
+            target=_keep_probing, args=(run, question, ports), name="probes", daemon=True
+        ).start()
     return {}
 
 
@@ -162,10 +164,10 @@ def resume_always_on(settings: Settings) -> None:
     except (CwError, LookupError, TypeError) as error:
         _log.warning("%s can't be used, so this node does not probe: %s", ALWAYS_ON_FILE, error)
     else:
-        threading.Thread(target=_keep, args=arguments, name="probes", daemon=True).start()
+        threading.Thread(target=_keep_probing, args=arguments, name="probes", daemon=True).start()
 
 
-def _keep(run: _OpenRun, plan: ProbeStartQuestion, ports: dict[str, int]) -> None:
+def _keep_probing(run: _OpenRun, plan: ProbeStartQuestion, ports: dict[str, int]) -> None:
     """Keep a prober running. After a boot, NICs may appear later than the agent starts."""
     while True:
         with _lock:

@@ -96,15 +96,15 @@ class NodeProbeRun:
         """For each NIC, when its socket was last found to have dropped packets."""
         self._heard_at = {flow["node"]: now for flow in self._flows}
         self._started_at = now
-        self._early = [(now, self._totals())]
+        self._early_history = [(now, self._totals())]
         """The totals of the first seconds, in which routes become known. A whole run is counted from one of
         them.
         """
-        self._history = deque(self._early, HISTORY_SECONDS + 1)
+        self._history = deque(self._early_history, HISTORY_SECONDS + 1)
         self._next_pass = now + _FIRST_PASS
         self._reported_at = now
         self._ended = False
-        self._changed = threading.Condition()
+        self._state_condition = threading.Condition()
         self._wake = threading.Event()
 
     def serve(self) -> None:
@@ -122,14 +122,14 @@ class NodeProbeRun:
                 self._ask(without_traces, answers=True)
                 if with_traces == without_traces:
                     early = time.monotonic() - self._started_at < _EARLY_SECONDS
-                    with self._changed:
+                    with self._state_condition:
                         hurried = early or any(tracer.urgent for tracer in self._tracers)
                     self._wake.wait(_EARLY_STEP if hurried else _STEP)
                     self._wake.clear()
         self._prober.close()
-        with self._changed:
+        with self._state_condition:
             self._ended = True
-            self._changed.notify_all()
+            self._state_condition.notify_all()
 
     def _interfaces(self) -> dict[str, int]:
         """Return the kernel's index of each of the plan's NICs that exists."""
@@ -148,11 +148,11 @@ class NodeProbeRun:
 
         :raises NotProbingError: the prober is stopped or has ended.
         """
-        with self._changed:
+        with self._state_condition:
             self._retrace(set(question["retrace"]))
             asked_at = time.monotonic()
             self._wake.set()
-            self._changed.wait_for(lambda: self._ended or self._reported_at >= asked_at, _PATIENCE)
+            self._state_condition.wait_for(lambda: self._ended or self._reported_at >= asked_at, _PATIENCE)
             if self._reported_at < asked_at:
                 raise NotProbingError(why="its cw-prober does not answer")
             seconds = question["seconds"]
@@ -185,7 +185,7 @@ class NodeProbeRun:
     def _counted(self, ages: Sequence[int], since: float, now: float) -> list[list[int]]:
         """Return by how much each column of `_totals` has grown after `since`, or within a flow's age."""
         totals = self._totals()
-        samples = sorted([*self._early, *self._history, (math.inf, totals)], key=itemgetter(0))
+        samples = sorted([*self._early_history, *self._history, (math.inf, totals)], key=itemgetter(0))
         before = []
         for row, age in enumerate(ages):
             start = since if age < 0 else max(since, now - age / 1e3)
@@ -202,19 +202,21 @@ class NodeProbeRun:
         self._wake.set()
         if self._reported_at - self._started_at < _PATIENCE:
             # The run has just begun. Without its first traces, the fabric would seem to have no routes.
-            self._changed.wait_for(
+            self._state_condition.wait_for(
                 lambda: self._reported_at - self._started_at > _FIRST_PASS + _TRACE_STEP + _EARLY_STEP,
                 _PATIENCE,
             )
-            self._changed.wait_for(lambda: not any(tracer.untried for tracer in self._tracers), _PATIENCE)
+            self._state_condition.wait_for(
+                lambda: not any(tracer.untried for tracer in self._tracers), _PATIENCE
+            )
         else:  # a router that has used up its answers has another within this time
-            self._changed.wait_for(
+            self._state_condition.wait_for(
                 lambda: not any(self._tracers[index].urgent for index in indexes), _PATIENCE
             )
 
     def _requests(self, now: float) -> tuple[bytes, bytes]:
         """Return the prober's next request without traces, and with them."""
-        with self._changed:
+        with self._state_condition:
             if now >= self._next_pass:
                 self._next_pass = now + (_PASS_ALWAYS_ON if self._plan["run"] == ALWAYS_ON else _PASS_IN_TEST)
                 for tracer, opposite in zip(self._tracers, self._incoming, strict=True):
@@ -231,21 +233,21 @@ class NodeProbeRun:
         """Send the prober a request, and count its report. With `answers`, pass its hops to the tracers."""
         now = time.monotonic()
         report = self._prober.ask(request)
-        with self._changed:
+        with self._state_condition:
             self._count(report, now)
             if answers:
                 addresses = (report.hops.get(index) for index in range(len(self._flows)))
                 for nic in self._nic_tracers:
                     nic.note(list(islice(addresses, len(nic.flows))), now)
 
-            last_early_at, _ = self._early[-1]
+            last_early_at, _ = self._early_history[-1]
             if now - self._started_at < _EARLY_SECONDS and now - last_early_at >= _EARLY_STEP:
-                self._early.append((now, self._totals()))
+                self._early_history.append((now, self._totals()))
             last_sample_at, _ = self._history[-1]
             if now - last_sample_at >= _STEP:
                 self._history.append((now, self._totals()))
             self._reported_at = now
-            self._changed.notify_all()
+            self._state_condition.notify_all()
 
     def _count(self, report: ProberReport, now: float) -> None:
         skipped = set()

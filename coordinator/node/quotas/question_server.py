@@ -38,7 +38,7 @@ class QuestionServer:
         self._credentials = credentials
         self._most_of_user = most_of_user
         self._last_error = ""
-        self._counting = runtime.new_lock()
+        self._count_lock = runtime.new_lock()
         self._open: Counter[str] = Counter()
         """The connections of each user or container, so that none can use up another's."""
 
@@ -59,7 +59,7 @@ class QuestionServer:
     def _start(self, connection: socket.socket) -> None:
         pid, uid, _ = self._credentials(connection)
         user = caller_of(pid, uid)
-        with self._counting:
+        with self._count_lock:
             if self._open[user] >= self._most_of_user:
                 connection.close()
                 return
@@ -78,5 +78,5 @@ class QuestionServer:
         except Exception as error:
             log_unexpected(error)
         finally:
-            with self._counting:
+            with self._count_lock:
                 self._open -= Counter([user])  # this also drops a count of 0

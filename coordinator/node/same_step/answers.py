@@ -227,8 +227,8 @@ def _link_versions(settings: Settings, question: messages.SaveQuestion, folder: 
     with ThreadPoolExecutor(len(planned_slots) or 1) as threads:
         verdicts = list(threads.map(lambda slot: is_damaged(slot.path, slot.stamp), planned_slots))
     damaged = []
-    for slot, has_changed in zip(planned_slots, verdicts, strict=True):
-        if has_changed:  # the rank then gets its other copy, if that node lives
+    for slot, fails_checksum in zip(planned_slots, verdicts, strict=True):
+        if fails_checksum:  # the rank then gets its other copy, if that node lives
             damaged.append(slot.stamp.rank)
         else:
             folder.link(f"tensors-{slot.stamp.rank}", slot.path)

@@ -126,8 +126,8 @@ class DestinationParticipant(MigrationParticipant):
         if self._container.get("alone"):
             self._use_own_store()
         owner = self._source["record"].get("owner", "")
-        key = self._container.get("standby", "")
-        self._arrival = ArrivalContainer(self._settings.state_dir, request.job, owner, key, required)
+        standby_key = self._container.get("standby", "")
+        self._arrival = ArrivalContainer(self._settings.state_dir, request.job, owner, standby_key, required)
         target = self._arrival.target
         self._findings += container_requirements.check(required, target, trust=request.trust)
         if not refusals(self._findings):  # a wrong image or volume explains the files that differ
