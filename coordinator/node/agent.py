@@ -4,6 +4,10 @@ It answers short calls itself, and starts a worker process for each take, restor
 
 Commands on a job carry an *epoch*, a number that grows from one command to the next. A job's *fence* is the
 epoch of the newest command that has taken the job over. A slow command with a lower epoch is refused.
+The agent also keeps the epoch of the newest operation on each tree, which orders those that move no fence,
+such as takes.
+
+In names that come from the protocol, a `move` is a migration. A *plan* is a dry run (`--plan`).
 """
 
 from __future__ import annotations
@@ -160,7 +164,7 @@ class Agent:
         self._epochs = Epochs(settings.state_dir / "epochs.json")
         self._epochs.trim()
         self._fences = Epochs(settings.state_dir / "fences.json")
-        """By job: see `NodeFacts.fence` in agent.proto."""
+        """The fence of each job. `_epochs` has the newest epoch of each tree, under JOB/TREE."""
         environment = {**os.environ, "CW_SNAPSHOT_STATE_DIR": str(settings.state_dir)}
         environment |= {
             name: value
@@ -276,14 +280,14 @@ class Agent:
                 self._fences.begin(check_name("job id", job), epoch)
         return self._fences.newest(job)
 
-    def _refuse_if_fenced(self, job: str, epoch: int, *, raising: bool = True) -> None:
+    def _refuse_if_fenced(self, job: str, epoch: int, *, moves_fence: bool = True) -> None:
         """Raise OldEpochError if a newer command has taken the job over. Epoch 0 always passes.
 
-        :param raising: also move the job's fence up to `epoch`.
+        :param moves_fence: also move the job's fence up to `epoch`.
         """
         if not epoch:
             return
-        fence = self._raise_fence(job, epoch if raising else 0)
+        fence = self._raise_fence(job, epoch if moves_fence else 0)
         if fence > epoch:
             raise OldEpochError(epoch=epoch, job=job, seen=fence)
 
@@ -306,8 +310,9 @@ class Agent:
         position = TreePosition(request.node_rank, request.nnodes, request.incarnation)
         store = self._store(request.node_rank)
         record = start_tree(store, start_request, request.environment, position)
-        try:  # a newer command may just have been told that no tree runs here
-            self._refuse_if_fenced(request.job, request.epoch, raising=False)
+        # Check again: during the start, a newer command may have been told that no tree runs here.
+        try:
+            self._refuse_if_fenced(request.job, request.epoch, moves_fence=False)
         except OldEpochError:
             stop(store, request.job, timedelta())
             raise
@@ -382,12 +387,16 @@ class Agent:
         return facts
 
     def settle(self, request: wire.SettleRequest) -> wire.SettleFacts:
+        """Record a migration's outcome (`verdict`) if one is proposed and none is recorded yet. Return the
+        recorded outcome, and whether a tree here is still paused for that migration (`parked`).
+        """
         verdict = self.moves.settle(
             request.operation, MigrationOutcome(request.verdict) if request.verdict else None
         )
         return wire.SettleFacts(verdict=verdict, parked=self.moves.is_prepared(request.operation))
 
     def answer(self, request: wire.StandbyAnswer) -> wire.Nothing:
+        """Pass the coordinator's answer on to a standby that waits on this node."""
         self._standbys.answer(request.standby, json.loads(request.json))
         return wire.Nothing()
 
@@ -400,6 +409,7 @@ class Agent:
         return wire.Nothing()
 
     def ask(self, request: wire.Question) -> wire.Reply:
+        """Answer a question in JSON, with the handler that `topics.py` names for its topic."""
         if _user() is not None and not topics.is_for_users(request.topic):
             raise NotPermittedError()
         _log.debug("question about %s", request.topic)
@@ -454,7 +464,10 @@ class Agent:
             yield from self._operate(messages, context, call_scope)
 
     def _admit(self, begin: wire.Begin, caller: dict[str, Any], call_scope: ExitStack) -> None:
-        """Count the operation against its caller's limits and record its epoch, or raise `CwError`."""
+        """Count the operation against its caller's limits and record its epoch, or raise `CwError`.
+
+        :param call_scope: the operation counts against those limits until this is closed.
+        """
         if begin.protocol > service.PROTOCOL:
             raise remote_errors.NewerProtocolError(
                 wanted=begin.protocol,
@@ -472,7 +485,7 @@ class Agent:
 
         if service.is_plan(begin):  # it changes nothing, so its order does not matter
             return
-        self._refuse_if_fenced(begin.job, begin.epoch, raising=not begin.HasField("take"))
+        self._refuse_if_fenced(begin.job, begin.epoch, moves_fence=not begin.HasField("take"))
         epoch_key = f"{begin.job}/{begin.tree}"
         if not self._epochs.begin(epoch_key, begin.epoch):
             newest_epoch = self._epochs.newest(epoch_key)
@@ -501,6 +514,8 @@ class Agent:
             _drain(messages)
             return
 
+        # In a take, groups of trees agree on who stores which chunk. The first tree of a group listens for
+        # the others.
         leads_group = begin.take.group.trees[:1] == [begin.tree]
         if leads_group:
             begin.take.group.host = self._host  # the name that others dial may mean another address here
@@ -514,6 +529,7 @@ class Agent:
         frames.send(first_message)
         forwarding = runtime.start_thread(_forward, messages, frames, name="forward")
 
+        # The worker ends each phase with a vote. A yes in the phase YIELD agrees to commit a migration.
         voted_no = False
         voted_for_commit = False
         try:
@@ -538,7 +554,8 @@ class Agent:
             self._sweeper.note(begin.job)
             is_migration = begin.HasField("move") and not service.is_plan(begin)
             if is_migration and not voted_for_commit:
-                # A commit needs every node's vote. Others can now learn that, even if the decider dies.
+                # A commit needs every node's vote, so the migration is aborted (ENDED). Record that here, so
+                # that others can learn it even if the node that decides the outcome dies.
                 with dropping(OSError, CwError):
                     self.moves.settle(begin.operation, MigrationOutcome.ENDED)
             self.moves.wake()

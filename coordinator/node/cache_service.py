@@ -1,8 +1,10 @@
 """The agent's side of its cache: it answers the coordinator's questions, and clears out what ended jobs have
 left.
 
-The cache has one *entry* for each take, which messages call a `shelf`. A *pinned* entry is protected from
-eviction (docs/internals/cache.md).
+The cache has one *entry* for each take: a folder of repository objects, which messages call a `shelf`. The
+objects of one tree are that tree's *share*. A node caches the shares of its own trees, and those of one other
+node, whose *partner* it is. An entry is *pinned* once its objects are checked: its pin.json then names its
+shares, and protects it from eviction. See docs/internals/cache.md.
 """
 
 from __future__ import annotations
@@ -95,6 +97,7 @@ def sweep(cache: NodeCache, state_dir: Path, now: float) -> None:
 
 
 def _expire(entry: CacheEntry, state_dir: Path, now: float) -> None:
+    """Remove an entry, or flag it as IDLE, which allows its eviction, if it has been unused for long."""
     if not entry.pinned:
         if now - entry.folder.stat().st_mtime > _IDLE_AFTER.total_seconds():
             entry.remove()
@@ -147,6 +150,10 @@ def _look(node: str, settings: Settings, question: CacheLook) -> CacheAnswer:
 
 
 def _describe(entry: CacheEntry, *, brief: bool) -> CacheEntryJson:
+    """Describe an entry for the coordinator. `complete` lists the trees whose share lacks no object.
+
+    :param brief: list the single objects only for an entry that is pinned without shares.
+    """
     document = entry.read_pin()
     pin = CachePin.from_json(document)
     objects = entry.objects() if pin or not brief else {}

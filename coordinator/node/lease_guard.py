@@ -11,6 +11,16 @@ owner. It must not be done earlier, since it changes how the job's connections c
 
 For a tree without a cw-init it traces the container's pid 1, and detaches when the tree ends.
 
+The program forks into two processes: the guard, and its parent, which only logs why the guard has died.
+`lease_guard_start.py` writes the request, a JSON object:
+
+    lease       the `Lease`. Its *term* is the seconds for which one renewal lasts
+    tree, node  the tree's number, and this node's name
+    init        the pid to trace: cw-init, or the container's pid 1
+    pidfd       a descriptor that becomes readable when the tree has ended
+    log         a descriptor of the job's log
+    patience    the seconds to wait for the witnesses' first grant
+    mark        the SO_MARK for the packets to the witnesses
 This module imports little, because a restore waits for the guard to start. It imports all of that at the top,
 because an upgrade may replace the files while the guard runs.
 """

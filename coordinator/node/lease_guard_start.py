@@ -1,4 +1,14 @@
-"""Start the lease guard (`lease_guard.py`) for a tree on this node."""
+"""Start the lease guard (`lease_guard.py`) for a tree on this node. See docs/internals/leases.md.
+
+The guard deals with two processes:
+
+- It *traces* pid 1 of the tree's pid namespace with ptrace, so that the kernel kills the whole namespace when
+  the guard dies. The guard dies when the lease runs out.
+- It *watches* the process whose exit means that the tree has ended, and then stops guarding.
+
+If the tree's cw-init is that pid 1, it is both. In a container, the traced process can instead be the
+container's pid 1. A tree that a standby has started afresh has no cw-init, so its root process is watched.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +38,9 @@ FIRST_GRANT_TIMEOUT = timedelta(seconds=8)
 """How long a new lease guard waits for a majority of witnesses to grant its lease."""
 _GUARD = "cw_snapshot.coordinator.node.lease_guard"
 _FILE = "lease.json"
+"""The file in the job's folder that has the `lease`, the pid and start time of the watched process (under
+`init`), and the `traced` pid. If `traced` is missing, the watched process is the traced one.
+"""
 
 
 class NotGuardedError(CwError):
@@ -57,7 +70,9 @@ class LeaseGuardProcess:
     """Starts a lease guard, the process that ends a tree when its lease runs out. The tree comes to no harm
     if the start fails.
 
-    :param init: the pid of the tree's cw-init, or of its root if it has none.
+    :param tree: the tree's number in its job.
+    :param watched_pid: the tree's cw-init, or its root process if it has none.
+    :param log: the job's log, which gets a line if the guard kills the tree.
     :raises NotGuardedError: the tree has no pid namespace by which it could be ended.
     """
 
@@ -72,8 +87,10 @@ class LeaseGuardProcess:
         traced_pid = lookup.namespace_init(watched_pid)
         if traced_pid is None:
             raise NotGuardedError(tree=tree, job=self._job, why="the tree has no pid namespace of its own")
+        # The guard's request names the traced process `init`, and has the watched one as `pidfd`.
         request = {"lease": lease, "node": node, "tree": tree, "init": traced_pid}
-        # Not in the job's record: snapshots and `ps` would show the key.
+        # A lease includes the secret that signs its renewals. So it gets a file of its own: snapshots and
+        # `ps` show what is in the job's record.
         lease_record = {
             "lease": lease,
             "init": [watched_pid, procfs.read_stat(watched_pid).starttime],
@@ -108,12 +125,14 @@ class LeaseGuardProcess:
 
 
 def _watched_pid(record: JobRecord) -> int:
-    """Return the process with which a tree ends. A tree that a standby has started has no cw-init."""
-    has_init = record.standby != process_key(record.init, record.init_starttime)
-    return record.init if has_init else record.root_pid
+    """Return the pid of a tree's cw-init, or of its root process if it has no cw-init."""
+    # If a standby has started the tree without a cw-init, the record's `init` fields describe that standby.
+    init_is_standby = record.standby == process_key(record.init, record.init_starttime)
+    return record.root_pid if init_is_standby else record.init
 
 
 def _open_log(log: Path) -> int:
+    """Open the job's log for appending, or /dev/null if the log can't be opened safely."""
     with suppress(OSError, CwError), trusted_paths.open_path(log) as log_file:
         return os.open(log_file.path, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK)
     return os.open(os.devnull, os.O_WRONLY)
@@ -142,15 +161,19 @@ def _store_of(settings: Settings, job: str, tree: int) -> JobStore:
 
 
 def guard(node: str, settings: Settings, question: GuardQuestion) -> NoAnswer:
-    """Answer the coordinator's question `guard`: start a lease guard for a running tree, unless it
-    has one.
+    """Answer the question `guard`: start a lease guard for a running tree, unless it has one.
+
+    In the question, `for_standby` means that the tree's own container asks for the lease, and `new` that the
+    tree has just been started.
     """
     lease = question["lease"]
     tree = question["tree"]
     job = lease["job"]
     store = _store_of(settings, job, tree)
     if question.get("for_standby"):
-        store.running(job)  # a standby that has yet to start its tree would fail if we held the lock
+        # Called only to raise if the tree does not run yet. We must not take the job's lock in that case,
+        # because the standby would then fail to start the tree.
+        store.running(job)
     with job_lock(store.lock_path(job), job):  # a migration under way would leave the guard behind
         try:
             record = store.running(job)
@@ -162,7 +185,8 @@ def guard(node: str, settings: Settings, question: GuardQuestion) -> NoAnswer:
                 )
             current_lease = lease_of(store, record)
             if current_lease is None:
-                # The nftables tables of older releases don't know the mark on the guard's packets.
+                # An nftables table redirects a restored job's old addresses, which a witness may have. The
+                # guard marks its packets as exempt, but tables made by older releases ignore that mark.
                 witness_ports = {int(address.rpartition(":")[2]) for address in lease["witnesses"].values()}
                 for port in witness_ports:
                     old_addresses.exempt_port(port, "udp")

@@ -2,7 +2,11 @@
 coordinators.
 
 A tree with a lease runs only while a majority of witnesses keeps granting its guard's requests for renewal
-(docs/internals/leases.md). Messages call a job's `LeaseState` its `book`.
+(docs/internals/leases.md). Each new lease of a job has a higher serial number, and a secret key that signs
+requests and grants.
+
+What a witness knows of one job is a `LeaseState`, which messages and files call a `book`. It is immutable:
+its methods return the next state, or None to refuse. Its `holders` are the guards that have got a grant.
 """
 
 from __future__ import annotations
@@ -117,6 +121,7 @@ class LeaseWitness:
     def _grant(self, request: Renewal) -> bytes | None:
         """Return the grant of a request, if the state that is on disk allows it without a change."""
         job = self._jobs[request.job]
+        # `grant` returns the very same state only if the guard is on record already, and may renew.
         if job.state.grant(request.serial, request.guard, request.tree, request.node) is not job.state:
             return None
         if request.sent <= job.sent.get(request.guard, 0):  # a replay is no sign of life
@@ -126,8 +131,12 @@ class LeaseWitness:
         return request.signed(lease_renewals.GRANT, job.state.leases[-1].key)
 
     def answer(self, question: LeaseQuestion) -> LeaseAnswer:
-        """Return this witness's state of a job's leases, after making the change that the coordinator asks
-        for, if any, such as accepting a new lease or ending the renewals of an old one.
+        """Make the change that the coordinator asks for, if any, and return the state of the job's leases.
+
+        - `admit`: accept a new lease. `gone` lists earlier guards whose trees are known to have ended.
+        - `fence`: never again renew the leases up to this serial number.
+        - `withdraw`: forget the lease that a failed operation had obtained.
+        - `void`: note that the job has begun again without a lease, so its leases prove nothing about it.
         """
         name = check_name("job id", question["job"])
         with self._lock:
@@ -168,6 +177,7 @@ class LeaseWitness:
             }
 
     def _key(self, name: str) -> str | None:
+        """Return the signing key of the job's lease that this witness still renews; None if there is none."""
         lease = self._jobs[name].state.current if name in self._jobs else None
         return lease.key if lease else None
 

@@ -4,6 +4,10 @@ Each operation has its own process, so a hang or crash affects no other. If the 
 repairs the job. The worker talks to its agent over a socket. If that closes before the operation ends, the
 worker undoes its part.
 
+The worker answers each phase with a *vote*: yes with the phase's result, or no with an error. Two commands
+end an operation early (`ENDINGS`): ABORT undoes it, and SETTLE learns and applies the outcome of a migration
+that may be committed. A command carries the operation's number, its *epoch*.
+
     python -I -m cw_snapshot.coordinator.node.worker FD NODE
 """
 
@@ -110,8 +114,12 @@ class OperationWorker:
     def __init__(self, frames: FramedSocket, barrier: BarrierParticipant) -> None:
         self._frames = frames
         self._barrier = barrier
+        """A state machine that turns commands into reactions. Its `over` is true once no phase will follow.
+        Its `why` is the reason for an early end, and otherwise empty.
+        """
         self._inbox: runtime.Queue[Incoming] = runtime.new_queue()
         self._replies: runtime.Queue[str] = runtime.new_queue()
+        """The replies for :meth:`exchange`, as JSON. An empty one means that none will come."""
         self._error: BaseException | None = None
         self._why_abandoned = ""
         """Why the coordinator will command no more phases: it aborted, or is unreachable. Empty until then.
@@ -123,6 +131,7 @@ class OperationWorker:
         self._others_advanced_at = 0.0
         """When the coordinator last said that other trees make progress."""
         self.broker = WireBroker(self.send)
+        """Sends the coordinator a take's *claims*, which ask whether this tree is to store a chunk."""
         self.repeats = UploadRepeats()
         self._group: GroupMember | None = None
 
@@ -139,7 +148,9 @@ class OperationWorker:
         self._frames.send(message)
 
     def join_group(self, request: GroupRequest, tree: int) -> GroupMember:
-        """Return the broker for a take whose claims stay in a group. Call this before :meth:`run`."""
+        """Return the broker for a take in which a group of trees answers its own claims, in place of the
+        coordinator. Call this before :meth:`run`.
+        """
         self._group = GroupMember(request, tree)
         if self._group.port:
             self.send(wire.FromNode(claims_port=self._group.port))
@@ -252,7 +263,7 @@ class OperationWorker:
                 elif not self._barrier.why:  # all phases have succeeded, but we have not heard of a commit
                     participant.finish(durable=False)
                 return
-            else:
+            else:  # the coordinator's last message, `Finish`
                 if self._barrier.over and not self._barrier.why:
                     participant.finish(durable=message.durable)
                 return

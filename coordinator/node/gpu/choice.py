@@ -1,6 +1,11 @@
 """Decide what `--gpu` turns on for a job, and keep that in the job's labels. Pure.
 
-A *verdict* is a stored result of `gpu-check`: which abilities a node has passed, with which version of NCCL.
+There are two *features*: takes keep NCCL's communicators instead of recreating them (`KEEP_LABEL`), and takes
+pause the job between two training steps (`BETWEEN_STEPS_LABEL`). Each is decided by the job's own option or
+label; or else by the setting `gpu_features`; or else by the nodes' verdicts.
+
+A *verdict* is a stored result of `gpu-check`: which tests (*abilities*) a node has passed, with which version
+of NCCL. A feature needs one or more abilities.
 
 Invariant: a feature that nobody has asked for is on only if each node of the job has a verdict in which all
 that it needs has passed. Labels carry the choice, because every release copies them into snapshots and into
@@ -95,6 +100,7 @@ def choose(
 
 def uses_gpus(labels: Mapping[str, str]) -> bool:
     """Return whether a job was started with `--gpu`, or restored from a snapshot with GPU memory."""
+    # Every such job has this label, whether the feature is on or off.
     return _WHY + KEEP_LABEL in labels
 
 

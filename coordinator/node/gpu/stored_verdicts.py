@@ -1,4 +1,8 @@
-"""The verdicts of `gpu-check` that an administrator has stored in this node's state folder."""
+"""The verdicts of `gpu-check` that an administrator has stored in this node's state folder.
+
+A verdict says which GPU tests a machine has passed with one version of NCCL. It *holds* for a node whose
+driver, GPUs, RDMA ports and release of cw-snapshot match that machine's (see `machine.py`).
+"""
 
 from __future__ import annotations
 

@@ -24,13 +24,19 @@ _MOST_LINES = 16
 
 
 def answer(_node: str, settings: Settings, question: FileCheckQuestion) -> FileCheckAnswer:
-    """Try the question's file policies in turn. If none fits, return why the last one is refused."""
+    """Return why a restore would refuse this node's files; `refused` is empty if it would not.
+
+    `question["files"]` lists the `FilePolicy` values to try in turn. If none fits, the reasons are those of
+    the last one.
+    """
+    # The question's metadata comes without processes and sockets. Only the root process's uid is needed.
     metadata = as_tree_metadata(
         {**question["metadata"], "processes": [{"uid": question["uid"]}], "sockets": []}
     )
     store = tree_store(settings.state_dir, question["tree"])
     root: Root = ROOT
     if "container" in metadata:
+        # Look at the files of the standby with that pid or, if none is named, at those of the running tree.
         pid = question["standby"] or store.running(question["job"]).root_pid
         container = lookup.of_pid(pid)
         if container is None:

@@ -21,6 +21,9 @@ migrations. Such a job has no record in the cluster's store.
 def answer(node: str, settings: Settings, question: ContainerQuestion) -> ContainerAnswer:
     """Answer the coordinator's question `container`.
 
+    The question's `tree` is None for a job of one container. The answer says whether the tree runs behind a
+    `standby`. If so, it has the container's `interfaces` (None if it uses the node's network), and from the
+    job's first tree also the record of the whole `job`.
     :raises JobNotFoundError, JobNotRunningError: the tree does not run here.
     """
     name = question["job"]

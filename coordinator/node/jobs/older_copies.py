@@ -1,4 +1,8 @@
-"""Ends this node's trees of jobs that have gone on elsewhere while the node was silent (P10)."""
+"""Ends this node's trees of jobs that have gone on elsewhere while the node was silent.
+
+A tree must run at most once (P10 in docs/reference/promises.md). The question names the node on which the
+jobs have gone on (`successor`), and when each did (`before`). A tree that started earlier is an *older copy*.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Refuses to take a wrapped pod whose snapshot would do harm when it is resumed."""
+"""Refuses to take a wrapped pod whose snapshot would do harm when it is resumed.
+
+A pod is *wrapped* if cw-standby was put before its command at admission (docs/internals/unchanged-pods.md).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Report a job's trees and standbys in this node's containers, and mark trees for a rollback."""
+"""Report a job's trees and standbys in this node's containers, and mark trees for a rollback.
+
+In a *rollback*, a container stays alive while its tree is killed and restored from a snapshot. That needs a
+standby with `--stay`. The mark, or *order*, is a file which says that the tree is killed for this purpose.
+See "Rollbacks" in docs/internals/standby.md; `ContainerTreesAnswer` explains the reported fields.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +59,7 @@ def describe(_node: str, settings: Settings, question: JobQuestion) -> Container
 
 def _tree(tree: int, view: JobView, registry: StandbyRegistry) -> ContainerTreeJson:
     record = view.record
-    # This is 0 unless the tree's standby stays in its container for a rollback.
+    # The job's number of trees, as its standby knows it; 0 if that standby is dead or lacks `--stay`.
     tree_count = registry.stays_with(view.record.standby)
     return {
         "tree": tree,

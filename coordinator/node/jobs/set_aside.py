@@ -1,6 +1,7 @@
 """Put back the checkpoints that restores have set aside, before a job starts from the beginning.
 
-The job will look for its newest checkpoint, and that may be the only one.
+A restore can move away the checkpoint files that the job itself wrote after the snapshot. A job that starts
+afresh will look for its newest checkpoint, and one of those may be the only one that it has.
 """
 
 from __future__ import annotations

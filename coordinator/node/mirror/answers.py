@@ -1,7 +1,12 @@
 """The agent's part in the mirror: it sets up a job's folder, keeps its process running, and deletes both.
 
-A *version* is a rank's state after one step, and a *slot* is a file in memory that holds one. The *holder* is
-the other node that keeps a copy. `live` is the folder of the slots in use (see `folders.py`).
+The *mirror* keeps each rank's recent state in the memory of two nodes (docs/internals/mirror.md). A *version*
+is a rank's state after one step, and a *slot* is a file in memory that holds one. The *holder* is the other
+node, which keeps a copy.
+
+`live` is the folder of the slots in use (see `folders.py`). Its file `ORDER` has the settings for the
+mirror's process. After a node's death, the first step of the recovery (the *rescue*) renames that folder to
+preserve it. Its slots are then called *taken*, which has nothing to do with a take.
 
 A job's slots are deleted:
 
@@ -66,7 +71,11 @@ _tended: set[Path] = set()
 def open_mirror(
     node: str, settings: Settings, question: messages.OpenMirrorQuestion
 ) -> messages.OpenMirrorAnswer:
-    """Get ready to hold another node's versions. The same question again changes nothing."""
+    """Start the job's mirror here, and return the port and secret key to which another node sends versions.
+
+    An existing mirror is reused if it has the same `budget` of bytes and the same `placement`. That string
+    changes with a new incarnation, and when this node runs or holds other ranks.
+    """
     state_dir = settings.state_dir
     job = check_name("job id", question["job"])
     with _folders_lock:

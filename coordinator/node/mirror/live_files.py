@@ -1,6 +1,8 @@
 """The files beside a job's live slots, through which the agent and the mirror's process talk.
 
-They are in memory like the slots. So they outlast both programs, and no key reaches a disk.
+The mirror copies *versions* of each rank's state from files in memory (slots) to another node, the *holder*
+(docs/internals/mirror.md). The files named here are in memory too. So they outlast both programs, and the
+secret keys of the connections between nodes never reach a disk.
 """
 
 from __future__ import annotations

@@ -5,6 +5,10 @@
 It gives each rank two files in memory (slots) for versions of its state, and copies those versions to another
 node (the holder). It is also the holder for a third node's ranks.
 
+A rank's thread connects to the holder, and then *attaches* the rank: it passes it the slots and a *channel*,
+a socket on which the rank announces each new version. The rank detaches for a take, and is found and attached
+again afterwards. The agent talks to this process through files in FOLDER (`live_files.py`).
+
 It is not the agent, because it maps files that the job can truncate, and so may die of SIGBUS. It outlives
 the agent, and imports everything at the top, because an upgrade may replace the files while it runs.
 
@@ -52,7 +56,9 @@ class NodeMirror:
         self._holder: HolderJson | None = None
         self._lock = threading.Lock()
         self._served_ranks: dict[int, WaitingRank] = {}
+        """The ranks that have a thread, by number."""
         self._held_ranks: set[int] = set()
+        """The ranks of which the present holder has confirmed a version."""
         self._problems: dict[str, str] = {}
         self._channels: set[socket.socket] = set()
         self._ranks_changed_at = time.monotonic()
@@ -161,7 +167,7 @@ class NodeMirror:
             write_json(
                 path, LinkStates(held=sorted(self._held_ranks), problems=self._problems), durable=False
             )
-        except OSError:  # no room, and the old file may call a version safe
+        except OSError:  # no room. The outdated file must go, as it may claim that the holder has a version
             path.unlink(missing_ok=True)
 
 

@@ -1,11 +1,13 @@
 """Finds a job's ranks on this node, and attaches them to their slots, but never during an operation.
 
-A dump would fail at a connection to a rank's control socket, at its channel and at its slots. So this works
-as a check of a running job does: it locks the tree's check file, and then looks whether an operation holds
-the tree. An operation does the reverse, and then has the ranks detach.
+The mirror (docs/internals/mirror.md) gives each rank two *slots*, files in memory for versions of its state,
+and a *channel*, a socket on which it announces new versions. To *attach* a rank is to pass it those
+descriptors. They go to the control socket of the *hook*, our code in the rank. The rank keeps the versions
+that it has made, and announces them again.
 
-To attach a rank, the process asks its control socket for the size of its slots, and sends it the channel and
-the slots (`mirror`). The rank keeps the versions that it has made, and announces them again.
+criu can't dump a rank that has these descriptors, or a connection to its control socket. So we take the lock
+that checks of a running job use (node/checks/check.py), and then test whether an operation holds the tree's
+lock. An operation does the reverse, so one of the two sees the other. It then has the ranks detach.
 """
 
 from __future__ import annotations
@@ -62,10 +64,12 @@ class RankMirrorStatus:
     problem: str
     slot_bytes: int = 0
     every: int = 0
+    """The rank makes a version once in so many steps."""
     most_again: int = 0
+    """The most steps that a recovery would have to compute again."""
     stall_s: float = 0.0
     has_obstacle: bool = False
-    """No step can be skipped now, so slots would be of no use."""
+    """A recovery could not skip ahead to a version's step now, so slots would be of no use."""
 
 
 def parse_status(status: Any) -> RankMirrorStatus | None:

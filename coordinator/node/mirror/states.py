@@ -1,6 +1,7 @@
 """Says whether the versions of a tree's ranks are on another node, for `ps`.
 
-The ranks are the job's and may say anything, so the mirror's process must confirm them.
+A *version* is a rank's state after one step. The mirror's process copies it to that other node, the *holder*
+(docs/internals/mirror.md). The job can forge what its ranks report, so that process must confirm each copy.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ def tree_mirror(state_dir: Path, job: str, ranks: Mapping[int, RankMirrorStatus]
     live = folders.live_folder(state_dir, job)
     holder = read_json(live / HOLDER) if live else None
     problem = _NOT_SET_UP
-    with suppress(FileNotFoundError):  # just taken away
+    with suppress(FileNotFoundError):  # a recovery has just renamed the folder
         problem = _problem(live, ranks) if live and holder else _NOT_SET_UP
     return {
         "problem": problem,
@@ -49,6 +50,7 @@ def tree_mirror(state_dir: Path, job: str, ranks: Mapping[int, RankMirrorStatus]
 
 
 def _problem(live: Path, ranks: Mapping[int, RankMirrorStatus]) -> str:
+    """Return the first reason why some rank is not protected, or "". `live` is the mirror's folder."""
     if not process_runs(live):
         return f"the mirror's process has ended, and is not back yet; see {live / LOG}"
     links: LinkStates = read_json(live / LINKS) or LinkStates(held=[], problems={})

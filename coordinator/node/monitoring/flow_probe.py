@@ -78,6 +78,8 @@ def in_container(node: str, settings: Settings, question: ContainerFlowQuestion)
     """Answer the question `container-flow`: open one end of such a connection in a container's network, and
     either send a byte or echo. No process enters the container.
 
+    The container is that of the waiting `standby`, or that of the running `tree` if no standby is named. In
+    the answer, `problem` says why no test was possible, and `stopped` why the byte did not get through.
     :raises CwError: the tree does not run here.
     """
     job = question["job"]

@@ -126,7 +126,9 @@ class SensorHistory:
         unused ports are always down.
         """
         self._temperatures: dict[int, deque[int]] = defaultdict(lambda: deque([0], _HEAT_READINGS))
+        """Each GPU's last readings. The initial 0 is their minimum until there are enough real ones."""
         self._xids: dict[int, dict[int, float]] = defaultdict(dict)
+        """For each GPU, when each Xid (an error code of NVIDIA's driver) was last reported."""
 
     def nic(self, counters: nic_counters.NicCounters, now: float, window: float) -> NicHealthJson:
         if counters.up:
@@ -163,6 +165,12 @@ class NodeSensors:
         self._lock = threading.Lock()
 
     def read(self, kinds: Iterable[str], window: float, stay: float) -> HealthAnswer:
+        """Return the readings. `complete` is False if a sensor was busy or silent, or the NICs unreadable.
+
+        :param kinds: any of `nic` and `gpu`.
+        :param window: errors are counted over so many past seconds.
+        :param stay: the seconds for which NVML stays open, to catch errors for the next reading.
+        """
         health: HealthAnswer = {"problems": []}
         if not self._lock.acquire(timeout=self.limit.total_seconds()):
             return {"problems": ["its sensors are busy"], "complete": False}

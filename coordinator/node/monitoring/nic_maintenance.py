@@ -1,6 +1,13 @@
 """Take a NIC of this node out of use or give it back, and find the processes that still use it.
 
-A NIC is disabled by a *mark*, which our NCCL net plugin obeys. A *rail* is an RDMA port.
+A NIC is disabled by a *mark* in a network namespace (see `disabled_nics`), which our NCCL net plugin obeys.
+A *rail* is an RDMA port. A *user* is a process that may still use the NIC, for one of these causes:
+
+    silent         its plugin does not answer
+    unaware        its plugin does not treat the NIC as disabled
+    no-other-path  its plugin knows of the mark, but still has connections (lanes) on the NIC
+    other-rdma     it has the RDMA device open without our plugin
+    other-tcp      it has TCP connections over the NIC without our plugin
 """
 
 from __future__ import annotations
@@ -54,7 +61,7 @@ def answer(node: str, settings: Settings, question: NicUseQuestion) -> NicUseAns
 def look(state_dir: Path, nic: str, disable: bool | None = None) -> NicUseAnswer:
     """Return a NIC's names, and unless it is being enabled, who uses it.
 
-    :param disable: first mark it as disabled or enabled.
+    :param disable: True first disables the NIC, False first enables it, and None changes nothing.
     :raises NicUnknownError: neither the kernel nor a plugin knows that name.
     """
     jobs = _jobs_by_pid(state_dir)

@@ -3,7 +3,12 @@
 
 Our library in each rank obeys commands, and goes through these states: `frozen` (new NCCL calls are held
 back), `armed` (at the quiesce point, and ready to come up again), `down`, and `running` again or `lost`. The
-ranks wait for us only as long as we renew their *lease*.
+ranks wait for us only as long as we renew their *lease*, a timeout in that library which is unrelated to the
+leases that witnesses grant. To *thaw* frozen ranks is to let their calls go on. The *cut* is the moment at
+which the quiesce point is reached.
+
+The trees agree in rounds: each sends the coordinator a report, and the `step` of the reply says what to do
+next (coordinator/protocol/quiesce.py).
 """
 
 from __future__ import annotations
@@ -156,6 +161,7 @@ class TreeCommunicators:
         self.at_preflight: list[NcclStatus] = []
         """The ranks' statuses, after :meth:`filter_findings`."""
         self._findings_if_destroyed: list[Finding] = []
+        """Preflight's findings that apply only if the communicators turn out not to be kept."""
         self._step_end = TreeStepEnd()
         self._destroying = False
         self._lost: NcclLostError | None = None
@@ -167,7 +173,7 @@ class TreeCommunicators:
         return NcclRanks(member.pid for member in (tree.living if tree else ()))
 
     def filter_findings(self, findings: list[Finding], *, plan_only: bool = False) -> list[Finding]:
-        """Return preflight's findings without those that DOWN resolves, and with those that prevent it.
+        """Return preflight's findings without those that :meth:`down` resolves, plus those that prevent it.
 
         :param plan_only: also predict what would prevent keeping the communicators. A real take learns that
             in :meth:`quiesce`.
@@ -186,6 +192,8 @@ class TreeCommunicators:
         """
         with bootstrap_paths.listening(self._find_ranks().send("status")) as groups:
             groups_json = [cast(RankGroupJson, group.to_json()) for group in groups]
+            # A coordinator that is too old to test NICs sees only BUSY_REPORT, a made-up busy rank. Its reply
+            # is then none of the steps below, and no NIC is chosen.
             reply = self._confer({**BUSY_REPORT, "sites": groups_json})
             while reply["step"] == "probe":
                 patience = deadlines.nccl_probe(self._limit)
@@ -240,6 +248,8 @@ class TreeCommunicators:
         """Hold back the ranks' calls at a quiesce point, and give them what they need to come up again.
         Ranks that stand at the end of a step then free their caches, and the findings say so.
 
+        Rounds repeat until the coordinator replies `arm`: the point is reached. Its `target` and `prepare`
+        are passed on to the ranks. At `retry` they run freely for a moment, and the search begins anew.
         :param gpu_bytes: the GPU memory that a tree may have to get back before its ranks can come up.
         """
         reporter = StatusReporter(self._step_end.known_to_coordinator)

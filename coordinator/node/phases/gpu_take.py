@@ -1,4 +1,13 @@
-"""One node's part of the take of a job that may use GPUs."""
+"""One node's part of the take of a job that may use GPUs (docs/internals/gpu.md).
+
+It puts these phases around those of `take.py`:
+
+    PLAN            preflight and preparations, while the job still runs
+    LOCK, HOLD      the driver locks the GPUs; the tree's threads are held, and GPU memory moves to the host
+    OPEN to SHADOW  as in any take
+    GO              GPU memory moves back, while the threads still wait
+    RELEASE         the threads run again, now that all nodes have their GPU memory back
+"""
 
 from __future__ import annotations
 
@@ -97,6 +106,7 @@ class GpuTakeParticipant(TakeParticipant):
 
     def finish(self, *, durable: bool) -> None:
         super().finish(durable=durable)
+        # Only a take that an agent runs has `confer`, the callback to a remote coordinator.
         # In a cluster only this node knows how fast its GPUs copy. Later predictions read it there.
         is_cluster_take = self._context.confer and not self._request.plan_only
         if is_cluster_take and self._context.op:

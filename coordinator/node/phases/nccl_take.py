@@ -1,4 +1,9 @@
-"""One node's part of the take of a job that may use NCCL (docs/internals/nccl.md)."""
+"""One node's part of the take of a job that may use NCCL (docs/internals/nccl.md).
+
+It adds three phases to those of `gpu_take.py`. Before the GPUs are locked, CUT holds back (*freezes*) the
+ranks' NCCL calls at a quiesce point, and DOWN destroys their communicators. At the end of the pause, UP
+recreates them. `communicators.py` does that work.
+"""
 
 from __future__ import annotations
 
@@ -114,6 +119,7 @@ class NcclTakeParticipant(GpuTakeParticipant):
         times |= {name: marks[name] - marks["frozen"] for name in ("cut", "down")}
         if not self._request.stop:
             self._pause_end = runtime.monotonic()
+            # `went` is the end of the pause, which is now. Its earlier value was the release of the GPUs.
             times |= {"released": times["went"], "went": self._pause_end - marks["frozen"]}
             report.pause_seconds = round(times["went"], 6)
         report.times = {name: round(seconds, 6) for name, seconds in times.items()}
@@ -144,9 +150,12 @@ class NcclTakeParticipant(GpuTakeParticipant):
 
     def undo(self, error: BaseException | None = None) -> None:
         self._nccl.stop_renewing()
-        super().undo(error)  # if the GPUs don't come back, the lease waits for them
+        # If this raises because the GPUs don't come back, the ranks go on waiting for them.
+        super().undo(error)
         self._nccl.note_cause(error)
-        if self._context.confer is None:
+        # With other trees, this must wait until they have heard of the failure: see `finish_undo`.
+        is_whole_job = self._context.confer is None
+        if is_whole_job:
             self._conclude()
 
     def finish_undo(self) -> None:

@@ -38,6 +38,7 @@ class OperationContext:
     store: JobStore
     repository: Callable[[], Repository]
     broker: ChunkBroker
+    """Answers a take's *claims*: which of its chunks this tree must store, since no other tree does."""
     progress: Callable[[int, int], None]
     """A callback that a running phase calls with the bytes that it has processed and its total bytes. It
     raises if the operation was abandoned, which ends the phase.

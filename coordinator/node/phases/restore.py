@@ -3,8 +3,14 @@
 PLAN checks that the tree fits this node. FETCH writes criu's images and the job's files. In SKELETON criu
 rebuilds the processes and holds them, PAGES fills their memory, GO resumes them, and COMPLETE detaches them.
 
-A *family* is a group of forked processes that share pages. *Later* entries are the files and folders that the
-job has made after the snapshot.
+A snapshot stores a tree as named *streams*: files such as criu's images, which have a size, and the memory of
+processes, whose size is None. A *family* is a group of forked processes that share pages.
+
+*Later* entries are the files and folders that the job has made after the snapshot. PLAN reports them. If the
+coordinator then says so, the job's own checkpoints among them are *set aside*: moved out of the job's sight.
+
+In the request, `into` is the waiting process of the container to restore into, or None outside containers.
+`addresses` is None if this tree is the whole job and keeps its addresses.
 """
 
 from __future__ import annotations
@@ -118,6 +124,7 @@ def _staged_families(reader: TreeReader) -> dict[str, int]:
 def _reported(decisions: list[FileDecision]) -> list[dict[str, Any]]:
     """Return all changes to open files, and the first `_MOST_REPORTED` to folders and closed files."""
     changes = [decision for decision in decisions if decision.act is not FileAction.USE]
+    # Only a file that the job has open or mapped has an id in criu's images.
     to_open_files = [decision for decision in changes if decision.record.id]
     to_others = [decision for decision in changes if not decision.record.id]
     return [decision.to_json() for decision in to_open_files + to_others[:_MOST_REPORTED]]
@@ -132,11 +139,13 @@ class RestoreParticipant(Participant):
         self._store = context.store
         self._settings = context.settings
         self._record = request.record
+        """The job's record at the time of the take, with what the coordinator has added for this restore."""
         self._tree_operation: TreeRestore | None = None
         self._reader: TreeReader | None = None
         self._parallel: ParallelRestore | None = None
         self._prefetcher: Prefetcher | None = None
         self._prefetch: Callable[[list[str]], Prefetcher] | None = None
+        """Starts a prefetcher for the named streams; None if this restore does not prefetch."""
         self._incarnation_folder: Path | None = None
         self._saved_record: JobRecord | None = None
         self._log = Path()
@@ -288,9 +297,12 @@ class RestoreParticipant(Participant):
         }
 
     def _find_later_entries(self) -> PostSnapshotEntries:
-        """Find what the job has made after the snapshot. First put back what the snapshot needs."""
+        """Find what the job has made after the snapshot. First put back what earlier restores have set aside
+        and this snapshot needs.
+        """
         request = self._request
         tree_restore, _ = self._restoring
+        # The period whose work this restore discards.
         lost_period = self._record.get("lost")
         if lost_period is None:  # an older coordinator
             return {"checkpoints": [], "others": [], "unfinished": []}
@@ -351,7 +363,8 @@ class RestoreParticipant(Participant):
         tree_restore, reader = self._restoring
         tree_restore.skeleton()
         # Connections that lead out of the job are reset. In a cluster, only the coordinator knows which do.
-        if self._context.confer is None:
+        is_without_cluster = self._context.confer is None
+        if is_without_cluster:
             external_by_tree = resets.external_connections([reader.metadata["sockets"]])
             tree_restore.reset(external_by_tree[0])
         else:
@@ -387,6 +400,7 @@ class RestoreParticipant(Participant):
         tree_restore.fill()
 
         # The later checkpoints are set aside as late as possible, but before any tree runs.
+        # The coordinator asks for that by sending `other_jobs`, whose folders must be left alone.
         if self._later_files and "other_jobs" in self._later_input:
             self._move_notes = self._later_files.set_aside(self._later_input["other_jobs"])
         if self._lease_guard:
@@ -463,6 +477,8 @@ class RestoreParticipant(Participant):
             record = replace(record, labels=choice.as_gpu_job(record.labels))
         into = self._request.into
         if into:
+            # A standby has a descriptor that leads to cw-init, the `tether`. Any other waiting process has
+            # -1.
             record = replace(
                 record,
                 standby=process_key(into.pid, into.starttime) if into.tether >= 0 else "",

@@ -1,5 +1,8 @@
-"""Brings one tree's ranks to the end of a training step, and has them free what is not alive there
-(docs/internals/between-steps.md).
+"""Brings one tree's ranks to the end of a training step, and has them free torch's cached GPU memory there,
+so that a take copies less (docs/internals/between-steps.md).
+
+A rank *stands* while it waits at the end of a step. The *cut* is the point at which the take pauses the job.
+`seek` runs before the search for a quiesce point, and `trim` once the ranks are *armed*: held at that point.
 """
 
 from __future__ import annotations
@@ -46,10 +49,16 @@ class TreeStepEnd:
         self.stands_since: float | None = None
         """When (CLOCK_MONOTONIC) the first rank was seen at the end of the step at which all stand."""
         self.known_to_coordinator: list[RankStatus] | None = None
-        """The statuses that the coordinator has kept from this search, unless it is too old for that."""
+        """The statuses that the coordinator remembers from `seek`; None if its release remembers none."""
 
     def seek(self, ranks: NcclRanks, confer: Callable[[QuiesceReport], QuiesceReply], lease_ms: int) -> None:
-        """Return when all ranks of the job stand at the end of a step, or all run freely again."""
+        """Return when all ranks of the job stand at the end of a step, or all run freely again.
+
+        :param confer: sends the coordinator a report, and returns its reply. The reply's `step` is an
+            instruction: `seek` to go on, or `sought` at the end. An older coordinator knows neither. It sees
+            only the made-up busy rank of `BUSY_REPORT`, and replies something else.
+        :param lease_ms: how long the ranks wait for our next command before they run on by themselves.
+        """
         statuses = ranks.send("status")
         has_sent_seek = False
         first_statuses = for_coordinator(statuses)
@@ -65,6 +74,7 @@ class TreeStepEnd:
             statuses = ranks.send(f"seek {lease_ms}", reply["values"])
             has_sent_seek = True
         self._why = reply["why"] if reply["step"] == "sought" else ["the command is older than its agents"]
+        # The coordinator remembers our first report, so that later ones can be brief.
         if reply.get("takes_brief"):
             self.known_to_coordinator = first_statuses
         if not self._why:

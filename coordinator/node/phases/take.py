@@ -3,6 +3,14 @@
 OPEN runs preflight and starts criu. The pause has four phases: STOP stops the tree, SKELETON dumps all but
 its private memory, SHADOW forks a copy-on-write shadow of each process, and GO resumes it. PAGES then stores
 the shadows' memory. If that went into the node's cache, UPLOAD waits until the repository has it.
+
+In a cluster, an agent's worker runs this, and `context.confer` leads to the coordinator. On a single machine
+that callback is None. Three things exist only in a cluster:
+
+- `context.group`: the trees that agree among themselves which of them stores a chunk that several have.
+- `context.behind`: returns the backend that writes to the node's cache, and uploads in the background.
+- A *digest* of the tree's TCP connections, from which the coordinator learns which may lead out of the job
+  (`tree_connections.py`).
 """
 
 from __future__ import annotations
@@ -112,6 +120,7 @@ class TakeParticipant(Participant):
         self._context = context
         self._settings = context.settings
         self._record = None if request.root else context.store.running(request.job)
+        """None for a tree that is named by its pid (`take --pid`)."""
         self._root = self._record.root_pid if self._record else request.root
         self._root_start = 0
         """The root process's start time. Together with its pid, it shows whether the job has ended."""
@@ -131,6 +140,7 @@ class TakeParticipant(Participant):
         """
         self._connections = TreeConnections()
         self._sends_outline = False
+        """Whether PAGES returns a summary of the tree's metadata. It does if the digest was answered."""
         self.report = TreeTakeReport(request.job)
 
     def run_phase(self, phase: Phase) -> JsonObject:
@@ -293,6 +303,7 @@ class TakeParticipant(Participant):
         predictor = TakePredictor(self._request.job, self._settings)
         evidence = []
         tree_take, predicted = self._inspect(predictor)
+        # To collapse is to merge the job's small pages into huge pages, which are quicker to fork.
         if self._request.collapse:
             context.stage("collapse")
             self.report.collapsing = predictor.collapse(tree_take.tree, predicted)
@@ -347,7 +358,7 @@ class TakeParticipant(Participant):
         """
         request = self._request
         previous_take = self._request.previous
-        if previous_take is None:
+        if previous_take is None:  # some agent is too old, so the coordinator looks up earlier takes' chunks
             return self._context.broker
         previous = None
         if previous_take:  # empty if the tree has no earlier take
@@ -390,6 +401,7 @@ class TakeParticipant(Participant):
         return {**self._tree_take.drain.facts, "unread_terminals": self._tree_take.unread_terminals()}
 
     def receive_input(self, data: ShadowInput | PagesInput) -> None:
+        # The input of PAGES is the answer to the digest, under `unbalanced`. Any other input is SHADOW's.
         if "unbalanced" in data:
             self._connections.unbalanced = frozenset(data["unbalanced"])
             self._sends_outline = True
@@ -489,7 +501,9 @@ class TakeParticipant(Participant):
             result["packs_exist"] = writer.packs_exist()
             return result
         cache_backend = self._context.behind()
-        if self._request.previous is not None:  # else its locations lack the packs that it reused
+        # A tree's share names all the objects that its restore needs. We know the packs that it reuses from
+        # earlier takes only if we have looked them up ourselves, and not the coordinator (see `_broker`).
+        if self._request.previous is not None:
             result["share"] = cache_backend.share(manifest, writer.needed_packs)
         return {"uncached": cache_backend.troubles[0], **result} if cache_backend.troubles else result
 

@@ -1,5 +1,9 @@
 """The agent's answers about probes: opening, starting, reading and ending runs.
 
+In a *run*, the nodes' NICs send each other UDP probes to find bad links (docs/internals/probes.md). The
+coordinator first opens it on all nodes, which binds a receiving port for each NIC. It then starts it with a
+*plan*, which has the peers' ports. The program cw-prober sends and receives.
+
 A test's run ends at its deadline. The run that is always on is kept in the state directory, and is started
 again with the agent and whenever its prober has ended.
 """
@@ -191,4 +195,4 @@ HANDLERS = {
     probes.PROBE_READ: read_run,
     probes.PROBE_STOP: stop_run,
 }
-"""For a running agent of 56b7c01c, which loads this file after an upgrade. Today's uses node/topics.py."""
+"""Only for a running agent of the older release 56b7c01c, which loads this file after an upgrade."""

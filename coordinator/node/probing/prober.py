@@ -1,5 +1,9 @@
 """The sockets of probes, and cw-prober, which sends and receives on them (native/prober/prober.c has the
 formats).
+
+A probe is a UDP packet that tests the network, and a *flow* is the series of probes from one socket to one
+NIC of a peer. A *trace* is a probe with a small TTL, which a router answers, as in traceroute. Each prober
+has a random *epoch*, by which receivers notice its restart. See docs/internals/probes.md.
 """
 
 from __future__ import annotations

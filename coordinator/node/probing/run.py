@@ -4,6 +4,10 @@ history.
 A *flow* is a series of probes from one of our NICs to a peer's. Its *opposite* flow comes back, and has the
 same id with the lowest bit flipped. A flow's *age* is the milliseconds for which its route has been known and
 unchanged; -1 if it has no such route. See docs/internals/probes.md.
+
+Routes are learned as in traceroute: a *trace* is a probe with a small TTL, and a *pass* traces all hops of a
+flow (`tracing.py`). The lists `_flows`, `_incoming` (the opposite flows), `_tracers` and `_sent` are
+parallel, with one item for each flow that we send.
 """
 
 from __future__ import annotations
@@ -105,6 +109,7 @@ class NodeProbeRun:
         self._reported_at = now
         self._ended = False
         self._state_condition = threading.Condition()
+        """Guards the counts and tracers. It is notified after each report of the prober, and at the end."""
         self._wake = threading.Event()
 
     def serve(self) -> None:
@@ -119,7 +124,7 @@ class NodeProbeRun:
                 if with_traces != without_traces:
                     self._ask(with_traces)
                     time.sleep(_TRACE_STEP)
-                self._ask(without_traces, answers=True)
+                self._ask(without_traces, notes_hops=True)  # a report has the hops of the request before
                 if with_traces == without_traces:
                     early = time.monotonic() - self._started_at < _EARLY_SECONDS
                     with self._state_condition:
@@ -145,6 +150,10 @@ class NodeProbeRun:
 
     def read(self, question: ProbeReadQuestion) -> ProbeReadAnswer:
         """Return the counts, with every probe that has arrived before this call.
+
+        The coordinator asks twice. Its first question has no `ages`, and only collects those of our flows.
+        The second brings the ages of the opposite flows, so that arrivals are counted only for their present
+        route. `ProbeReadAnswer` explains the columns.
 
         :raises NotProbingError: the prober is stopped or has ended.
         """
@@ -209,13 +218,16 @@ class NodeProbeRun:
             self._state_condition.wait_for(
                 lambda: not any(tracer.untried for tracer in self._tracers), _PATIENCE
             )
-        else:  # a router that has used up its answers has another within this time
+        else:  # routers limit their rate of answers, but allow another within `_PATIENCE`
             self._state_condition.wait_for(
                 lambda: not any(self._tracers[index].urgent for index in indexes), _PATIENCE
             )
 
     def _requests(self, now: float) -> tuple[bytes, bytes]:
-        """Return the prober's next request without traces, and with them."""
+        """Return the prober's next request without traces, and with them.
+
+        A request has a byte for each flow: 0 to probe as usual, `MUTE` to send nothing, or a TTL to trace.
+        """
         with self._state_condition:
             if now >= self._next_pass:
                 self._next_pass = now + (_PASS_ALWAYS_ON if self._plan["run"] == ALWAYS_ON else _PASS_IN_TEST)
@@ -229,13 +241,13 @@ class NodeProbeRun:
                 ttls += nic.next_ttls(now, list(islice(muted, len(nic.flows))))
             return without_traces, bytes(mute or ttl for mute, ttl in zip(without_traces, ttls, strict=True))
 
-    def _ask(self, request: bytes, *, answers: bool = False) -> None:
-        """Send the prober a request, and count its report. With `answers`, pass its hops to the tracers."""
+    def _ask(self, request: bytes, *, notes_hops: bool = False) -> None:
+        """Send the prober a request, and count its report. With `notes_hops`, the tracers get its hops."""
         now = time.monotonic()
         report = self._prober.ask(request)
         with self._state_condition:
             self._count(report, now)
-            if answers:
+            if notes_hops:
                 addresses = (report.hops.get(index) for index in range(len(self._flows)))
                 for nic in self._nic_tracers:
                     nic.note(list(islice(addresses, len(nic.flows))), now)

@@ -7,9 +7,12 @@ Switches answer only so many traces a second, and none beyond a dead link. So a 
 growing intervals, and meanwhile keeps its last answer. Linux answers each host once a second, after a burst
 of 6. So the flows of a NIC share those answers, and the traces that matter most go first.
 
-Suspected flows go first, then unknown hops, then repeats. Repeats reveal packet spraying, so the limit delays
-that finding. When a flow leaves a router, the NIC's other flows through that router have no route until they
-are answered again.
+`FlowTracer` keeps one flow's route and the hops that it still wants to ask for. `NicTracer` chooses among the
+wishes of a NIC's flows, in this order:
+
+1. Urgent: the coordinator suspects a link on the flow's route, and its *verdict* on that link waits.
+2. Unknown: the hop has never answered, or is *in doubt* because another flow has moved off the same router.
+3. Routine: a known hop is asked again. That reveals a *varying* flow, whose packets take different routes.
 
 A flow is traced from its own socket: at the start, every 15 s in a test or every minute otherwise, and again
 before a link is suspected. It counts only from when its present route became known, so no link is blamed for
@@ -39,7 +42,7 @@ _SILENT_PER_SECOND = 8
 _LEARNING_SECONDS = 2.0
 """For so long after a new hop has answered, routine traces leave the routers' answers to unknown hops."""
 _URGENT_PAUSE = 4.0
-"""Meanwhile suspected flows get one answer in so many seconds, or frequent verdicts would take all."""
+"""Within `_LEARNING_SECONDS`, urgent traces get one answer in so many seconds, or they could use up all."""
 _LEAST_AGREEING = 4
 """So many answers must agree before a first hop is assumed for the NIC's other flows, so that their later
 hops can be traced. A bonded NIC may have two leaves, so each flow is still asked for its own first hop.
@@ -80,6 +83,7 @@ class FlowTracer:
     _asked: int = 0
     """The TTL of the trace that is under way; 0 if there is none."""
     _changes: int = 0
+    """How often the route has changed in this pass."""
     _asked_at: dict[int, float] = field(default_factory=dict)
     _doubted: set[int] = field(default_factory=set)
     """The TTLs at which another flow has left the same router, and this flow has had no answer since."""
@@ -200,11 +204,13 @@ class NicTracer:
     def __init__(self, flows: int) -> None:
         self.flows = [FlowTracer() for _ in range(flows)]
         self._asked = [0] * flows
+        """For each flow, the TTL of its trace that is under way, or 0."""
         self._credit: dict[int, float] = defaultdict(lambda: _BURST)
         """By TTL, how many more traces may stay unanswered: a token bucket."""
         self._credited_at = 0.0
         self._learned_at: dict[int, float] = defaultdict(lambda: -math.inf)
         self._confirmed_at: dict[int, float] = defaultdict(lambda: -math.inf)
+        """By TTL, when a known hop last answered again. `_learned_at` is the same for new hops."""
         self._first_hops: deque[str] = deque(maxlen=_BURST)
 
     def next_ttls(self, now: float, muted: Sequence[int]) -> list[int]:
@@ -233,6 +239,7 @@ class NicTracer:
         return list(self._asked)
 
     def _must_wait(self, need: _Need, ttl: int, now: float) -> bool:
+        """Return whether a trace must leave the routers' few answers to hops that are still unknown."""
         if need == _Need.UNKNOWN or now >= self._learned_at[ttl] + _LEARNING_SECONDS:
             return False
         return need == _Need.ROUTINE or now < self._confirmed_at[ttl] + _URGENT_PAUSE

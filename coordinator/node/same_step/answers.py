@@ -4,6 +4,19 @@ After a node's death, a *rescue* saves what the surviving ranks have: their *jou
 snapshot, and the newest tensors. One rank of each group of replicas, the *donor*, writes those. The job is
 then restored, and in a *replay* it skips to the step of the death and installs the tensors. The *hook* is our
 code in each rank, which does this on request.
+
+A recovery asks in this order (protocol/messages/same_step.py explains the fields):
+
+    rescue        stop the survivors, and save their journals. The coordinator makes a *plan* of the reports
+    save          save the tensors of the plan's `target` step. Questions carry the plan as `kept`
+    offer, fetch  copy those files to the nodes that lack them
+    replay        give the restored ranks their files
+    status        report the replay's progress, from lines that each rank writes to a file
+    drop          delete the files
+
+"Mirror" has two meanings. Each rank has a copy of another rank's journal, which is saved as `mirror-RANK`.
+And a job with `--mirror` keeps *versions* of each rank's tensors in files in memory (*slots*) on two nodes. A
+plan that is `mirrored` uses those instead of donors.
 """
 
 from __future__ import annotations
@@ -96,7 +109,9 @@ def status(_node: str, settings: Settings, question: messages.HookQuestion) -> m
         "first_skipped": max((line["first_skipped"] for line in lines), default=0),
         "refusal": _refusal(lines, view),
     }
-    if ranks and all(rank.mirrors is not None for rank in ranks):  # older hooks don't report the following
+    # The hook of an older release reports neither `mirrors` nor the fields below.
+    has_current_hooks = ranks and all(rank.mirrors is not None for rank in ranks)
+    if has_current_hooks:
         answer["why_last_stop"] = max(ranks, key=lambda rank: rank.last_stop).why_last_stop
         answer["doubt"] = max(rank.doubt for rank in ranks)
         answer["journal_from"] = max(rank.journal_from for rank in ranks)
@@ -107,9 +122,10 @@ def status(_node: str, settings: Settings, question: messages.HookQuestion) -> m
 
 
 def _add_tolerance(answer: messages.HookAnswer, ranks: list[HookedRank], lines: list[dict[str, Any]]) -> None:
-    # An older agent that loads this file after an upgrade has its own `HookedRank`.
+    """Add whether a replay may differ slightly from the first run, if the hooks or progress lines say."""
+    # An older agent that loads this file after an upgrade has its own `HookedRank`, without this field.
     tolerances = [getattr(rank, "tolerant", None) for rank in ranks]
-    if any(line.get("tolerant") for line in lines):  # these outlive the job
+    if any(line.get("tolerant") for line in lines):  # progress lines can be read even after the job's end
         answer["tolerant"] = True
     elif tolerances and None not in tolerances:
         answer["tolerant"] = any(tolerances)
@@ -118,6 +134,7 @@ def _add_tolerance(answer: messages.HookAnswer, ranks: list[HookedRank], lines: 
 def _add_fingerprints(
     answer: messages.HookAnswer, ranks: list[HookedRank], wanted: messages.FingerprintsWanted
 ) -> None:
+    """Add the ranks' fingerprints: checksums of their tensors at one step, which are equal among replicas."""
     answer["groups"] = []
     answer["fingerprints"] = {}
     for rank in ranks:
@@ -133,7 +150,11 @@ def _add_fingerprints(
 
 
 def rescue(_node: str, settings: Settings, question: messages.RescueQuestion) -> messages.RescueAnswer:
-    """Stop the weights of this node's ranks from changing, and keep their journals."""
+    """Stop the weights of this node's ranks from changing, and save their journals.
+
+    The answer also lists earlier rescues, which may still be of use: under `kept` if this node has the whole
+    plan, and under `excerpts` if it has only the `parts` for some ranks.
+    """
     job = question["job"]
     answer = messages.RescueAnswer(reports=[], problems=[], kept=[], excerpts=[])
     for earlier_rescue in RescueFolder.all_of(settings.state_dir, job):
@@ -264,7 +285,8 @@ def _write_tensors(settings: Settings, question: messages.SaveQuestion, folder: 
 
 def _announced_bytes(rank: HookedRank) -> int:
     """Return how many bytes a donor will write at least; 0 if its hook is too old to say."""
-    size = ask_hook(rank.pid, "size").get("bytes") if rank.mirrors is not None else 0
+    hook_knows_size = rank.mirrors is not None  # only the hooks of older releases report no `mirrors`
+    size = ask_hook(rank.pid, "size").get("bytes") if hook_knows_size else 0
     return max(size, 0) if isinstance(size, int) else 0
 
 
@@ -300,6 +322,7 @@ def replay(_node: str, settings: Settings, question: messages.ReplayQuestion) ->
         require_undamaged([folder.path / name for name in versions])
     for rank in ranks:
         part = parts[rank.rank]
+        # `sources` names the group that supplies each parameter. It is empty if the rank's own supplies all.
         groups = sorted(set(part["sources"])) or [part["group"]]
         journal_name = f"journal-{rank.rank}"
         if journal_name not in present:  # use the copy that another rank has kept
@@ -322,7 +345,8 @@ def replay(_node: str, settings: Settings, question: messages.ReplayQuestion) ->
 
 def outcome(_node: str, settings: Settings, question: JobQuestion) -> messages.ReplayOutcomeAnswer:
     report = replay_outcome(settings.state_dir, question["job"])
-    if not hasattr(rollback_marks, "replay_traffic"):  # an agent of 56b7c01c has loaded its own module
+    # After an upgrade, a running agent of the older release 56b7c01c still has its own `rollback_marks`.
+    if not hasattr(rollback_marks, "replay_traffic"):
         return {"report": report}
     return {"report": report, "traffic": rollback_marks.replay_traffic(settings.state_dir, question["job"])}
 
@@ -343,4 +367,4 @@ HANDLERS = {
     messages.OUTCOME: outcome,
     messages.DROP: drop,
 }
-"""For a running agent of 56b7c01c, which loads this file after an upgrade. Today's uses node/topics.py."""
+"""Only for a running agent of the older release 56b7c01c, which loads this file after an upgrade."""

@@ -1,13 +1,16 @@
 """The folder in which a node keeps one rescue of a job. It outlives the ranks and the `recover` command.
 
-A rescue is what a same-step recovery saves from the surviving ranks (docs/internals/same-step.md).
+A rescue is what a same-step recovery saves from the surviving ranks (docs/internals/same-step.md): each
+rank's *journal* of its training steps, and the tensors of each *group* of replicas. With those, the restored
+job skips ahead to the step of the failure. That is the *replay*, and the *plan* says which rank uses which
+files. An *excerpt* is the part of a plan for some ranks.
 
 Journals and tensors are the job's pickles: root only copies them. They are in memory if that has room, and
 else on the state directory's disk. A file has its name only once it is whole.
 
-Files in memory lie in /dev/shm, with links in the state directory, until the replay is proven. One donor of
-each group on a node writes tensors. In a plan from the mirror, the nodes only link slots. A later `recover`
-uses these files if the newest snapshot is still the same, and the survivors have nothing newer.
+Files in memory lie in /dev/shm, with links in the state directory, until the replay has matched the first
+run. A job with `--mirror` has its tensors in files in memory already, so those are only linked. A later
+`recover` uses a rescue again if the newest snapshot is still the same, and the survivors have nothing newer.
 """
 
 from __future__ import annotations
@@ -93,6 +96,7 @@ class RescueFolder:
             file.flush()
             # A rank may have written more than it has announced.
             if not in_memory:
+                # With 0 more bytes, this raises if what is on the disk by now is too much.
                 self.require_room(0)
             elif os.fstat(file.fileno()).st_size > 2 * (size + _MOST_UNANNOUNCED_BYTES):
                 raise OSError(errno.EFBIG, f"{name} is far larger than was announced")
@@ -171,7 +175,7 @@ class RescueFolder:
         )
 
     def keep_plan(self, stored_plan: StoredReplayPlan) -> None:
-        # An older agent would take an excerpt under the old name for a whole plan.
+        # Only an excerpt has `parts`. In plan.json, an older agent would take it for a whole plan.
         with self.writing("excerpt.json" if "parts" in stored_plan else "plan.json") as file:
             file.write(json.dumps(stored_plan).encode())
 

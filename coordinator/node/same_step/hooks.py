@@ -1,7 +1,8 @@
 """Finds the same-step hooks in a tree's processes, and sends requests to them (same_step/control.py).
 
-`ps` asks each rank for a digest of its fingerprints at one step. Only if a group has all its ranks on one
-node does it fetch the single fingerprints, to find a tensor without a replica.
+The *hook* is our code in each rank, which records the training steps in a *journal*. After a failure, the
+restored job uses that to skip ahead to the step of the failure: the *replay*. A replay is *proven* once the
+steps after it have matched the first run. See docs/internals/same-step.md.
 """
 
 from __future__ import annotations
@@ -31,12 +32,18 @@ class HookedRank:
     rank: int
     step: int
     taken_at: int
+    """The step at which the last take began."""
     last_stop: int
+    """The last step that a replay can't skip, for the reason `why_last_stop`."""
     obstacle: str
+    """Why a recovery could only go back to the snapshot; empty if the rank is ready."""
     replay: str
+    """The phase of its replay, as long as that is not proven; otherwise empty."""
     doubt: str = ""
+    """Why some failures would lead back to the snapshot, although there is no obstacle."""
     why_last_stop: str = ""
     journal_from: int = 0
+    """The oldest step in its journal."""
     mirrors: int | None = None
     """The rank whose journal it has a copy of. None for the hook of an older release, which knows fewer
     requests.

@@ -1,4 +1,9 @@
-"""Puts our hooks into a job's environment, and their files where containers see them."""
+"""Puts our hooks into a job's environment, and their files where containers see them.
+
+A *hook* is our Python code that a rank loads through its PYTHONPATH. That of `--same-step` records each
+training step in a journal (docs/internals/same-step.md). With `--mirror` it also copies the rank's state into
+files in memory, the slots. That of `--between-steps` lets a take wait for the end of a step.
+"""
 
 from __future__ import annotations
 

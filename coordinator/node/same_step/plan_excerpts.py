@@ -1,7 +1,15 @@
 """The parts of a replay's plan that concern some ranks.
 
-A running agent of 56b7c01c loads this folder after an upgrade, but keeps its own module of messages. So this
-folder imports newer names from that module only as types.
+In a same-step recovery, the plan says whose tensors each restored rank gets (docs/internals/same-step.md).
+Ranks with equal tensors form a *group*, and a *donor* is a survivor that can supply them. There are two
+forms:
+
+- A whole plan has lists for all ranks: `groups` and `tokens` by rank, the sorted `donors`, and `sources` by
+  group. Only a plan that is `mirrored` uses the tokens, which identify the copies that `--mirror` has made.
+- An *excerpt* leaves those empty. It has `parts` instead, with a `RankPlan` for each of some ranks.
+
+A running agent of the older release 56b7c01c loads this folder after an upgrade, but keeps its own module of
+messages. So this folder imports newer names from that module only as types.
 """
 
 from __future__ import annotations

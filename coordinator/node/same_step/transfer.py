@@ -1,7 +1,8 @@
 """Copies the files of a rescue from agent to agent, encrypted with a key that `recover` has sent to both.
 
-The connection is the page link's. The cache's server can't serve: it sends files as they are, and a rescue's
-files are not encrypted.
+A *rescue* is what a same-step recovery has saved from the surviving ranks: their tensors, and their journals
+of training steps (docs/internals/same-step.md). These files are not encrypted, so they travel over the same
+kind of encrypted connection as a migration's pages. The cache's server would send them as they are.
 
 A file of tensors is a row of self-contained entries, then their offsets as JSON, then the length of that JSON
 in 8 bytes (same_step/rescue.py). A *donor* is a node that has the file. The files of two donors have the same
@@ -9,7 +10,16 @@ entries, but not the same bytes. So each donor sends a run of whole entries, and
 offsets. No agent reads an entry.
 
 During the restore, a spare fetches its ranks' state and journals, and the journals whose copies the dead node
-had. Up to eight donors share a file; a slot of the mirror comes whole from one node.
+had. Up to eight donors share the sending of a file. A *slot*, the file in which `--mirror` keeps a rank's
+state, comes whole from one node.
+
+A connection carries one request, with a file's name. The first frame of the reply is the file's size. Then:
+
+    _BOUNDS  one frame with the offsets of the file's entries
+    _RANGE   the bytes between two offsets, and an empty frame
+    _WHOLE   all bytes, and an empty frame
+
+An agent of an older release (`peer_revision` 0) knows only `_WHOLE`, so it can't send a part of a file.
 """
 
 from __future__ import annotations
@@ -127,7 +137,8 @@ def _answer(folder: RescueFolder, _link: socket.socket, connection: EncryptedCon
         while count := file.readinto(buffer[: end - offset]):
             connection.send(0, buffer[:count])
             offset += count
-        # A slot may have no checksum. Only an unchanged stamp shows that nobody has written to it meanwhile.
+        # A slot may have no checksum. Only its unchanged header (stamp) shows that nobody has written to it
+        # meanwhile. Without the empty frame, the receiver discards the copy.
         if read_stamp(file.fileno()) == stamp:
             connection.send(0, b"")
 

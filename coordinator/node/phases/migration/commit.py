@@ -5,6 +5,16 @@ and a file holds all that is needed to apply either outcome. That file outlives 
 tree's lock applies the outcome, and every step may be repeated.
 
 The outcome WENT means committed, and ENDED means aborted. One destination, the *decider*, records it first.
+
+What each role does (docs/internals/migration.md):
+
+              source                  destination               tree that stays on its node
+    switch    notes that it has left  reroutes, unlocks         reroutes
+    go        -                       resumes                   resumes
+    complete  kills its copy          keeps its files' changes  -
+    an abort  unlocks, resumes        kills its copy            cancels the rerouting, resumes
+
+To *unlock* a tree is to let its TCP packets pass again, which are blocked while it is dumped and rebuilt.
 """
 
 from __future__ import annotations
@@ -61,7 +71,7 @@ class PreparedRecord:
     parked: dict[str, Any]
     """The `PausedTree`, as JSON."""
     routes: dict[str, Any]
-    """The tree's `RouteChanges`. A source has only the `resets` of its `SourceInput`."""
+    """The tree's `RouteChanges`. A source has only `resets`: its connections that lead out of the job."""
     decider: dict[str, str]
     worker: dict[str, Any]
     """The pid, start time, boot and pid namespace of the worker, to check whether it still lives."""
@@ -132,7 +142,9 @@ class PreparedState:
         aborts a migration that is not yet committed.
         """
         operation = self.record.operation
-        if self._decisions.key(operation):  # only the decider has the key
+        # Only the decider's log has the secret that authenticates questions about the outcome.
+        is_decider = bool(self._decisions.key(operation))
+        if is_decider:
             return self._decisions.write(operation, MigrationOutcome.ENDED)
         recorded_outcome = self._decisions.outcome(operation)
         return recorded_outcome or DecidingNode(**self.record.decider).ask_outcome(
@@ -227,7 +239,8 @@ class PreparedState:
         if self._role is MigrationRole.DESTINATION:
             with dropping(CwError):
                 start_watcher(self._store, self._store.running(self.record.job), gpu=bool(self.record.gpu))
-        # Last, since a large table takes seconds, and the agent kills a slow worker while its file exists.
+        # This comes last, because many routes take seconds, and the agent kills an overdue worker for as long
+        # as promise.json exists.
         if self._role is not MigrationRole.SOURCE:
             self._routes.complete()
 

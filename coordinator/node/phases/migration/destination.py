@@ -1,4 +1,15 @@
-"""The destination's part of a migration, until it is prepared to commit."""
+"""The destination's part of a migration, until it is prepared to commit (docs/internals/migration.md).
+
+    PLAN     refuses if the tree already runs here
+    AHEAD    checks that the tree fits this node, connects to the source, and receives the pre-copy
+    OPEN     records the tree on this node
+    REBUILD  in the pause, criu restores the tree, which stays stopped
+    YIELD    the base class writes the *prepared record*, with all that a commit or an abort needs
+
+The base class (`participant.py`) runs the later phases. It also sets these attributes from the coordinator's
+messages: `_source`, the source's description of the tree, whose `outline` is what the tree needs of a node;
+`_rerouting`; and `_container`, in which `alone` means a job of one container.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +61,7 @@ class DestinationParticipant(MigrationParticipant):
     """
     _saved_record: JobRecord | None = None
     _arrival: ArrivalContainer | None = None
+    """The container that receives the tree; None outside containers."""
     _log: Path
 
     def _handlers(self) -> PhaseHandlers:
@@ -62,7 +74,7 @@ class DestinationParticipant(MigrationParticipant):
         }
 
     def _hand_over(self) -> None:
-        self._footprint.unlink(missing_ok=True)  # from now on, the prepared record has that list
+        self._footprint.unlink(missing_ok=True)  # the prepared record now lists what the rebuild has created
         self._prepared.release_gpus = self._target.gpus.release
         if self._arrival:
             self._arrival.require_waiting()
@@ -90,6 +102,7 @@ class DestinationParticipant(MigrationParticipant):
             # A plan only measures the link, and discards what arrives.
             self._stream = PageStreamReceiver(request.link_host, lambda _: None, lambda _: None)
         else:
+            # Once `_part` is set, the base class aborts or ends that tree.
             self._part = self._tree = self._new_target(addresses)
             self._stream = PageStreamReceiver(request.link_host, self._tree.receive, self._tree.fail)
 
@@ -117,6 +130,7 @@ class DestinationParticipant(MigrationParticipant):
         ]
 
     def _check(self, addresses: AddressMap) -> None:
+        """Add findings about whether the tree fits here. For a tree in a container, also set `_arrival`."""
         request = self._request
         required = cast("TreeRequirements", self._source["outline"])
         ignored = self._settings.ignore_cpu_flags
@@ -238,10 +252,11 @@ class DestinationParticipant(MigrationParticipant):
         return {old: new for old, new in all_moves.items() if old not in moves.values()}
 
     def _end(self) -> None:
-        if (
+        aborted_after_preparing = (
             self._guard_dismissed
             and self._decisions.outcome(self._request.operation) is MigrationOutcome.ENDED
-        ):
+        )
+        if aborted_after_preparing:
             self._target.undo_container_files()
         super()._end()
 

@@ -1,5 +1,16 @@
 """What a migration's source, its destination and a tree that stays on its node have in common: all phases
 from YIELD, which prepares the commit, to the end.
+
+A migration is a two-phase commit (docs/internals/migration.md):
+
+    YIELD     each node saves a *prepared record* of its paused tree, and then votes for the commit
+    WENT      one destination, the *decider*, records the outcome WENT (committed). An abort is called ENDED
+    SWITCH    the job's connections are rerouted
+    GO        all trees but the sources' copies resume
+    COMPLETE  the sources' copies are killed
+
+With GPUs, all roles also share the work on NCCL. Earlier, CUT brings the ranks to a quiesce point, and DOWN
+and LOCK take their communicators down. After GO, UP waits until those work again.
 """
 
 from __future__ import annotations
@@ -85,6 +96,7 @@ class MigrationParticipant(Participant):
     """
 
     _part: MigratingTree | None = None
+    """The tree to abort or end. A subclass sets it when it first touches the tree, so a dry run has none."""
     _routes: TreeRoutes | None = None
     _source: PreCopyInput
     """The source's description of the migrating tree: its record, size and sockets, and the port from which
@@ -106,12 +118,14 @@ class MigrationParticipant(Participant):
 
         self._findings: list[Finding] = []
         self._state: PreparedState | None = None
+        """None until the phase YIELD."""
         self._guard_dismissed = False
         self.pause_limit = context.settings.pause_limit.total_seconds()
         self._alarm: runtime.Timer | None = None
         self._paused_at = 0.0
         self._most_gpu_bytes = 0
         self._resets: list[list[Any]] = []
+        """On a source, the connections that lead out of the job, which are reset after a commit."""
         self._nccl = TreeCommunicators(
             request.job, self._tree_here, request.nccl or context.settings.nccl_timeout, context.confer
         )

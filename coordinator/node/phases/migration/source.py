@@ -1,4 +1,14 @@
-"""The source's part of a migration, until it is prepared to commit."""
+"""The source's part of a migration, until it is prepared to commit (docs/internals/migration.md).
+
+    PLAN        runs preflight, and describes the tree for its destination
+    AHEAD       measures the link, and pre-copies the memory
+    LOCK, HOLD  with GPUs only: move GPU memory to the host
+    OPEN, STOP  start criu, and stop the tree
+    SKELETON    dumps the tree, and sends the images
+    REBUILD     sends the last pages
+
+The base class (`participant.py`) runs the later phases. Once `_part` is set, it also aborts or ends the tree.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +66,9 @@ class SourceParticipant(MigrationParticipant):
             self._use_own_store()
         self._record = self._store.running(request.job)
         if self._record.standby:
-            if not request.containers:  # after any other refusal, an older `--or-restart` would stop the job
+            # The command is too old to migrate containers. It must get exactly this error: after any other
+            # refusal, its `--or-restart` would stop the job.
+            if not request.containers:
                 raise ContainerMigrationError(job=request.job)
             self._container["standby"] = self._record.standby
         tree = trees.find(self._record.root_pid)

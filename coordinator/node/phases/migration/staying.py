@@ -1,4 +1,11 @@
-"""The part of a tree that stays on its node while other trees of the job are migrated."""
+"""The part of a tree that stays on its node while other trees of the job are migrated.
+
+The base class (`participant.py`) runs the phases from the commit on, with the `_part` and `_routes` that are
+set here. See docs/internals/migration.md.
+
+A job's *former* addresses are those that its trees had before earlier restores or migrations. The coordinator
+may send a digest of their table, and later only the changes, unless we answer that our table differs.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +71,9 @@ class StayingParticipant(MigrationParticipant):
         self._routes.prepare()
 
     def _fence(self) -> None:
+        """Drop incoming packets from the migrating trees, until the connections to them are rerouted."""
         assert self._routes is not None and self._rerouting is not None
+        # `unheld` are connection ends that criu could not dump, since no descriptor holds them.
         self._tree.check([InTransitEnd(*end) for end in self._rerouting.get("unheld", ())])
         routes = self._rerouting["routes"]
         # The prepared record gets the whole table, so that the agent can finish if this worker dies.

@@ -1,5 +1,11 @@
 """The agent's duties in migrations: tell other nodes whether one was committed or aborted, and finish those
 whose worker has died.
+
+An unfinished migration shows by a file in the job's folder (docs/internals/migration.md):
+
+- `PREPARED_FILE` has a `PreparedRecord`: the tree is paused, and waits for the outcome. We ask the node that
+  decides it, and then commit or abort in place of the dead worker. The outcome ENDED means aborted.
+- `FOOTPRINT_FILE` lists the files that a destination has changed before it was prepared. We undo that.
 """
 
 from __future__ import annotations
@@ -205,6 +211,7 @@ class MigrationWatchdog:
             # Applying an outcome takes time: a source discards its tree, and GPUs get their memory back.
             patience = deadlines.DISCARD if outcome and document["role"] == "source" else deadlines.NETWORK
             for_gpus = document["gpu"]["seconds"] if outcome and document.get("gpu") else 0
+            # `due` is the time at which the pause reaches `--max-pause`.
             if runtime.monotonic() > document["due"] + patience.total_seconds() + for_gpus:
                 os.kill(document["worker"]["pid"], signal.SIGKILL)  # it may hang; we can do the rest
         elif not document.get("gpu"):
