@@ -161,13 +161,13 @@ class RequestWindow:
 
     def _size_for(self, latest: _Round, unhindered_speed: float) -> float:
         """Return the next number of requests, if one request on a free link has `unhindered_speed`."""
-        share = latest.speed / unhindered_speed
-        if share > _FULL:
-            growth = min(self._growth, 1 + (share - _FULL) / (_FREE - _FULL))
+        relative_speed = latest.speed / unhindered_speed
+        if relative_speed > _FULL:
+            growth = min(self._growth, 1 + (relative_speed - _FULL) / (_FREE - _FULL))
             # From the number that was used, so that the window stays near what the caller can keep busy.
             return max(self.size, latest.in_flight * growth, latest.in_flight + 1)
         # The extra request evens out the windows of processes that share a link.
-        return latest.in_flight * max(0.5, share / _FULL) + 1
+        return latest.in_flight * max(0.5, relative_speed / _FULL) + 1
 
     def _look_for_fewer(self, latest: _Round) -> None:
         """Find out whether even the first requests filled the link, so that their speed was not the best

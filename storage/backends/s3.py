@@ -358,13 +358,13 @@ class S3Backend(Backend):
 
     def _request(self, verb: str, name: str, call: Callable[..., Any], **arguments: Any) -> Any:
         """Send one request. It is repeated only if it was refused, and the keys' file has new keys."""
-        renewals = self._clients.renewals
+        renewals_before = self._clients.renewals
         try:
             return self._send(verb, name, call, **arguments)
         except StoreError as error:
             # The answer to a HEAD has no body, so ExpiredToken is a bare 400 there.
             refused = isinstance(error, StoreNotPermittedError) or code_of(error.__cause__) == "400"
-            if not refused or self._clients.read_keys_again() == renewals:
+            if not refused or self._clients.read_keys_again() == renewals_before:
                 raise
         if "Body" in arguments:
             arguments["Body"].seek(0)

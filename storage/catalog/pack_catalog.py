@@ -183,8 +183,8 @@ class PackCatalog:
             marked = {*marked, *unindexed}
 
         lost = {digest for digest, pack in packs.items() if sizes.get(digest) != pack.size}
-        complete = self.folders is None and sizes.keys() <= packs.keys()
-        index = ChunkIndex(packs.values(), lost, marked, loaded_at, complete=complete)
+        covers_all_packs = self.folders is None and sizes.keys() <= packs.keys()
+        index = ChunkIndex(packs.values(), lost, marked, loaded_at, complete=covers_all_packs)
         index.unread = next((error for error in damage if isinstance(error, ObjectUnreadableError)), None)
         return index
 

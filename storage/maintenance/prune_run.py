@@ -88,10 +88,10 @@ class PruneRun:
             self._predict_result(plan)
             return result
 
-        remaining = self._delete_snapshots()
-        if remaining:
+        undeleted_snapshots = self._delete_snapshots()
+        if undeleted_snapshots:
             # Some snapshots remain after all, and so does their data: the next run checks again.
-            problems = scan.keep(self._repository, remaining, options.threads)
+            problems = scan.keep(self._repository, undeleted_snapshots, options.threads)
             if problems:
                 raise PruneRefusedError(
                     count=len(problems), evidence=sorted({problem.message for problem in problems})
@@ -243,25 +243,27 @@ class PruneRun:
             for entry in self._own_entries(scan)
             if entry.damage is None and self._is_due(entry, scan.now)
         ]
-        manifests = frozenset[str]().union(*(entry.manifests for entry in due_entries)) - scan.manifests
+        manifests_to_delete = (
+            frozenset[str]().union(*(entry.manifests for entry in due_entries)) - scan.manifests
+        )
         if self._options.at_once:
-            manifests |= set(self._unreferenced_manifests(scan))
+            manifests_to_delete |= set(self._unreferenced_manifests(scan))
         digests_by_name = {layout.pack_name(pack.digest): pack.digest for pack in plan.delete}
-        holders = {
+        needed_live_packs = {
             pack.digest for pack in self._pack_infos(scan) if pack.needed and pack.state is PackState.LIVE
         }
         deleted_packs: set[str] = set()
         pace = DeletionRateMeter(scan, large=self._repository.config.large, warn=self._log)
 
         def delete(name: str) -> None:
-            if not self._deletion_is_still_safe(scan, holders):
+            if not self._deletion_is_still_safe(scan, needed_live_packs):
                 return
             was_deleted = self._delete(name)
             if was_deleted and name in digests_by_name:
                 deleted_packs.add(digests_by_name[name])
                 pace.count_deletion()
 
-        names = [*digests_by_name, *map(layout.manifest_name, manifests)]
+        names = [*digests_by_name, *map(layout.manifest_name, manifests_to_delete)]
         _in_parallel(delete, names)
         result.seconds_for_an_hour = max(result.seconds_for_an_hour, pace.seconds_for_an_hour())
         count, size = _total(pack for pack in plan.delete if pack.digest in deleted_packs)

@@ -334,7 +334,7 @@ class Verification:
 
         def read(task: PackRead) -> None:
             nbytes = 0
-            lost = True
+            failures_are_permanent = True
             failed_rows = list(range(task.first, task.last))
             damaged: list[ChunkDamagedError] = []
             try:
@@ -344,7 +344,7 @@ class Verification:
                 )
             except IntegrityError as problem:  # the pack went away, or shrank, since it was listed
                 self.report(problem)
-                lost = is_loss(problem)
+                failures_are_permanent = is_loss(problem)
             # A damaged chunk does no harm if another copy of it could be read.
             failed_ids = {id_hex(table.ids[row]) for row in failed_rows}
             for damage in damaged:
@@ -354,7 +354,7 @@ class Verification:
                 self.bytes_read += nbytes
                 if failed_rows:
                     self.unreadable.add(packs[task.pack], table.number[failed_rows])
-                if failed_rows and lost:
+                if failed_rows and failures_are_permanent:
                     self.lost_chunks.add(packs[task.pack], table.number[list(failed_rows)])
             self._meter.add(nbytes)
 

@@ -84,8 +84,8 @@ class Delivery:
 
     def bytes_of(self, rows: slice) -> int:
         """Return how many bytes of the streams the chunks in these rows make up."""
-        uses = self._bounds[rows.start + 1 : rows.stop + 1] - self._bounds[rows]
-        return int(uses @ self._raw[rows])
+        occurrence_counts = self._bounds[rows.start + 1 : rows.stop + 1] - self._bounds[rows]
+        return int(occurrence_counts @ self._raw[rows])
 
     @contextmanager
     def native(self) -> Iterator[NativeDelivery]:

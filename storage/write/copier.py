@@ -88,21 +88,21 @@ class SnapshotCopier:
         shared = self._shared_trees(commit, previous)
         groups = [group for group in _groups_of(commit) if group[0] not in shared]
         manifest_by_tree = {tree: copy for tree, (copy, _) in shared.items()}
-        is_take = kind_of(commit) is EntryKind.SNAPSHOT
+        is_snapshot = kind_of(commit) is EntryKind.SNAPSHOT
 
         for number, group in enumerate(groups):
-            claimed = LocalBroker(ChunkIndex(()))
+            group_broker = LocalBroker(ChunkIndex(()))
             for tree in group:
                 history = TreeHistory(
-                    commit.job, tree, tree_of(previous, tree), group, number if is_take else None
+                    commit.job, tree, tree_of(previous, tree), group, number if is_snapshot else None
                 )
-                broker = KnownChunks(self._target, history, claimed)
+                broker = KnownChunks(self._target, history, group_broker)
                 reader = TreeReader(self._source, commit.nodes[tree].ref)
                 with self._open_writer(broker) as writer, self._open_sequential(reader) as sequential:
                     for stream, pages in sequential.sources():
                         writer.add_stream(stream.name, pages, _LANE, stream.size)
                     manifest_by_tree[tree] = writer.finish(reader.metadata)
-                if not is_take:  # a training may free such packs at once
+                if not is_snapshot:  # a training may free such packs at once
                     checks.packs_exist &= writer.packs_unmarked()
                 checks.packs_exist &= writer.packs_exist()
                 stats = stats.plus(writer.stats)

@@ -69,15 +69,15 @@ class FooterReadingView(Repository):
             indexed.update(pack.digest for pack in packs)
             yield packs
 
-        sizes = {}
+        unindexed_sizes = {}
         for listed in self.list_objects(layout.PACKS):
             digest = layout.digest_of(listed.name)
             if not digest or digest in indexed:
                 continue
             if listed.modified <= self._settled_before:
-                sizes[digest] = listed.size
+                unindexed_sizes[digest] = listed.size
 
-        unread = {digest: sizes[digest] for digest in sizes.keys() - self._footers.keys()}
+        unread = {digest: unindexed_sizes[digest] for digest in unindexed_sizes.keys() - self._footers.keys()}
         new_packs, errors = self.read_footers(unread)
         if not all(isinstance(error, ObjectMissingError) for error in errors):
             without_footer = unread.keys() - {pack.digest for pack in new_packs}
@@ -87,7 +87,7 @@ class FooterReadingView(Repository):
                 on_damage(error)
         # As interim packs, they are spared for the whole grace period: their take may still run.
         self._footers.update((pack.digest, replace(pack, interim=True)) for pack in new_packs)
-        yield select([self._footers[digest] for digest in sizes if digest in self._footers])
+        yield select([self._footers[digest] for digest in unindexed_sizes if digest in self._footers])
 
     def _in_older_indexes(self, digests: Set[str], on_damage: OnDamage) -> list[IndexedPack]:
         """Look for these packs in older releases' index objects, which are in no folder. Through those a
