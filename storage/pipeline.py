@@ -40,6 +40,7 @@ class PipelineMonitor:
         """
         self.failure: BaseException | None = None
         self._reported = False
+        """Whether `failure` has been raised to a caller, which happens only once."""
 
     def condition(self) -> threading.Condition:
         """Return a new condition variable for `wait`, with the lock of `changed`. With one for each thing to
@@ -329,8 +330,8 @@ def run_with_prefetch(
     Waiting for the store and computing thus overlap. To bound memory, there are never more fetched results
     than threads in both stages together.
 
-    :param window: the most fetches at once; `fetch` keeps it up to date. Up to that number, more fetchers
-        start whenever results had to be waited for.
+    :param window: its `size` is the most fetches at once, and may change as `fetch` times its requests. Up
+        to that number, more fetchers start whenever a worker had to wait for a result.
     """
     if not items:
         return
@@ -389,12 +390,15 @@ class _FetchStage(Generic[T, U]):
         self._pools: list[WorkerPool[T]] = []
         self._fetchers = 0
         self._answered = threading.Event()
+        """Set when the first fetch has ended."""
         # `_in_flight` and `room` hold no buffers. They are semaphores that can be resized, and whose waits
         # end at the first failure.
         self._in_flight = BufferPool(monitor, object, 0)
         self.fetched: WorkQueue[U] = WorkQueue(monitor)
         self.room = BufferPool(monitor, object, 0)
-        """Has a place for each result that may exist. A worker gives it back."""
+        """Limits the results in memory. A fetcher takes a place before it fetches, and the worker that has
+        processed the result gives it back.
+        """
 
     def start(self, fetchers: int) -> None:
         """Start `fetchers` threads, and all that the window allows if the first result is slow to come."""
@@ -403,7 +407,9 @@ class _FetchStage(Generic[T, U]):
             self._add_fetchers(self._window.size)
 
     def _add_fetchers(self, count: int) -> None:
-        """Start up to `count` more threads, as far as the window and the items left have use for them."""
+        """Start up to `count` more threads, as far as the window and the items left have use for them. Even
+        with a count of 0, this resizes both semaphores to fit the window's present size.
+        """
         with self._monitor.changed:
             useful_fetchers = min(self._window.size, self._unfetched_count)
             count = max(0, min(count, useful_fetchers - self._fetchers))

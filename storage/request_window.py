@@ -4,25 +4,30 @@ While the link and the server have room, one more request is as fast as the othe
 requests slow each other down. So the number that helps is the total rate divided by the best rate that a
 request has had. A server that refuses requests says so itself.
 
-The total rate alone would not do: on a link that page workers or nodes share, each of them would gain by
-sending more, at the cost of the others.
+Maximizing the total rate would not do: on a link that several processes or nodes share, each of them would
+gain by sending more, at the cost of the others.
 
 The number is adjusted after each *round*: about as many finished requests as were in flight at once. *Speed*
 means the bytes a second of one request, and *rate* those of all requests together.
 
-If the requests of a round
+The first of these rules that applies gives the next round's number (`_next_size`):
 
-- had at least 0.9 of the best speed, the next has twice as many;
-- had 0.75 to 0.9, it has up to twice as many;
-- were slower, it has a third more than fill the link, plus one, and at least half as many;
-- were retried, more than 5 % and at least two, it has as many as the server accepted, and at least half. From
-  then on the number grows by a tenth at most;
-- gained nothing from the first doubling, or took over 10 s at first, the number halves until the rate falls.
+1. The server throttles: more than 5 % of the requests, and at least two, were retried. The number becomes
+   what the server accepted, but at least half. From then on it grows by a tenth, where it would have doubled.
+2. Even the first round may have filled the link, so that no request has shown the best speed. The signs are
+   that its requests took over 10 s, or that more requests gave no higher rate. The number then *descends*: it
+   halves until the rate falls (`_look_for_fewer`).
+3. Otherwise the round's speed decides, as a fraction of the best speed (`_size_for`):
+
+       0.9 or more   twice as many
+       0.75 to 0.9   up to twice as many
+       less          a third more than fill the link, plus one, and at least half as many
 
 Requests of less than half the longest size are not measured, because their delay makes them slow on any link.
-If requests become slower for good, as after packs from a cache, a process keeps its share of the tree's first
-64, but does not grow beyond it. It can't tell that case from a link that other nodes fill. For the same
-reason, processes that share a slow link may keep up to a third more than their shares.
+
+The best speed can become unreachable, as when the first packs came from a cache. Rule 3 would then shrink the
+number for good. So it is also applied with the best *recent* speed, and the higher result counts. A link that
+other nodes fill looks just the same, so the recent speed justifies no more than the starting number.
 """
 
 from __future__ import annotations
@@ -57,6 +62,7 @@ class RequestStart(NamedTuple):
 
     time: float
     request_seconds: float
+    """The value of `RequestWindow._request_seconds` at that time."""
 
 
 @dataclass
@@ -95,6 +101,7 @@ class RequestWindow:
 
     def __init__(self, most: int, first: int = 0) -> None:
         self.size = self._first = min(first or most, most)
+        """How many requests may be in flight now. The caller enforces it."""
         self._most = most
         self._is_adaptive = first > 0
         self._in_flight = 0
@@ -102,15 +109,21 @@ class RequestWindow:
         self._request_seconds = 0.0
         """The integral of the number in flight over time."""
         self._longest = 0
+        """The bytes of the largest request so far."""
         self._round = _Round()
         self._best_speed = 0.0
         self._recent_speed = 0.0
-        """The best speed since our own requests were last seen not to be what slows them."""
+        """Like `_best_speed`, but reset when a lower speed turns out not to be due to our own requests."""
         self._steady: _Round | None = None
-        """The first of the latest rounds that all had the same speed."""
+        """The round with which `_update_speeds` compares: the last at which the speed or the number in flight
+        changed notably. None before the first round has ended.
+        """
         self._fewest: _Round | None = None
-        """The round with the fewest requests, until it is known that those did not fill the link."""
+        """For rule 2, the round with the fewest requests. None for good once the rule is done with: more
+        requests gave a higher rate, or there are no fewer to try.
+        """
         self._descending = False
+        """Whether rule 2 halves the number. It counts only while `_fewest` is set."""
         self._growth = _GROWTH
 
     def begin(self, now: float) -> RequestStart:
@@ -164,7 +177,7 @@ class RequestWindow:
         relative_speed = latest.speed / unhindered_speed
         if relative_speed > _FULL:
             growth = min(self._growth, 1 + (relative_speed - _FULL) / (_FREE - _FULL))
-            # From the number that was used, so that the window stays near what the caller can keep busy.
+            # Grow from the number that was in flight, not from `size`, which the caller may not have used up.
             return max(self.size, latest.in_flight * growth, latest.in_flight + 1)
         # The extra request evens out the windows of processes that share a link.
         return latest.in_flight * max(0.5, relative_speed / _FULL) + 1

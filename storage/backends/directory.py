@@ -6,8 +6,9 @@ hidden name in the same folder, fsynced, and renamed into place; then the folder
 folders would take a lock that all of Lustre's clients share. A request that meets a passing fault is repeated
 from the repository's path on, since open descriptors may be stale (see `directory_retries.py`).
 
-Nothing is listed just to find what crashed writers left. Instead, a backend that has written removes the old
-temporary files, and the old empty folders of hints, that its listings come across. A prune lists them all.
+Nothing is listed just to find what crashed writers left. Instead, a listing removes the old temporary files
+that it comes across, and the old empty folders below `hints/`. Age is judged by the file system's clock,
+which we learn only by writing, so a backend that has not written removes nothing. A prune lists all folders.
 
 `put_if_absent`, which must not replace a file, makes a hard link instead of renaming. Without hard links
 (BeeGFS before 7.4, many FUSE file systems), it renames under a lock. Subdirectories are held open by
@@ -52,6 +53,7 @@ _Result = TypeVar("_Result")
 _TEMPORARY = ".tmp/"
 """The folder for trial writes. Older releases stage all their objects there."""
 _STAGED = ".cw-staged"
+"""The suffix of a *staged* file: the temporary file that holds an object's data until it gets its name."""
 _FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _REFUSED = {errno.EACCES, errno.EPERM}
 _ABSENT = {errno.ENOENT, errno.ENOTDIR}
@@ -81,10 +83,11 @@ class _FileSystemState:
     """What we have learned about the file system. All copies of one `DirectoryBackend` share it."""
 
     written_at: float | None = None
-    """When we last wrote, by the file system's clock, which may differ from this machine's."""
+    """When we last wrote, by the file system's clock and not this machine's. None before the first write."""
     seen_staged: deque[str] = field(default_factory=lambda: deque(maxlen=1024))
     """Temporary files that listings came across before the first write."""
     has_links: bool = False
+    """Whether link(2) has ever succeeded here."""
     failed_links: int = 0
     """The most EIOs that link(2) has given for one file."""
 
@@ -98,10 +101,14 @@ class _StagedFile:
     """
 
     name: str
+    """The temporary file's name, in the folder of the object."""
     tries: int = 0
     complete: bool = False
+    """Whether the temporary file has all its data, and is fsynced."""
     failed_links: int = 0
+    """How often link(2) has failed with EIO for this file."""
     maybe_renamed: bool = False
+    """Whether `_link` has tried a rename in place of a link. It may have worked despite an error."""
 
 
 class DirectoryBackend(Backend):
@@ -175,6 +182,7 @@ class DirectoryBackend(Backend):
             raise
 
     def _store_once(self, name: str, data: Bytes, staged: _StagedFile, *, replace: bool) -> bool:
+        """Make one try of `_store`. It continues from the progress in `staged`, and records its own there."""
         with ExitStack() as stack:
             # The root is opened once, so that we write into the same directory whose readers we look up.
             root_descriptor = self._open_root(required=True)
@@ -218,7 +226,8 @@ class DirectoryBackend(Backend):
             os.fsync(descriptor)
         finally:
             os.close(descriptor)
-        # After closing: until then, a restore may put an empty file in its place.
+        # If this process is taken and restored while the file is open, the restore may put an empty file in
+        # its place. So the size is checked after closing, and `_store` then writes the object again.
         if path.stat().st_size != memoryview(data).nbytes:
             path.unlink()
             raise FileNotFoundError(errno.ENOENT, "a part of a temporary file was lost")
@@ -242,6 +251,8 @@ class DirectoryBackend(Backend):
         except OSError as error:
             if not self._lacks_links(error, staged):
                 raise
+            # There are no hard links. A rename would replace an existing object, so we look first, under a
+            # lock.
             with self._locked():
                 if _lstat_if_present(target):
                     return target.samefile(temporary)
@@ -252,8 +263,10 @@ class DirectoryBackend(Backend):
         return True
 
     def _lacks_links(self, error: OSError, staged: _StagedFile) -> bool:
-        """Return whether this error of link(2) says that there are no hard links. A passing EIO must not
-        count: rivals whose links work take no lock, so our rename could replace their object.
+        """Return whether this error of link(2) says that there are no hard links.
+
+        EIO may mean that, or a passing fault, so EIOs are counted up to `_LINK_TRIES`. A wrong yes does harm:
+        other writers whose links work take no lock, so our rename could replace their object.
         """
         if error.errno != errno.EIO:
             return error.errno in _NO_LINKS
@@ -269,7 +282,7 @@ class DirectoryBackend(Backend):
 
     @property
     def read_size(self) -> int:
-        """With less, opening the file safely and deriving its key hold the GIL for over 0.1 s per GB."""
+        """16 MiB. With smaller reads, opening packs and deriving keys hold the GIL for over 0.1 s per GB."""
         return 16 << 20
 
     def _get(self, name: str, offset: int, length: int | None, buffer: memoryview | None) -> Bytes:
@@ -349,7 +362,8 @@ class DirectoryBackend(Backend):
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX)
             except OSError as error:
-                # Anything else means no locks either: only two `repo init` at once can collide.
+                # A passing fault is raised, and so retried. Any other error, EIO too, means that there are no
+                # locks. Going on is tolerable: only two `repo init` at once can collide.
                 if error.errno in TRANSIENT - {errno.EIO}:
                     raise
             yield
@@ -371,6 +385,7 @@ class DirectoryBackend(Backend):
             os.close(descriptor)
 
     def _walk(self, prefix: str) -> Iterator[StoredObject]:
+        """Yield the objects below `prefix`, and remove the leftovers of crashed writers on the way."""
         for entry in self._retry(prefix, lambda: self._entries(prefix)):
             name = prefix + entry
             if entry.startswith("."):
@@ -411,8 +426,11 @@ class DirectoryBackend(Backend):
         os.close(self._open_root(required=True))
 
     def _open_root(self, *, required: bool = False) -> int:
-        """Open the repository's directory. If it was there and is gone, as after an unmount, that says
-        nothing about its objects, so it is a failure even where it is not `required`.
+        """Open the repository's directory, and return its descriptor.
+
+        A missing directory raises the plain OSError, which callers take to mean that an object is absent. But
+        it raises `StoreUnreachableError` if it is `required`, or if it has been opened before: a directory
+        that vanishes, as after an unmount, says nothing about its objects.
         """
         try:
             descriptor = os.open(self._root, _FOLDER_FLAGS)

@@ -1,4 +1,7 @@
-"""The names of a repository's objects, and reading objects that are named by their hash."""
+"""The names of a repository's objects, and reading objects that are named by their hash.
+
+docs/internals/repository.md has a table of all kinds of objects.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +39,7 @@ DELETING = "deleting/"
 FOLDER_NOTES = "folders/"
 """Name prefix of the empty objects that say in which folders a commit has data."""
 TRASH = "trash/"
+"""Name prefix of the *trash entries*: lists of the packs and manifests that are marked for deletion."""
 PRUNES = "prunes/"
 """Name prefix of the empty objects by which scheduled prunes take turns."""
 PROBES = "probes/"
@@ -48,7 +52,9 @@ damaged.
 """
 
 FOLDERS = tuple(f"{number:02x}" for number in range(256))
-"""The folders of packs. A *large* repository also keeps index objects and trash entries in such folders."""
+"""The 256 folders of packs. A pack is in the folder of its digest's first two digits. A *large* repository,
+which is pruned folder by folder, also keeps index objects and trash entries in such folders.
+"""
 
 _DIGEST = re.compile(r"[0-9a-f]{64}", re.ASCII)
 
@@ -83,7 +89,7 @@ def folder_in(name: str) -> str:
 
 
 def index_name(key: str) -> str:
-    """:param key: the object's digest, which in a large repository follows its folder and a slash."""
+    """Return an index object's name. Its `key` is `DIGEST`, or in a large repository `FOLDER/DIGEST`."""
     return INDEXES + key
 
 

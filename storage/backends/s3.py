@@ -82,7 +82,7 @@ class _ServerState:
     """
 
     uploader: DirectClient | None = None
-    """None until the first write probes the store."""
+    """The client for uploads. None until the first write probes the store."""
     checksum: str = "off"
     """The kind of checksum that is sent with each upload to this S3 server, such as `crc32` or `md5`."""
     answers: bool = False
@@ -153,6 +153,7 @@ class S3Backend(Backend):
                 if code in UNSUPPORTED:  # unsupported header: the repository detects that
                     self._put(name, data)
                 elif code in EXISTS:  # an earlier try may have succeeded unnoticed
+                    # If so, the existing object is ours, and has our bytes.
                     return tries > 1 and self._get(name, 0, None) == data
                 else:
                     raise
@@ -210,7 +211,8 @@ class S3Backend(Backend):
         except StoreError as error:
             if code_of(error.__cause__) in ABSENT:
                 return None
-            if not is_transient(error):  # only a GET returns the reason
+            # The answer to a HEAD has no body that says why it failed. So send a GET, only for its error.
+            if not is_transient(error):
                 self._retry(lambda: self._get(name, 0, 1))
             raise
 
@@ -239,7 +241,8 @@ class S3Backend(Backend):
 
     def check_writable(self) -> None:
         """Store a small object, read it and delete it."""
-        if not self._negotiate_checksum():
+        has_just_probed = self._negotiate_checksum()
+        if not has_just_probed:
             self._probe()
 
     # --- requests ---------------------------------------------------------------------------
@@ -357,7 +360,12 @@ class S3Backend(Backend):
         return StoreUnreachableError(store=self.location, what="the answer broke off", evidence=[name])
 
     def _request(self, verb: str, name: str, call: Callable[..., Any], **arguments: Any) -> Any:
-        """Send one request. It is repeated only if it was refused, and the keys' file has new keys."""
+        """Send one request. If the server refuses it, read the file of credentials again, and repeat the
+        request once if the keys have changed since it began.
+
+        :param verb: with `name`, describes the request in an error's evidence.
+        :param call: the client's method, which gets the bucket and `arguments`.
+        """
         renewals_before = self._clients.renewals
         try:
             return self._send(verb, name, call, **arguments)

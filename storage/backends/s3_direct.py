@@ -119,6 +119,7 @@ class DirectClient:
         self._credentials: Any = getattr(getattr(client, "_request_signer", None), "_credentials", None)
         self._session: Any = getattr(getattr(client, "_endpoint", None), "http_session", None)
         self._examples: dict[str, _Example] = {}
+        """The request to imitate, by HTTP method. A method that is missing here goes through boto3."""
         self._exchange = _Exchange()
         client.meta.events.register("before-send.s3", self._before_send)
 
@@ -132,6 +133,7 @@ class DirectClient:
         return self._call("HEAD", self._client.head_object, arguments)
 
     def _call(self, method: str, through_boto3: Callable[..., Any], arguments: Mapping[str, Any]) -> Any:
+        """Send a request directly if its method has an example, and otherwise with `through_boto3`."""
         exchange = self._exchange
         body = arguments.get("Body")
         example = self._examples.get(method)
@@ -153,6 +155,9 @@ class DirectClient:
             exchange.request = exchange.answer = None
 
     def _before_send(self, request: Any, **_: object) -> Any:
+        """The hook that boto3 calls with each prepared request. If it returns an answer, boto3 uses that and
+        sends nothing. If it returns None, boto3 sends the request.
+        """
         exchange = self._exchange
         answer = exchange.answer
         exchange.request = request
@@ -181,6 +186,7 @@ class DirectClient:
         region, signed_names = signature_v4.groups()
         signed_headers = {name: sent_headers.get(name, "") for name in signed_names.split(";")}
         known_names = {"host", "content-length", _DATE, _PAYLOAD, _TOKEN, *_HEADERS.values()}
+        # `_send` always signs the date and the payload's hash, and can produce only the known headers.
         if not {_DATE, _PAYLOAD} <= signed_headers.keys() <= known_names:
             return
         keys = self._credentials.get_frozen_credentials()

@@ -1,8 +1,11 @@
 """Notes that tell, from one listing, in which folders of a large repository each commit has data.
 
-So a folder's prune reads only the commits that concern it. A note is only a shortcut: a commit without a
-valid one is read. A note is an empty object named `folders/<job>/<snapshot id>.<256 bits>.<tag>`. Bit N is
-set if the commit has data in the folder whose name is N in hexadecimal.
+A *large* repository is pruned one folder of packs at a time; there are 256, named `00` to `ff`. With the
+notes, a folder's prune reads only the commits that concern it. A note is only a shortcut: a commit without a
+valid note is read.
+
+A note is an empty object named `folders/<job>/<snapshot id>.<256 bits>.<tag>`. Bit N is set if the commit has
+data in the folder whose name is N in hexadecimal.
 
 Invariant: a note counts only for the very commit object that its writer has listed and then read. The tag is
 a keyed hash that covers that object's size and time. So neither a forged note, nor one of an earlier commit

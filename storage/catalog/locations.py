@@ -1,16 +1,19 @@
 """Finding the packs that hold one tree's chunks, at a cost that does not grow with the repository.
 
-A tree's *locations* list the packs that its take stored or reused. The chunks that another tree of its group
-stored are in that tree's locations. Locations are never updated, so what a prune has moved since, and all
-of a snapshot from before there were locations, is found only in the repository's index objects.
+A tree's *locations* are a stored object that lists the packs which its take stored or reused, with their
+chunks. The trees of a take form *groups*, within which a common chunk is stored by only one tree. Such a
+chunk is in that tree's locations. Locations are never updated. So the repository's index objects, which list
+all packs, are still needed for chunks that a prune has moved, and for old snapshots without locations.
 
-A reader reads the trash, then the tree's locations, then the locations of its group, until it has found every
-chunk. It searches the index objects if the locations are missing or damaged, if a pack is gone, or if a prune
-may delete a pack within the hour by the reader's clock. It loads the whole index only if chunks are still
-missing, or to find another copy of a damaged chunk.
+A reader (`read/reader.py`) avoids the packs that a prune may delete within the hour. It looks in these
+places, in order, until it has found every chunk:
 
-In a large repository a prune moves a chunk only within its folder. So only the index objects of those folders
-are searched that the locations name.
+1. the tree's locations, and then those of its group (`ChunkSearch.in_locations`);
+2. the index objects, a few at a time (`ChunkSearch.in_index`);
+3. the whole index, loaded into memory. That also serves to find another copy of a damaged chunk.
+
+A *large* repository is pruned one folder of packs at a time, and a chunk moves only within its folder. So
+there, step 2 searches only the folders of the packs that the locations name.
 """
 
 from __future__ import annotations
@@ -72,7 +75,7 @@ class ChunkSearch:
         self._manifest = manifest
         self._avoid = avoid
         self.repository = repository
-        """The part of the repository whose index objects can have the missing chunks."""
+        """What `in_index` searches: the whole repository, until `in_locations` narrows it to some folders."""
         self.packs: dict[str, IndexedPack] = {}
         """The packs found so far, by digest."""
         self.missing: NDArray[np.int64] = np.argsort(manifest.chunks[:, 0])
@@ -90,6 +93,8 @@ class ChunkSearch:
     def in_locations(self, ref: ManifestRef) -> None:
         """Search the tree's own locations, and then those of its group until nothing is missing. Locations
         that can't be read are skipped.
+
+        If the locations show in which folders all chunks must be, `self.repository` becomes a view of those.
         """
         digests = [digest for digest in dict.fromkeys((self._manifest.locations, *ref.peers)) if digest]
         folders: set[str] = set()
@@ -103,11 +108,14 @@ class ChunkSearch:
                     self._add(self._useful(packs))
 
         config = self._repository.config
-        # Before an upgrade, a prune may have moved a chunk into any folder.
-        stays_in_folders = config.large and not (config.upgraded and ref.folders is None)
+        # A tree that names no folders may be from before `repo upgrade` made the repository large. Until
+        # then, a prune could move its chunks into any folder.
+        may_predate_upgrade = config.upgraded and ref.folders is None
+        stays_in_folders = config.large and not may_predate_upgrade
         has_read_all = 0 < read_count == len(digests)
         knows_all_folders = has_read_all and stays_in_folders
-        if knows_all_folders and self._repository.folders is None:
+        is_whole_repository = self._repository.folders is None
+        if knows_all_folders and is_whole_repository:
             self.repository = self._repository.in_folders(folders)
 
     def in_index(self) -> None:
@@ -128,12 +136,13 @@ class ChunkSearch:
             has_missing = (self._missing_first_words.take(positions, mode="clip") == first_words).any()
             if not has_missing or pack.digest in self.packs:
                 continue
-            # `avoid` is asked last, because it may have to read the trash of the pack's folder.
+            # `avoid` is asked last, because it may have to read the marks for deletion from the store.
             if pack.digest not in self._avoid:
                 useful.append(replace(pack, entries=pack.entries.copy()))
         return useful
 
     def _add(self, packs: Sequence[IndexedPack]) -> None:
+        """Add those of `packs` that exist to the result, and remove their chunks from `missing`."""
         packs = existing_packs(self._repository.backend, packs)
         if packs:
             index = ChunkIndex(packs)

@@ -1,7 +1,14 @@
 """A repository's packs and index objects: listing and reading them, and writing and loading the index.
 
-Their formats are imported on first use. They need numpy, and a command that reads only commits starts sooner
-without it.
+Each pack ends with a *footer*, which lists its chunks. An *index object* has copies of several packs'
+footers, and all index objects together are the *index*.
+
+Packs lie in 256 folders, by the first two digits of their digests. A *large* repository is pruned folder by
+folder, and so keeps its index objects in such folders too. An index object's *key* is its name without
+`index/`: `DIGEST`, or in a large repository `FOLDER/DIGEST`.
+
+The modules of these formats are imported on first use. They need numpy, and a command that reads only commits
+starts sooner without it.
 """
 
 from __future__ import annotations
@@ -32,6 +39,7 @@ if TYPE_CHECKING:
 
 _LISTING_TRIES = 8
 INDEX_BATCH = 8 << 20
+"""The most bytes of index objects that `iter_indexes` reads at once, by default."""
 
 OnDamage = Callable[[IntegrityError], None]
 _Catalog = TypeVar("_Catalog", bound="PackCatalog")
@@ -54,7 +62,9 @@ class PackCatalog:
 
     def in_folders(self: _Catalog, folders: Collection[str] | None) -> _Catalog:
         """Return a view of a large repository that lists only the packs and index objects of some folders.
-        Without `folders`, return the repository itself. It may have become large since it was opened.
+        If `folders` is None, return the repository itself.
+
+        `config.large` is not checked, since `repo upgrade` may have run after the config was read.
         """
         if folders is None:
             return self
@@ -79,7 +89,7 @@ class PackCatalog:
         """Index these packs, and return the keys of the new index objects: one, or in a large repository one
         for each of the packs' folders.
 
-        :param unique: as for `encode_index`.
+        :param unique: add random bits, so that no earlier object with the same packs has the same name.
         """
         from cw_snapshot.storage.format.index import encode_index
 
@@ -95,8 +105,9 @@ class PackCatalog:
         return keys
 
     def put_fence(self) -> None:
-        """Store the index object that keeps older releases from pruning a large repository. Their prune may
-        keep a chunk's only copy in a folder that its tree does not name, where ours would delete the copy.
+        """Store the *fence*: an empty index object of a version that older releases don't know, so that they
+        refuse to prune this large repository. Their prune may keep a chunk's only copy in a folder that the
+        chunk's tree does not name in its commit. Our prune of that folder would then delete the copy.
         """
         from cw_snapshot.storage.format.index import encode_fence
 
@@ -185,6 +196,8 @@ class PackCatalog:
         lost = {digest for digest, pack in packs.items() if sizes.get(digest) != pack.size}
         covers_all_packs = self.folders is None and sizes.keys() <= packs.keys()
         index = ChunkIndex(packs.values(), lost, marked, loaded_at, complete=covers_all_packs)
+        # After a failed read, a chunk that this index lacks may still exist. Readers then report that
+        # failure.
         index.unread = next((error for error in damage if isinstance(error, ObjectUnreadableError)), None)
         return index
 

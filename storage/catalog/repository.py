@@ -1,5 +1,9 @@
 """The `Repository`: creating and opening one, and listing, finding and committing snapshots. Its base class,
 in `pack_catalog.py`, has the packs and the index.
+
+Besides snapshots of jobs, a repository can hold checkpoints and versions of weights, which a training writes
+itself (`kinds.py`). All three kinds are *entries*, and each entry is one commit. The methods for snapshots
+serve the other kinds too, with the name of the checkpoints or weights in place of a job id.
 """
 
 from __future__ import annotations
@@ -94,7 +98,7 @@ class Repository(PackCatalog):
         :param keys: the passphrases or key files, each of which will open the repository. If there are none,
             the repository is not encrypted.
         :param effort: the cost of hashing a passphrase.
-        :param large: see `RepositoryConfig.large`.
+        :param large: make a repository that is pruned one folder of packs at a time.
         :raises RepositoryExistsError: the store already holds a repository, or the packs of one that lost its
             config.
         """
@@ -118,7 +122,7 @@ class Repository(PackCatalog):
         backend.put(layout.SPARE + layout.CONFIG, data)
         repository = cls(backend, config)
         if large:
-            repository.put_fence()
+            repository.put_fence()  # keeps older releases from pruning it
         return repository
 
     @classmethod
@@ -156,7 +160,7 @@ class Repository(PackCatalog):
         """
         if backend.head(layout.CONFIG) is None:
             with suppress(ObjectMissingError):
-                backend.get_range(layout.CONFIG)  # reports a missing bucket
+                backend.get_range(layout.CONFIG)  # only to raise a better error if the bucket is missing
             raise RepositoryNotFoundError(store=backend.location)
         return layout.read_whole(backend, layout.CONFIG, limit=_MAX_CONFIG_SIZE, damaged=ConfigDamagedError)
 
@@ -218,8 +222,9 @@ class Repository(PackCatalog):
         """
         if not self._create(commit.ref.name, encode_commit(commit, self.cipher), probe):
             return False
-        # Only a snapshot gets its folder note now, since a training waits for the commits of the other kinds.
-        # The next prune writes their notes, and any note that fails here.
+        # A folder note is an optional object that lets the prunes of other folders skip this commit. Only a
+        # snapshot gets its note now, since a training waits for the commits of the other kinds. The next
+        # prune writes their notes, and any note that fails here.
         if self.config.large and kind_of(commit) is EntryKind.SNAPSHOT:
             without_retries = Repository(self.backend.with_cancellation(lambda: True), self.config)
             with suppress(StoreError, IntegrityError, SnapshotNotFoundError, KeyError):
@@ -227,7 +232,10 @@ class Repository(PackCatalog):
         return True
 
     def note_folders(self, ref: SnapshotRef, listed: StoredObject) -> None:
-        """Write the note of a commit that was just listed (`folder_notes.py`), if its trees name folders."""
+        """Store a note of the folders in which a commit has data (`folder_notes.py`), if those are known.
+
+        :param listed: the commit's object in a fresh listing. The note is valid only for that size and time.
+        """
         folders = folders_of(self.read_commit(ref).nodes)
         if folders is not None:
             self.backend.put(note_name(self.config.key, listed, folders), b"")
@@ -409,7 +417,12 @@ class Repository(PackCatalog):
         return _only(token, refs)
 
     def _labelled(self, token: str, *, newest: bool) -> SnapshotRef:
-        """Return the entry that `NAME:LABEL` names. Such entries' ids ascend, whatever the clocks say."""
+        """Return the entry that `NAME:LABEL` names. LABEL is tried as an id, as a label, and as `latest`.
+
+        The ids of labelled entries ascend whatever the clocks say, so the highest id is the newest.
+
+        :param newest: choose the newest of several matches. If False, several matches are an error.
+        """
         name, _, label = token.partition(":")
         refs = self._refs_under(name)
         if SnapshotRef(name, label) in refs:
@@ -439,7 +452,8 @@ class Repository(PackCatalog):
             has_conditional_writes = supports_conditional_writes(self.backend)
         if has_conditional_writes:
             return self.backend.put_if_absent(name, data)
-        # The store can't arbitrate. The id is random, and only one coordinator commits for a job.
+        # Without conditional writes, we look first and then write. A race is no concern in practice: the id
+        # is random, and only one coordinator commits for a job.
         if self.backend.head(name) is not None:
             return False
         self.backend.put(name, data)

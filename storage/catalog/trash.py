@@ -5,12 +5,20 @@ prune deletes it when the entry's grace period is over and no snapshot needs it.
 entry was written do not rely on what it names; those that began earlier commit within the grace period, or
 check again (`write/safe_commit.py`).
 
-An entry is `trash/<32 hex digits>`: a checksummed JSON object with grace period, packs and manifests.
-Some entries instead name *retired* packs, which are not deleted, but which takes should not reuse.
+An entry is a checksummed JSON object with a random name of 32 hex digits. There are three kinds:
 
-In a large repository an entry names either the packs of one folder, and is below `trash/<folder>/`, or
-manifests, and is below `trash/manifests/`. So a take reads only the entries of its own packs' folders. Older
-releases write their entries directly below `trash/`, and everybody reads those.
+- Most entries *mark* packs and manifests for deletion, and state the grace period.
+- Some list *retired* packs, of which snapshots need little. These stay, but takes should not reuse them.
+- A *hurry note* names nothing. It warns takes that a prune has skipped the grace period (`note_hurry`).
+
+A *large* repository is pruned one folder of packs at a time. Its entries are in folders too, so that a take
+reads only those that concern its own packs:
+
+    trash/              all entries of an ordinary repository, and of older releases; everybody reads these.
+                        In the code, this is the folder "".
+    trash/<00 to ff>/   entries for the packs of that folder
+    trash/manifests/    entries for manifests
+    trash/hurried/      hurry notes
 """
 
 from __future__ import annotations
@@ -44,20 +52,16 @@ from cw_snapshot.storage.pages import Bytes
 
 SCHEMA = "cw-snapshot/trash/1"
 MAX_TRASH_SIZE = 32 << 20
-"""Largest trash entry (a stored list of objects to delete later) that a reader accepts, in bytes."""
+"""Largest trash entry that a reader accepts, in bytes."""
 MAX_NAMES = 100_000
-"""The most objects that one trash entry (a stored list of objects to delete later) names. More objects need
-several entries.
-"""
+"""The most objects that one trash entry names. More objects need several entries."""
 FEW_NAMES = 32
-"""The most objects that a trash entry (a stored list of objects to delete later) names when the store is
-nearly full. The entry then stays below 4 KiB.
-"""
+"""The most objects that an entry names when the store is nearly full. The entry then stays below 4 KiB."""
 MANIFEST_FOLDER = "manifests"
 """The folder of a large repository's trash in which manifests are marked."""
 
 HURRY_FOLDER = "hurried"
-"""Its entries are empty. Each says that a folder was pruned without the usual grace period."""
+"""The folder of a large repository's trash that holds the hurry notes."""
 
 SHORTEST_GRACE = timedelta(hours=1)
 """The shortest time that a prune may wait between marking an object for deletion and deleting it, unless
@@ -243,7 +247,7 @@ class MarkedPacks:
 
     def was_hurried(self) -> bool:
         """Return whether a prune within the last hour has deleted packs without the usual grace period. Such
-        a prune leaves the manifests, so these don't show the loss.
+        a prune of one folder deletes no manifest, so a take can't tell the loss from its manifests.
         """
         times = [entry.modified for entry in self._listed.get(HURRY_FOLDER, ())]
         return bool(times) and store_clock(self._backend) - max(times) < SHORTEST_GRACE.total_seconds()
@@ -283,7 +287,8 @@ def retire(
 ) -> None:
     """Advise takes not to reuse these packs, so that they can go with the snapshots that need them now.
 
-    :param grace: after this time a prune of an older release, which sees an empty entry, deletes it.
+    :param grace: matters only to older releases. They don't know retired packs, take the entry for an empty
+        one, and delete it after this time.
     :param large: whether the repository is large, and so has its entries in folders.
     """
     for folder, names in _by_folder(packs, (), large=large).items():

@@ -1,6 +1,13 @@
 """The commit object: it is created last, and a snapshot exists exactly when its commit does.
 
 Its name is `snapshots/<job>/<snapshot id>`, and its content is one checksummed JSON object.
+
+A commit has one `NodeManifest` for each tree of the job. Despite the name, `nodes` is a list of these, and a
+tree's *number* is its position there.
+
+The trees of a take form *groups*, within which a common chunk is stored by only one tree. So a tree's reader
+may need the packs of the whole group. In memory, each tree has its group as `peers`. In the JSON, each group
+is listed once in `groups`, and a tree has only a position in that list.
 """
 
 from __future__ import annotations
@@ -53,7 +60,7 @@ class SnapshotRef:
 
 @dataclass(frozen=True)
 class NodeManifest:
-    """A commit's reference to the manifest of one node."""
+    """A commit's reference to the manifest of one tree, and to the objects that were written with it."""
 
     node: str
     digest: str
@@ -61,10 +68,15 @@ class NodeManifest:
     size: int
     """The size of the manifest object in bytes."""
     locations: str | None = None
-    """See `ManifestRef`, also for the next three fields."""
+    """The digest of the tree's *locations*: an optional object that lists the packs it stored or reused."""
     metadata: str | None = None
+    """The digest of the object that repeats the manifest's metadata; None for a small manifest."""
     peers: tuple[str, ...] = ()
+    """The `locations` of all trees in this tree's group, its own included. Empty for a tree that is alone."""
     folders: frozenset[str] | None = None
+    """The folders below `packs/` that hold the group's packs; None if that may be any folder. Only a large
+    repository, which is pruned folder by folder, records them.
+    """
 
     @property
     def ref(self) -> ManifestRef:

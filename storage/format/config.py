@@ -55,9 +55,10 @@ class RepositoryConfig:
     upgraded: bool = False
     """Whether `repo upgrade` made the repository large, after it was created.
 
-    The config then has this flag in place of `large`. So the release a357bd17 takes the repository for an
-    ordinary one, and the fence (`index.FENCE_VERSION`) stops its prune. If that release pruned by folder, it
-    would not see the fence, and could lose a tree that names no folders.
+    In memory, `large` is then true as well. The stored config has only `upgraded`, because of the release
+    a357bd17. That release knows `large`, but its prune by folder could lose the data of snapshots from
+    before the upgrade, whose commits name no folders. Without `large` it begins an ordinary prune, which
+    refuses when it meets an index object of a version that it does not know (`index.UPGRADE_FENCE_VERSION`).
     """
 
 

@@ -4,7 +4,8 @@
     packs   one record per pack: digest, size of the object, number of entries; of an encrypted one its salt
     entries the footers of these packs, one after the other
 
-An index object is only a copy of pack footers: it can be lost and rebuilt.
+A pack's *footer* is the list of chunks at its end, with one *entry* for each chunk. An index object is only a
+copy of such footers: it can be lost and rebuilt.
 
 In memory, the index is sorted arrays of 49 bytes per chunk.
 
@@ -47,11 +48,14 @@ from cw_snapshot.storage.pages import Bytes
 VERSION = 1
 ENCRYPTED_VERSION = 2
 FENCE_VERSION = 256
-"""The version of a large repository's *fence*: an index object without packs. Older releases don't know this
-version, so they refuse to prune the repository, and to delete the object in a repair.
+"""The version of the *fence*: an index object without packs, in a large repository (one that must be pruned
+folder by folder). Older releases don't know this version, so they refuse to prune the repository, and to
+delete the object in a repair.
 """
 UPGRADE_FENCE_VERSION = 257
-"""The fence's version after `repo upgrade`. The release a357bd17 knows only `FENCE_VERSION`."""
+"""The fence's version after `repo upgrade`. It also stops the release a357bd17, which accepts `FENCE_VERSION`
+but can't safely prune an upgraded repository.
+"""
 MAX_INDEX_SIZE = 4 << 30
 """Largest index object that a reader accepts, in bytes: 75 million chunks."""
 
@@ -64,7 +68,7 @@ _KIND = "index"
 _INTERIM = 0xFFFF_FFFF
 """The flag value by which an index object says that a pack was indexed while the take that wrote it was still
 running. A prune then spares the pack for longer, since that take may still commit. It is stored in the `mark`
-field of the pack's record.
+field of the pack's record, which has nothing to do with marks for deletion.
 """
 
 _Word = TypeVar("_Word", np.uint64, np.uint32, np.uint8)
@@ -107,6 +111,7 @@ def encode_index(packs: Sequence[IndexedPack], cipher: RepositoryCipher, *, uniq
         if cipher.encrypts:
             row["salt"] = np.frombuffer(pack.salt, dtype=np.uint8)
     if unique:
+        # Readers ignore every value of `mark` but `_INTERIM`, so the first record's can hold the random bits.
         table["mark"][:1] = secrets.randbelow(_INTERIM)
     entry_count = int(table["count"].sum(dtype=np.uint64))
     header = _HEADER.pack(_MAGIC, version, len(packs), entry_count, bytes.fromhex(cipher.repository_id))
@@ -234,6 +239,7 @@ class ChunkIndex:
         """For an index of only one tree's packs, its reader sets this to a function that returns the whole
         repository's index, in which a damaged chunk may have another copy.
         """
+        # `self.packs` has the live packs, then the marked, then the lost. These positions are the boundaries.
         self._first_lost = sum(digest not in lost for digest in self.packs)
         self._first_not_live = sum(digest not in lost and digest not in marked for digest in self.packs)
 

@@ -8,9 +8,11 @@
 In an encrypted pack each frame, and the footer as a whole, is encrypted (`encryption/cipher.py`).
 All integers are little-endian. docs/internals/repository.md has the offsets.
 
-A job that stores checkpoints, or runs a prune or a copy, may be restored while it fills a pack that its
-earlier incarnation has completed with other chunks. The same key and nonces would then encrypt different
-data. So all packs but a take's are encrypted again when they are full, with a salt that is chosen only then.
+A pack's key follows from its salt, and a frame's nonce is its offset. The same key and nonce must never
+encrypt different data. But a process that fills a pack may itself be part of a job that is taken, such as a
+training that stores checkpoints. After a restore it would fill the same pack a second time, with other
+chunks. So a full pack is encrypted again, with a salt that is chosen only then (`PackBuilder.rekey`). Only a
+take's own processes skip that, since they are never restored.
 """
 
 from __future__ import annotations
@@ -201,8 +203,8 @@ class PackBuilder:
         return Footer(np.frombuffer(bytes(self._footer), dtype=ENTRY), self._cipher.salt)
 
     def reserve(self, frames: Frames) -> tuple[int, int]:
-        """Reserve space for the first of `frames`, as many as it takes to make the pack full. Return the
-        offset to pass to `fill`, and their number.
+        """Reserve space for `frames`, from the first on, until all have space or the pack is full. Return the
+        offset to pass to `fill`, and the number of frames that got space.
         """
         # Each chunk grows by its authentication tag. `map` adds that without a loop in Python.
         stored = array("I", map(self._cipher.overhead.__add__, frames.sizes("stored")))
@@ -246,8 +248,9 @@ class PackBuilder:
         The digest leaves out the chunks' data. It need not cover that: the footer has each chunk's hash,
         which is checked whenever the chunk is read.
 
-        :param folder: two digits with which the digest is to begin. The trailer's reserved word is counted up
-            until it does, which takes 256 short hashes on average. So the name stays a true hash.
+        :param folder: two digits with which the digest is to begin, since they decide the pack's folder in
+            the store; "" for any. The trailer's reserved word is counted up until the digest fits, which
+            takes 256 short hashes on average. So the name stays a true hash.
         """
         end = self._frames_end + len(self._footer) + self._cipher.overhead
         footer = self._buffer[self._frames_end : end]

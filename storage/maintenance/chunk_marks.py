@@ -1,4 +1,7 @@
-"""Sets of stored chunks, with one bit for each chunk of the packs that have any."""
+"""Sets of stored chunks, kept as one bitmap for each pack that has a member.
+
+To *mark* a chunk here means to add it to the set. That has nothing to do with marking a pack for deletion.
+"""
 
 from __future__ import annotations
 

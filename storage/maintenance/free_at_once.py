@@ -5,22 +5,25 @@ day's worth of them. So it deletes the packs of the entries that it has expired,
 needs them (docs/internals/repository.md):
 
     search   read every manifest in the store, committed or not; keep each pack that has a chunk of theirs
-    mark     name the other packs in a trash entry without a grace period
+    mark     name the other packs in a stored list of objects to delete (`trash.py`), without a grace period
     search   read the manifests that have appeared since
-    delete   the packs that are still unneeded, what described them, and last the trash entry
+    delete   the packs that are still unneeded, the expired manifests and index objects, and last that list
 
-A writer stores its manifest, then reads the trash, and then commits. So either the second search finds its
-manifest, or the writer finds the mark and does not rely on the pack. Whatever is not freed here, also after a
-kill at any instant, is left to a prune.
+Why no concurrent writer loses data:
 
-The search reads every manifest, because a prune may keep any one copy of a chunk. It is repeated every second
-while packs are deleted. If a manifest can't be read, nothing is freed. A take is safe, because it relies only
-on chunks of its previous snapshot, whose manifest the search has found.
+- A writer of entries stores its manifest, then reads the marks, and then commits. So either the second search
+  finds its manifest, or the writer finds the mark and does not rely on the pack.
+- A take reuses only chunks of its previous snapshot, whose manifest the search has found.
+- Other jobs' manifests are searched too. A prune keeps any one copy of a chunk, which may be in our packs.
+- If a manifest can't be read, nothing is freed.
 
-Writers of earlier releases don't read the marks at their end. Such a writer loses its entry if it reuses a
-marked pack, and stores its manifest and checks its packs within the second before that pack's deletion. That
-needs the same name, or a take of 0.1.0 with the same pages. So an earlier release's Publisher must not share
-its name with a newer Publisher.
+Whatever is not freed here, also after a kill at any instant, is left to a prune.
+
+Writers of earlier releases don't read the marks before they commit. For them, the search is repeated every
+second while packs are deleted. Such a writer still loses its data if it reuses a marked pack, and stores its
+manifest and checks its packs within the second before that pack's deletion. Only a writer of entries with the
+same name reuses our packs, or a take of 0.1.0 with the same pages. So a `Publisher` of weights must not share
+its name with one of an earlier release.
 """
 
 from __future__ import annotations
@@ -52,7 +55,7 @@ OTHER_MANIFEST_BYTES = 128 << 20
 _SEARCH_SECONDS = 1.0
 
 _Heads = NDArray[np.uint64]
-"""The first 64-bit words of chunk ids. If two chunks share that word, at worst an unneeded pack stays."""
+"""The *heads* (first 64-bit words) of chunk ids. If two chunks share one, at worst an unneeded pack stays."""
 
 
 def free_at_once(
@@ -80,17 +83,19 @@ def free_at_once(
 
     deleted_packs = _delete_packs(repository, search, packs)
     _delete(repository, map(layout.manifest_name, manifests))
+    # A manifest's shortcuts are the optional objects beside it: its list of packs, and a copy of its
+    # metadata.
     _delete(repository, (name for node in expired for name in node.ref.shortcuts))
     _delete_indexes(repository, repository.index_keys(set(indexes), folders_of(expired)), deleted_packs)
-    # The trash entries go only if all their packs did, since a mark is never taken back. A prune copies what
-    # a late writer needs out of a marked pack.
+    # The lists of marks go only if all their packs did, since a mark is never taken back. If a new manifest
+    # needs a marked pack, a prune later copies the needed chunks out of it.
     if len(deleted_packs) == len(packs):
         _delete(repository, trash_entries)
     return len(deleted_packs)
 
 
 def _chunks_by_pack(repository: Repository, nodes: Sequence[NodeManifest]) -> dict[str, _Heads]:
-    """Return the packs that these trees stored or reused, by digest."""
+    """Return the heads of the chunks in each pack that these trees stored or reused, by the pack's digest."""
 
     def read(digest: str) -> dict[str, _Heads]:
         try:
@@ -167,8 +172,10 @@ def _delete_packs(repository: Repository, search: _ManifestSearch, marked: dict[
     deleted: set[str] = set()
     searched_at = -math.inf
     while remaining:
-        # By the wall clock, which has also counted the time between a take and its restore.
-        if not 0 <= time.time() - searched_at < _SEARCH_SECONDS:
+        # The wall clock is used because this process may be taken and restored, and only that clock counts
+        # the time in between.
+        search_is_recent = 0 <= time.time() - searched_at < _SEARCH_SECONDS
+        if not search_is_recent:
             new_manifests = search.list_new()
             while new_manifests:
                 remaining = search.unneeded(remaining, new_manifests)

@@ -56,10 +56,12 @@ def merge_indexes(repository: Repository, gone: Collection[str]) -> MergeResult:
     for key in sizes:
         with suppress(ObjectMissingError):  # another prune was faster
             packs_by_index[key] = [pack.digest for pack in repository.read_index(key)]
-    # The fence of an upgraded repository must stay, and its folders keep their index objects.
+    # `repo upgrade` may have made the repository large since we opened it. Our merge would then move index
+    # objects out of their folders, and delete the *fence*: the empty one that stops older releases' prunes.
     if _was_upgraded_meanwhile(repository, packs_by_index):
         return MergeResult()
 
+    # Rewrite each object that is one of many small ones, names a deleted pack, or shares a pack with another.
     index_counts = Counter(pack for packs in packs_by_index.values() for pack in packs)
     rewritten = []
     for key, packs in packs_by_index.items():
@@ -70,7 +72,7 @@ def merge_indexes(repository: Repository, gone: Collection[str]) -> MergeResult:
     written = _write(repository, with_existing_packs, gone)
     removed = 0
     for key in rewritten:  # only now: what replaces them is durable
-        with suppress(StoreNotPermittedError):  # it is retained, and harmless
+        with suppress(StoreNotPermittedError):  # an old object that must stay does no harm
             repository.backend.delete(layout.index_name(key))
             removed += 1
     return MergeResult(written, removed)
@@ -80,6 +82,7 @@ def _was_upgraded_meanwhile(repository: Repository, packs_by_index: Mapping[str,
     """Return whether a repository that we opened as an ordinary one has a folder's index, or a fence."""
     if repository.config.large:
         return False
+    # The key of a folder's index object is `FOLDER/DIGEST`, and only the fence has no packs.
     return any("/" in key or not packs for key, packs in packs_by_index.items())
 
 

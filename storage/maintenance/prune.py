@@ -8,10 +8,13 @@ it after a grace period, in which running takes can finish. The steps of one pru
     delete     delete what an earlier prune marked, if its grace period is over and nothing needs it
     mark       name what nothing needs now in a new trash entry
     repack     copy the needed chunks out of packs with too much unneeded data, and mark those packs too
-    retire     where locations name such a pack, tell takes not to reuse it instead
+    retire     tell takes not to reuse the mostly unneeded packs that were not repacked
     merge      merge small index objects
 
-A large repository goes through these steps for each folder (`large/`).
+A snapshot finds its packs through stored lists, its *locations*, which are never updated. So a pack that they
+name is repacked only on request (`prune_plan.py`).
+
+`prune_run.py` carries out the steps. A *large* repository has them run for each folder of packs (`large/`).
 
 A store may be too full to accept a single byte, so we delete what we can before writing anything.
 
@@ -19,8 +22,8 @@ There are no locks: docs/internals/repository.md says why nothing is lost. A pru
 instant and run again.
 
 Manifests are not marked while they are younger than the grace period, because their take may still run.
-Hints, and unneeded locations and metadata, are deleted without a mark once they are older than the grace
-period: a reader that lacks them is only slower.
+Objects that only save time are deleted without a mark once they are older than the grace period. These are
+the hints that a take leaves for the next one, and the locations and copies of metadata of no snapshot.
 
 Reading the store's clock needs a write. So a full store's time is estimated: too early, but never too late.
 """

@@ -19,11 +19,13 @@ class PruneOptions:
     job: str | None = None
     """The only job to which the retention rules apply; None for all jobs."""
     grace: timedelta = GRACE
+    """How long an object stays after it was marked for deletion, so that running takes can finish."""
     most_unused: float = 0.1
     """The share of a pack, 0 to 1, that may be unneeded before its needed chunks are copied to a new pack."""
     repack_located: bool = False
-    """Whether to repack also packs that locations name. Restores of those snapshots must then search the
-    repository's index, and the next takes store the moved chunks again. Implied by `alone`.
+    """Whether `most_unused` also applies to packs that a snapshot's stored lists of packs (its locations)
+    name. Those lists are never updated, so restores must then search the repository's index, and the next
+    takes store the moved chunks again. Implied by `alone`.
     """
     alone: bool = False
     """Whether the user promises that nothing else uses the repository during the prune. The waiting time
@@ -66,9 +68,9 @@ class PruneResult:
     """The number of packs that this run marked for deletion."""
     marked_bytes: int = 0
     waiting_bytes: int = 0
-    """The size of the packs in `PrunePlan.waiting`."""
+    """The size of the packs that an earlier prune has marked, and whose grace period is not over."""
     fresh_bytes: int = 0
-    """See `PrunePlan.fresh_bytes`."""
+    """The size of the unneeded chunks in packs so new that a take may still rely on them."""
     seconds_for_an_hour: float = 0.0
     """How long a prune needs at this speed, to scan the repository and to delete as many packs as were
     stored in the last hour.

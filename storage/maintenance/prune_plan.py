@@ -5,15 +5,17 @@ needed chunks are copied to a new pack, and then it is marked too. A later prune
 waiting time (the grace period) is over and none of it is needed. If nobody else uses the repository, packs
 can be deleted without marking and waiting.
 
-A pack that a snapshot's locations name is copied only on request, because locations are never updated. If
-most of it is unneeded it is *retired*: takes stop reusing it, so it goes with the snapshots that need it.
+A snapshot finds its packs through stored lists, its *locations*, which are never updated. So a pack that they
+name is copied only on request. If most of such a pack is unneeded it is *retired*: takes stop reusing it, so
+it goes with the snapshots that need it.
 
 A mark is never taken back, because another prune may be about to delete the pack. If a snapshot needs chunks
 that only a marked pack has, they are copied to a new one.
 
-A chunk that a live (unmarked) pack also has is not needed in a marked pack. Interim and unindexed packs are
-not marked while they are younger than the grace period, because their take may still run. Other packs are
-spared for an hour.
+A chunk that a live (unmarked) pack also has is not needed in a marked pack.
+
+Young packs are left alone, because their take may still commit. A pack is spared for the whole grace period
+if its take has not indexed it, or only provisionally (`PackInfo.interim`). Others are spared for an hour.
 """
 
 from __future__ import annotations

@@ -1,4 +1,22 @@
-"""The steps of one prune, which `prune.py` lists."""
+"""The steps of one prune. `prune.py` explains why they are safe beside takes and other prunes.
+
+Data is freed in two stages. One prune *marks* unneeded packs and manifests, by naming them in a stored list,
+a *trash entry*. The entry is *due* when its grace period is over, and a later prune then deletes what it
+names, unless a snapshot needs that. A pack that no entry marks is *live*.
+
+`PruneRun.run` goes through these steps. It deletes before it writes, because the store may be full.
+
+1. Scan the repository (`prune_scan.py`), and plan what happens to each pack (`prune_plan.py`).
+2. Delete the snapshots that the retention rules expire.
+3. Delete what is due, and leftovers that need no mark.
+4. Mark what no snapshot needs.
+5. *Repack*: copy the needed chunks out of partly unneeded packs, and mark those packs.
+6. *Retire* the mostly unneeded packs that were not repacked: tell takes not to reuse them.
+7. Merge the index objects.
+
+With the option `alone`, the user promises that nobody else uses the repository. If the grace period is also
+zero (`at_once`), step 3 deletes unneeded data without a mark, and repacked packs are deleted before step 7.
+"""
 
 from __future__ import annotations
 
@@ -49,9 +67,13 @@ batch.
 
 
 class PruneRun:
-    """One prune of an ordinary repository. `large/` has the variants for the parts of a large one."""
+    """One prune of an ordinary repository. The subclasses in `large/` each prune one part of a large one.
+
+    :param sizes: the sizes of the new packs that repacking writes; None for the defaults.
+    """
 
     _survey: UsageScanner = staticmethod(scan_usage)
+    """The function with which a scan finds what snapshots need. A subclass may replace it."""
 
     def __init__(
         self,
@@ -66,6 +88,7 @@ class PruneRun:
         self._sizes = sizes
         self._log = log
         self._result = PruneResult()
+        """What `run` returns. Each step adds to it."""
         self._lock = threading.Lock()
         self._trash_read_at = 0.0
         """When the lists of objects marked for deletion (the trash) were last read, in seconds since boot."""
@@ -90,7 +113,7 @@ class PruneRun:
 
         undeleted_snapshots = self._delete_snapshots()
         if undeleted_snapshots:
-            # Some snapshots remain after all, and so does their data: the next run checks again.
+            # The scan took these snapshots' data for unneeded. Add it to what is needed, and plan again.
             problems = scan.keep(self._repository, undeleted_snapshots, options.threads)
             if problems:
                 raise PruneRefusedError(
@@ -104,7 +127,7 @@ class PruneRun:
 
         try:
             self._mark_for_deletion(plan.mark, [] if options.at_once else self._unreferenced_manifests(scan))
-            # Damaged entries can go: what they named was just marked again.
+            # Damaged trash entries can go. Their packs counted as live, so the unneeded were just marked.
             self._delete_if_permitted(entry.name for entry in self._own_entries(scan) if entry.damage)
             self._repack(scan, plan)
             self._retire(scan, plan)
@@ -147,7 +170,9 @@ class PruneRun:
         return plan
 
     def _own_entries(self, scan: RepositoryScan) -> list[TrashEntry]:
-        """Return the trash entries that this prune may delete, with the manifests that they name."""
+        """Return the trash entries that this prune may delete, and whose manifests it may delete: here, all.
+        The prune of a single folder overrides this.
+        """
         return scan.entries
 
     def _has_packs_left(self, entry: TrashEntry, left: Set[str]) -> bool:
@@ -182,6 +207,7 @@ class PruneRun:
     def _pack_infos(self, scan: RepositoryScan) -> Iterable[PackInfo]:
         states = self._pack_states(scan)
         for digest, size in scan.sizes.items():
+            # For a pack that no index object lists, the size of its chunks is unknown: None.
             stored, interim = scan.indexed.get(digest, (None, False))
             yield PackInfo(
                 digest=digest,
@@ -224,6 +250,7 @@ class PruneRun:
             with pins.holding_off_pins(self._repository, ref) as may_delete:
                 if not may_delete:  # it was pinned a moment ago
                     continue
+                # `deleting` writes `record` to the audit trail.
                 with self._repository.deleting(ref) as record:
                     if self._delete(ref.name):
                         self._result.removed.append(ref)
@@ -386,9 +413,10 @@ class PruneRun:
         return [digest for digest in digests if digest is not None and digest not in marked_or_needed]
 
     def _delete_orphans(self, scan: RepositoryScan) -> None:
-        """Delete the leftovers that no snapshot depends on, and that therefore need no mark: old probes and
-        hints, old locations and metadata that no kept snapshot names, and the markers (protected from
-        deletion, or bad) of snapshots that no longer exist.
+        """Delete the leftovers that no snapshot depends on, and that therefore need no mark.
+
+        These are the old auxiliary objects (`layout.py` describes the four kinds) except those that a kept
+        snapshot names (`scan.shortcuts`), and the objects that pin a deleted snapshot or flag it as bad.
         """
         strays: list[str] = []
         for prefix in (layout.PROBES, layout.HINTS, layout.LOCATIONS, layout.METADATA):

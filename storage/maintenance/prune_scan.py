@@ -1,4 +1,12 @@
-"""What a prune reads before it decides: the trash, the packs, and what the kept snapshots need."""
+"""What a prune reads before it decides: the trash, the packs, and what the kept snapshots need.
+
+The *trash* consists of *entries*: stored lists of the objects that earlier prunes have marked for deletion.
+A snapshot is *kept* unless this prune's retention rules expire it. Checkpoints and versions of weights count
+as snapshots here. `scan_repository` does the reading, and `prune_run.py` acts on its result.
+
+A large repository is pruned in parts (`large/`). The `Repository` is then a view that shows one folder of
+packs, or no packs at all for the part that prunes commits and manifests.
+"""
 
 from __future__ import annotations
 
@@ -56,6 +64,7 @@ class RepositoryScan:
     now: float
     """When the scan began, by the store's clock."""
     entries: list[TrashEntry]
+    """The trash entries."""
     decisions: list[RetentionDecision]
     """The retention decision for each snapshot, if there are rules."""
     survey: UsageScanner = scan_usage
@@ -66,11 +75,13 @@ class RepositoryScan:
     modified: dict[str, float] = field(default_factory=dict)
     """When each pack was stored, by the store's clock."""
     indexed: dict[str, tuple[int, bool]] = field(default_factory=dict)
-    """For each pack in the index, the stored size of its chunks, and whether it is interim."""
+    """For each pack in the index: the stored size of its chunks, and whether it is *interim*, which means
+    that the take which indexed it has not finished.
+    """
     needed: ChunkMarks = field(default_factory=ChunkMarks)
     """The stored chunks that the kept snapshots need."""
     located: set[str] = field(default_factory=set)
-    """Digests of the packs that a kept snapshot finds through its locations."""
+    """Digests of the packs that a kept snapshot finds through its *locations*, its own lists of packs."""
     manifests: set[str] = field(default_factory=set)
     """Digests of the manifests of the kept snapshots."""
     shortcuts: set[str] = field(default_factory=set)
@@ -79,9 +90,9 @@ class RepositoryScan:
     def keep(self, repository: Repository, refs: Sequence[SnapshotRef], threads: int) -> list[IntegrityError]:
         """Add what these snapshots need, and return the errors of what is damaged or missing.
 
-        If one of them was deleted since the listing, the newer entries of the same job count in its place. A
-        publisher of weights replaces versions all the time. Its new versions need the same chain of
-        manifests, and it does not look whether their packs are marked.
+        If one of them was deleted since the listing, its job is listed again, and the new snapshots are added
+        too. This is for a publisher of weights, which replaces versions all the time. Its new versions reuse
+        the deleted version's manifests, and it does not look whether their packs are marked.
         """
         problems: list[IntegrityError] = []
 
@@ -159,10 +170,13 @@ def scan_repository(
     problems = scan.keep(repository, [ref for ref in refs if ref not in expired], options.threads)
 
     def note_damage(error: IntegrityError) -> None:
-        # A footer matters only to a tree that lacks chunks, whose search has reported it.
-        if not str(error.fields.get("name")).startswith(layout.PACKS):
+        # A folder's view also reads the lists of chunks in unindexed packs. An error there matters only to a
+        # tree that lacks chunks, and `scan.keep` has reported that.
+        is_about_pack = str(error.fields.get("name")).startswith(layout.PACKS)
+        if not is_about_pack:
             problems.append(error)
 
+    # The second argument is applied to each index object's packs. `list` accepts them all.
     for packs in repository.iter_indexes(note_damage, list if repository.config.large else _unless_fence):
         for pack in packs:
             # A pack is interim only if every index object that lists it says so.
@@ -177,9 +191,10 @@ def scan_repository(
 
 
 def _unless_fence(packs: list[IndexedPack]) -> list[IndexedPack]:
-    """Return an index object's packs, or refuse if it has none, and so is the fence of `repo upgrade`.
+    """Return an index object's packs, or refuse if it has none.
 
-    An ordinary prune must not go on then, because it may move a chunk out of its tree's folders.
+    An empty index object is the *fence*, with which `repo upgrade` begins to make the repository large. An
+    ordinary prune must stop then, because it may move a chunk out of the folders that its tree relies on.
     """
     if not packs:
         raise RepositoryUpgradingError()
@@ -191,7 +206,8 @@ def read_own_trash(repository: Repository, known: Collection[str] = ()) -> list[
     and is concerned with manifests.
     """
     folders = repository.folders
-    if folders is not None and not folders:
+    is_view_without_packs = folders is not None and not folders
+    if is_view_without_packs:
         folders = frozenset({trash.MANIFEST_FOLDER, trash.HURRY_FOLDER})
     return trash.read_trash(repository.backend, repository.cipher, known, folders=folders)
 

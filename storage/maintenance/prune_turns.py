@@ -1,7 +1,8 @@
 """Letting the policy runners that share a repository take turns at pruning it.
 
-Concurrent prunes are safe, but repeat each other's work, and the one with the shortest grace period would
-abort the long takes of the others. So scheduled prunes leave empty objects, which only count by their age:
+Concurrent prunes are safe, but repeat each other's work. Runners may also differ in their *grace period*, the
+wait between marking data and deleting it, which must exceed their longest take. The shortest period would
+abort the others' long takes. So scheduled prunes leave *notes*, empty objects that count by name and age:
 
     prunes/turn-<random>              a prune has begun, or still runs
     prunes/grace-<seconds>-<random>   a runner needs this grace period

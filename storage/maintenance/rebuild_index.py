@@ -1,9 +1,11 @@
 """Rebuilding the index, which says in which pack each chunk is, from the list of chunks at the end of each
 pack.
 
-The same packs give the same index object, so a damaged object is rebuilt under its own name, unless a prune
-wrote it. The new index is written before damaged objects are deleted. An index of a newer version is left
-alone.
+The index is stored as several *index objects*, each named by its hash. The same packs give the same object,
+so a damaged object is rebuilt under its own name, unless a prune wrote it. The new object is written before
+damaged ones are deleted. An index of a newer version is left alone.
+
+Damaged *locations*, the optional lists of one tree's packs, are deleted and not rebuilt.
 """
 
 from __future__ import annotations
@@ -70,7 +72,8 @@ def rebuild_index(repository: Repository) -> RebuildResult:
     removed = tuple(key for key in damaged_keys if key not in new_keys)
     for key in removed:  # only now: the new one is durable
         repository.backend.delete(layout.index_name(key))
-    # The fence is an index object in no folder, so it may have been among the damaged ones.
+    # A large repository has a *fence*: an empty index object that keeps older releases from pruning. It is in
+    # no folder, so if we removed a key that is not `FOLDER/DIGEST`, that may have been the fence.
     if repository.config.large and any("/" not in key for key in removed):
         repository.put_fence()
     for stored in list(repository.backend.list(layout.LOCATIONS)):

@@ -21,8 +21,8 @@ from cw_snapshot.storage.pages import PAGE_SIZE
 
 @dataclass(frozen=True)
 class SpaceUsage:
-    """The size of a set of snapshots in bytes, after each step that saves space. A keyframe or patch that
-    several versions of weights share counts once.
+    """The size of a set of snapshots in bytes, after each step that saves space. Checkpoints and versions of
+    weights count as snapshots. A tree that several versions of weights share counts once.
     """
 
     snapshots: int = 0
@@ -68,6 +68,7 @@ def measure_repository(repository: Repository, *, threads: int) -> RepositorySta
     kinds: dict[str, EntryKind] = {}
 
     def add(ref: SnapshotRef, tree: TreeUsage | IntegrityError) -> None:
+        """Add one tree to the totals. A `ChunkMarks` is a set, and counts each stored chunk once."""
         if isinstance(tree, IntegrityError):
             problems.append(tree)
             return
@@ -85,6 +86,7 @@ def measure_repository(repository: Repository, *, threads: int) -> RepositorySta
             unique_bytes=job_chunks[ref.job].raw_bytes,
             stored_bytes=job_chunks[ref.job].stored_bytes,
         )
+        # `tree.entries` are all snapshots that have this tree: `ref`, and the `sharers`.
         tree_counts.update(tree.entries)
         kinds.update((entry.job, kind_of(tree.commit)) for entry in tree.entries)
         # Forget a snapshot's chunks after its last tree, or after a tree that other entries share.
@@ -94,7 +96,9 @@ def measure_repository(repository: Repository, *, threads: int) -> RepositorySta
     scan_usage(refs, packs, add, threads=threads)
     for job, count in Counter(ref.job for ref in tree_counts).items():
         jobs[job] = replace(jobs[job], snapshots=count)
-    for batch in IndexPass(repository, problems.append):  # a pack's header and footer are no garbage
+    # Garbage is a pack's size less its needed chunks. A header and footer are no garbage, so the size of an
+    # indexed pack is first replaced by that of its chunks.
+    for batch in IndexPass(repository, problems.append):
         for pack in batch:
             if pack.digest in sizes:
                 sizes[pack.digest] = int(pack.entries["stored"].sum(dtype=np.uint64))

@@ -1,15 +1,23 @@
 """Finding, one tree at a time, the stored chunks that snapshots need.
 
-A chunk may be in several packs. A tree needs the copy that its restore reads: the one in its own locations,
-or else in those of its group. If neither has it in a live pack, the index objects are searched, for many such
-trees in one pass; a live pack is preferred there to one that is marked for deletion, and that to a lost one.
+Prunes, verifications and statistics all use `scan_usage`. It takes any *entries* of the repository:
+snapshots, checkpoints, and versions of weights.
+
+A chunk may be in several packs. A tree needs the copy that its restore reads, which is found in two stages:
+
+1. `_Locations` searches the tree's *locations*, the stored list of the packs that it stored or reused. Then
+   it searches those of the tree's *group*, the trees that stored chunks for each other in the take. Only
+   *live* packs count here: those that exist and are not marked for deletion.
+2. A tree that still lacks chunks waits. `_IndexSearch` serves many waiting trees in one pass over the index
+   objects, which list all packs. It prefers a live pack to a marked one, and that to a lost one.
 
 Memory is that of one group's locations, or of `SEARCH_CHUNKS` chunks, whatever the size of the repository.
 
 Successive versions of weights name the same manifests. Such a tree is read once, after all commits.
 
-In the view of one folder (`Repository.in_folders`), a tree needs a copy of each of its chunks that the folder
-has, whatever other folders have. So no folder's prune relies on what another folder keeps.
+A large repository is pruned through views that each show one folder of packs (`Repository.in_folders`). In
+such a view, a tree needs a copy of each of its chunks that the folder has, whatever other folders have. So no
+folder's prune relies on what another folder keeps.
 """
 
 from __future__ import annotations
@@ -228,6 +236,7 @@ class _Scan:
             return
 
         with self._lock:
+            # Copy the packs' lists of chunks, so that a waiting tree does not keep whole locations in memory.
             tree.uses = [
                 PackUse(detached(use.pack), use.entries, use.numbers, use.locations) for use in tree.uses
             ]
@@ -259,7 +268,7 @@ class _Scan:
         for tree, manifest, missing in waiting:
             search.complete(tree, manifest, missing)
             self._report(tree.commit.ref, tree)
-            tree.uses = []
+            tree.uses = []  # frees memory, since `waiting` still refers to the tree
 
     def _report(self, ref: SnapshotRef, outcome: TreeUsage | IntegrityError) -> None:
         is_damaged = isinstance(outcome, IntegrityError) or outcome.problems
@@ -314,7 +323,10 @@ class _IndexSearch:
         self._wanted = ChunkIndex([IndexedPack("", 0, missing_entries, b"")])  # only to look up ids
         del missing_entries
         self._holders: list[tuple[IndexedPack, PackHealth]] = []
-        # For each row of `_wanted`: its best copy's position in `_holders` and in that pack, and its health.
+        """The packs in which wanted chunks were found."""
+        # For each row of `_wanted`, these arrays describe the best copy so far: its pack as a position in
+        # `_holders`, its position in that pack, and the pack's health. Until a copy is found, the holder is
+        # -1, and the health is worse than any real one.
         self._holder_of_row = np.full(len(self._wanted), -1, np.int32)
         self._entry = np.zeros(len(self._wanted), np.int32)
         self._health = np.full(len(self._wanted), len(PackHealth), np.uint8)
@@ -353,6 +365,7 @@ class _IndexSearch:
     def complete(self, tree: TreeUsage, manifest: Manifest, missing: NDArray[np.int64]) -> None:
         """Add the chunks at these positions of its manifest to a tree's uses, or to its problems."""
         rows = self._wanted.find(manifest.chunks[missing])
+        # True if we see only some folders, and they are not exactly those that the tree relies on.
         may_be_elsewhere = self._stored.repository.folders not in (None, tree.node.folders)
         for holder, positions in _by_value(self._holder_of_row[rows]):
             if not self._exists(holder):
@@ -368,7 +381,8 @@ class _IndexSearch:
                 if failed_reads:
                     tree.problems += failed_reads
                     continue
-            if holder < 0:
+            is_in_no_pack = holder < 0
+            if is_in_no_pack:
                 if self._nowhere is None:
                     self._nowhere = not self._pass.unseen()
                 name = layout.manifest_name(tree.node.digest)

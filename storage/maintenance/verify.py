@@ -3,7 +3,16 @@
 Problems are collected, not raised, so that one run reports them all. Errors of the store itself (it does not
 answer, it refuses) are raised: they say nothing about the snapshot.
 
-Only the index objects that the commit names are read, unless chunks must be searched for.
+`verify_snapshot` checks, in this order:
+
+1. the commit, and the index objects that it names. Others are read only if chunks must be searched for;
+2. each tree's manifest, and that each chunk is in an existing pack. Packs are found through the tree's
+   *locations*, its stored list of packs, or else through the index;
+3. each needed pack's *footer*, its own list of chunks;
+4. the chunks themselves, or a sample of them.
+
+The result has three grades of damage. Any problem makes it not `ok`. The snapshot is `harmed` if a restore
+would fail, and `lost` if no repair can change that.
 """
 
 from __future__ import annotations
@@ -174,7 +183,7 @@ def _check_needed_packs(repository: Repository, verification: Verification) -> N
 
 class Verification:
     """Runs the checks of one verification, and collects their problems and counts. First every tree is
-    checked, which marks the chunks that it needs; then the packs are, a batch at a time.
+    checked, which adds its chunks to `needed`; then the packs are, a batch at a time.
 
     :param share: the part of the chunks to read back.
     :param seed: selects them.
@@ -200,8 +209,11 @@ class Verification:
         self._problems: list[IntegrityError] = []
         self._harm: list[IntegrityError] = []
         self._locations: dict[str, None] = {}
+        """An ordered set: the digests of the locations in which needed chunks were found."""
         self._sampled = 0
+        """How many chunks have been chosen for reading back."""
         self.needed = ChunkMarks()
+        """The set of stored chunks that the checked trees need. Iterating gives their packs' digests."""
         self.lost_packs: set[str] = set()
         """The digests of the needed packs that are known to be missing, or of the wrong size."""
         self.manifests = self.packs_checked = self.chunks_checked = self.chunks_read = self.bytes_read = 0
@@ -255,8 +267,8 @@ class Verification:
                 self.report(problem)
 
     def check_tree(self, tree: TreeUsage | IntegrityError) -> list[IntegrityError]:
-        """Mark the chunks that a tree needs, compare their lengths with its manifest, and record and return
-        its problems.
+        """Add a tree's chunks to `needed`, compare their lengths with its manifest, and record and return its
+        problems. A pack that a problem names is added to `lost_packs`.
         """
         problems = [tree] if isinstance(tree, IntegrityError) else [*tree.problems, *self._mark(tree)]
         for problem in problems:
@@ -268,6 +280,7 @@ class Verification:
         return problems
 
     def _mark(self, tree: TreeUsage) -> Iterator[IntegrityError]:
+        """Count a tree's manifest and add its chunks to `needed`. Yield an error for a wrong chunk length."""
         manifest = tree.manifest
         if manifest is None:
             return
@@ -335,6 +348,7 @@ class Verification:
         def read(task: PackRead) -> None:
             nbytes = 0
             failures_are_permanent = True
+            # If the request itself fails, all its chunks count as failed.
             failed_rows = list(range(task.first, task.last))
             damaged: list[ChunkDamagedError] = []
             try:

@@ -1,4 +1,13 @@
-"""Verifying a whole repository: every snapshot, and every chunk once, however many snapshots share it."""
+"""Verifying a whole repository: every snapshot, and every chunk once, however many snapshots share it.
+
+1. Check the keys, the lists of objects marked for deletion (the trash), and the config's backup copy.
+2. Scan all trees, to check their manifests and to collect the chunks that they need.
+3. Check the packs, and read chunks back.
+4. If chunks were unreadable, scan the trees again to learn which snapshots need them.
+5. Drop the findings about snapshots and unneeded packs that were deleted meanwhile.
+
+One `Verification` (`verify.py`) collects the problems and the sets of chunks through all steps.
+"""
 
 from __future__ import annotations
 
@@ -66,6 +75,7 @@ def verify_repository(
     def check_tree(ref: SnapshotRef, tree: TreeUsage | IntegrityError) -> None:
         problems = verification.check_tree(tree)
         if problems:
+            # `tree.entries` are all snapshots with this tree. Versions of weights can share one.
             affected = [ref] if isinstance(tree, IntegrityError) else tree.entries
             intact.update(dict.fromkeys(affected, False))
             if any(map(is_loss, problems)):
@@ -74,6 +84,7 @@ def verify_repository(
     def note_unreadable_chunks(_: SnapshotRef, tree: TreeUsage | IntegrityError) -> None:
         if isinstance(tree, IntegrityError):
             return
+        # A use is what the tree needs of one pack, and `use.entries` are those chunks' positions in it.
         for use in tree.uses:
             if (
                 use.pack.digest in verification.unreadable
@@ -114,7 +125,7 @@ def verify_repository(
 
 
 def _check_spare_config(repository: Repository) -> None:
-    """Warn unless the spare has the config's bytes. No snapshot needs the spare, so that is no problem."""
+    """Warn if the config's backup copy is missing or differs. No snapshot needs it, so it only warns."""
     backend = repository.backend
     config = Repository.read_config(backend)
     name = layout.SPARE + layout.CONFIG
@@ -126,7 +137,7 @@ def _check_spare_config(repository: Repository) -> None:
 
 
 def _check_all_packs(verification: Verification, stored: StoredPacks) -> None:
-    """Check the live packs of the index, and the needed chunks of all others."""
+    """Check all chunks of the live packs, and the needed chunks of those that are marked for deletion."""
     unchecked = set(verification.needed) - verification.lost_packs
     for batch in IndexPass(stored.repository, verification.report):
         packs = []
@@ -142,7 +153,8 @@ def _check_all_packs(verification: Verification, stored: StoredPacks) -> None:
     if not unchecked:
         return
 
-    # The index lacks these packs. Our restores find them through locations, but older releases would not.
+    # The index lacks these packs. Our restores find them through the trees' own lists of packs (locations),
+    # but older releases would not.
     for batch in verification.read_locations():
         packs = [pack for pack in batch if pack.digest in unchecked]
         for pack in packs:

@@ -1,4 +1,12 @@
-"""Writing verified chunks to their destinations, in native code (native/storage/deliver.c)."""
+"""Writing verified chunks to their destinations, in native code (native/storage/deliver.c).
+
+A chunk may occur at several addresses of several *streams* (stored files or process memories). A stream's
+`Destination` is a file or memory that receives it (`_system/destinations.py`). Its *spans* say which range of
+the stream goes where, as rows of (start, size, target). Its optional *policy* is a NUMA memory policy.
+
+`Delivery` turns all this into the *plan*, a set of arrays that the native code reads. A chunk is identified
+by its *row* in the `ChunkTable`, the list of chunks to read.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,15 @@
 
 Several threads read the packs from front to back. Each chunk is read and decompressed once, and verified
 against its id before it is delivered.
+
+`TreeReader.restore_pages` does the work:
+
+1. Find the pack and offset of each chunk. The result is a `ChunkTable`.
+2. Ask each caller's `PageSink` where its pages go. The result is a `Delivery`.
+3. Merge neighbouring chunks into *reads*, each one ranged request to the store (`read_plan.py`).
+4. Fetching threads download the reads, while worker threads decode their chunks and write them.
+
+A `Prefetcher` may have fetched and decoded some reads before the sinks existed. Those are only written.
 """
 
 from __future__ import annotations
@@ -61,7 +70,9 @@ _MIN_FETCHERS = 4
 """The fewest threads that fetch from the store, because a single request does not saturate a network."""
 
 _Fetched = tuple[PackRead, Bytes, NDArray[np.uint8] | None]
-"""A read, its bytes, and the buffer that they may lie in. Without a buffer, they are prefetched chunks."""
+"""What a fetching thread hands to a worker. After a download: the read, its stored bytes, and the buffer to
+reuse afterwards. For a prefetched read: the read, its decoded chunks, and None.
+"""
 
 ProgressCallback = Callable[[int, int], None]
 """A callback that is given the bytes processed so far, and the total to process."""
@@ -104,6 +115,7 @@ class TreeReader:
         self._manifest = manifest or load_manifest(repository, ref)
         self._index = index
         self._whole: ChunkIndex | None = None
+        """The index of the whole repository, once it was needed. `_index` may have only this tree's packs."""
         self._index_lock = threading.RLock()
 
     @property
@@ -196,7 +208,9 @@ class TreeReader:
             read.
         :param downloads: while the store is the bottleneck, up to this many threads read ahead, provided that
             all reads fit into `memory` bytes.
-        :param first_downloads: unless 0, the downloads follow the link from this number on (`RequestWindow`).
+        :param first_downloads: the limit on downloads begins at this number, and then adapts to their
+            measured speed (`RequestWindow`). With 0 the limit is fixed.
+        :param prefetcher: what `prefetch` has returned for the same streams.
         :param progress: called by one thread at a time, with ascending numbers.
         :raises StreamMissingError: there is no stream of that name.
         :raises IntegrityError: what is stored can't be trusted.
@@ -257,7 +271,7 @@ class TreeReader:
 
             def work(fetched: _Fetched) -> None:
                 read, stored, buffer = fetched
-                if buffer is None:
+                if buffer is None:  # prefetched, and so decoded already
                     delivery.write(read.rows, np.frombuffer(stored, np.uint8))
                 else:
                     fetcher.deliver(read, stored, delivery)
@@ -303,7 +317,8 @@ class TreeReader:
 
     def _find_packs(self) -> ChunkIndex:
         """Return an index of the tree's packs. Packs that a prune may delete within the hour are used only if
-        there is no other copy. If chunks are missing, return the whole index, which knows why.
+        there is no other copy. If chunks are missing, return the whole repository's index, which also records
+        lost packs and failed reads, so that `_locate` can name the cause.
         """
         repository = self._repository
         # By this machine's clock, because to read the store's a reader would have to write.
@@ -312,16 +327,20 @@ class TreeReader:
             repository.backend, repository.cipher, lambda entry: entry.deletable_at < soon
         )
         search = ChunkSearch(repository, self._manifest, expiring_packs)
+        # First the stored lists of this tree's packs (its locations), and then, if need be, the index
+        # objects.
         search.in_locations(self._ref)
         search.in_index()
-        if len(search.missing) and search.repository is not repository:
-            # Try the marked packs of the tree's own folders before loading a large repository's whole index.
+        # In a large repository, `in_locations` may have narrowed the search to the tree's folders of packs.
+        was_narrowed = search.repository is not repository
+        if len(search.missing) and was_narrowed:
+            # Try the expiring packs of those folders too, before loading the whole index.
             search = ChunkSearch(search.repository, self._manifest)
             search.in_index()
         if len(search.missing):
             return self._whole_index()
         index = search.index()
-        index.wider = self._whole_index
+        index.wider = self._whole_index  # called only to find another copy of a damaged chunk
         return index
 
     def _whole_index(self) -> ChunkIndex:

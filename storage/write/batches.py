@@ -3,6 +3,9 @@
 A batch is what one read fills: a pooled buffer of pages. Several threads process the batches of one file or
 process memory (a stream) at once. They take turns for two short steps: cutting, since a chunk may begin in
 the batch before, and getting space in a pack, since address order there lets a restore read sequentially.
+
+Cutting turns *runs*, the (address, bytes) of the pages that were read, into *extents*, the rows of a
+manifest. An extent is a range of pages that is either one chunk or all zeros (`format/manifest.py`).
 """
 
 from __future__ import annotations
@@ -68,6 +71,7 @@ class Chunker:
 
     def __init__(self, params: ChunkerParams, nbytes: int = 0) -> None:
         self._carry = page_buffer(params.maximum)
+        """Where the native code keeps the pages of an unfinished chunk between two batches."""
         average_pages = params.average_for(nbytes) // PAGE_SIZE
         maximum_pages = params.maximum // PAGE_SIZE
         self._state = (ctypes.c_uint64 * 6)(
@@ -77,7 +81,7 @@ class Chunker:
 
     def cut(self, buffer: BatchBuffer, runs: Sequence[Run], *, last: bool) -> tuple[bytes, Frames]:
         """Divide the pages `runs`, which were read into `buffer`. Return the chunks and runs of zero pages as
-        the bytes of `Extents`, and the chunks alone as raw frames without ids.
+        the bytes of `Extents`, and the chunks alone as `Frames`, neither hashed nor compressed yet.
 
         :param last: no adjacent pages follow. Otherwise an unfinished chunk is left to the next call.
         """
@@ -143,7 +147,9 @@ class StreamState:
     name: str
     size: int | None
     lane: str
+    """A label. Streams with the same label share packs."""
     cutting: Turns
+    """Lets the batches be cut one at a time, in the order in which they were queued."""
     packing: Turns
     """The order in which the batches get space in a pack, and are added to `extents` and `ids`."""
     submitted: int = 0
@@ -158,6 +164,7 @@ class StreamState:
     """What the source raised in a worker thread."""
     extents: list[bytes] = field(default_factory=list)
     ids: list[bytes] = field(default_factory=list)
+    """Like `extents`, one element for each batch, in the order in which they were queued."""
 
     def stored(self) -> StoredStream:
         """Return the stream's runs of pages and chunk ids in address order. Call it once all is in packs."""

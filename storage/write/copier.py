@@ -6,7 +6,11 @@ snapshot's id: an interrupted copy leaves no partial snapshot and can be rerun.
 
 A copy is pinned, or marked as bad, if its original is.
 
-Successive versions of weights share trees, and so do their copies: such a tree is copied once.
+Checkpoints and versions of weights are copied in the same way; an *entry* is any of the three kinds. But
+successive versions of weights name some of the same trees, and so do their copies. Such a *shared* tree is
+copied once. Its *holder* is an entry of the target that names the copy, and so keeps prunes from freeing it.
+
+The other trees are copied in *groups*, within which a common chunk is stored only once.
 """
 
 from __future__ import annotations
@@ -71,7 +75,7 @@ class SnapshotCopier:
         self._worker_init = worker_init
         self._limits = limits
         self._copies: dict[str, tuple[ManifestRef, SnapshotRef]] = {}
-        """By the digest of a tree of weights in the source: its copy, and an entry of the target with it."""
+        """By the digest of a tree of weights in the source: its copy in the target, and the copy's holder."""
 
     def has(self, commit: Commit) -> bool:
         """Return whether the target repository already has this snapshot."""
@@ -82,10 +86,13 @@ class SnapshotCopier:
 
         :raises IntegrityError: the snapshot is damaged.
         """
+        # `packs_exist` becomes False at any sign that data was deleted during the copy. `add_commit_safely`
+        # then looks for every chunk before it commits.
         checks = NodeChecks(packs_exist=True)
         stats = WriteStats()
         previous = previous_commit(self._target, commit.job)
         shared = self._shared_trees(commit, previous)
+        # Only trees of weights are shared, and each of those is a group by itself.
         groups = [group for group in _groups_of(commit) if group[0] not in shared]
         manifest_by_tree = {tree: copy for tree, (copy, _) in shared.items()}
         is_snapshot = kind_of(commit) is EntryKind.SNAPSHOT
@@ -96,13 +103,16 @@ class SnapshotCopier:
                 history = TreeHistory(
                     commit.job, tree, tree_of(previous, tree), group, number if is_snapshot else None
                 )
+                # The writer skips the chunks that the tree's previous snapshot has, or that the group has
+                # stored.
                 broker = KnownChunks(self._target, history, group_broker)
                 reader = TreeReader(self._source, commit.nodes[tree].ref)
                 with self._open_writer(broker) as writer, self._open_sequential(reader) as sequential:
                     for stream, pages in sequential.sources():
                         writer.add_stream(stream.name, pages, _LANE, stream.size)
                     manifest_by_tree[tree] = writer.finish(reader.metadata)
-                if not is_snapshot:  # a training may free such packs at once
+                # A training deletes packs of its own entries right after marking them (`free_at_once.py`).
+                if not is_snapshot:
                     checks.packs_exist &= writer.packs_unmarked()
                 checks.packs_exist &= writer.packs_exist()
                 stats = stats.plus(writer.stats)
@@ -178,5 +188,7 @@ def _groups_of(commit: Commit) -> list[list[int]]:
         return [[tree] for tree in range(len(commit.nodes))]
     groups: dict[object, list[int]] = {}
     for tree, node in enumerate(commit.nodes):
+        # The trees of one group of the take have equal `peers`. Trees without any are grouped by their
+        # numbers.
         groups.setdefault(node.peers or tree // _GROUP_SIZE, []).append(tree)
     return list(groups.values())

@@ -7,7 +7,8 @@ alive. A prune leaves its packs alone for as long as it allows a take to last (`
 finishes replaces its interim index objects with a single one.
 
 The next take does not read the index, so each interim object is also stored as a *hint*, under a name that
-holds the job and the tree. At the end a copy of the tree's locations replaces all its hints.
+holds the job and the tree. At the end the take writes the tree's *locations*: one more object in the format
+of an index, with all packs that the tree stored or reused. A copy of that object replaces all its hints.
 """
 
 from __future__ import annotations
@@ -45,7 +46,8 @@ class IndexWriter:
 
         :param least: the fewest bytes of new packs for which an index object is written before the take ends.
         :param hints: the prefix of the names of the tree's hints; empty to write none.
-        :param folder: that of the new packs, in a large repository.
+        :param folder: the folder of the new packs, if the repository keeps its index objects by folder (it is
+            *large*). Otherwise empty.
         """
         self._prefix = layout.in_folder(layout.INDEXES, folder)
         self._hints = hints
@@ -59,7 +61,7 @@ class IndexWriter:
         """The digests of the interim index objects."""
 
     def add_pack(self, pack: IndexedPack) -> None:
-        """Note a pack that is now in the store. Once enough have gathered, write a provisional index object
+        """Note a pack that is now in the store. Once enough have gathered, write an interim index object
         for them, so that the next take can reuse them if this one is interrupted.
         """
         with self._lock:
@@ -74,7 +76,7 @@ class IndexWriter:
         self._interim.append(self._put(encode_index(packs, self._cipher), self._prefix, self._hints))
 
     def finish(self, packs: Sequence[IndexedPack]) -> str | None:
-        """Write one index object for all the tree's new packs, and delete the provisional ones written during
+        """Write one index object for all the tree's new packs, and delete the interim ones written during
         the take. Return its digest, or None if there are no packs.
         """
         if not packs:

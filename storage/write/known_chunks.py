@@ -1,11 +1,16 @@
 """Deduplication against a tree's earlier takes, on its own node and without the repository's index.
 
-Before the pause, a take finds the chunks of its tree in the job's previous snapshot, as a reader does
-(`locations.py`). It also reads its group's hints, except hints that equal that snapshot's locations. So it
-does not find the chunks of other jobs, or of the job's older snapshots.
+Before the pause, a take collects the packs that it may reuse, from two sources:
 
-The chunks of missing, truncated or marked packs are stored again, which also repairs older snapshots. The
-index is searched for these chunks only if that is faster than storing them.
+- The same tree in the job's previous snapshot. Its *locations*, a stored list, name its packs
+  (`catalog/locations.py`).
+- *Hints*: lists of packs that each take leaves as it goes, even if it never commits (`index_writer.py`). We
+  read the hints of the tree's whole *group*, the trees that store chunks for each other.
+
+So a take does not find the chunks of other jobs, or of the job's older snapshots.
+
+If a pack is missing, truncated or marked for deletion, its chunks are stored again, which also repairs older
+snapshots. The index is searched for other copies only if that is faster than storing them.
 """
 
 from __future__ import annotations
@@ -54,17 +59,18 @@ class TreeHistory:
 
     @property
     def folder(self) -> str:
-        """The folder for the tree's new packs in a large repository. The trees of a group have the same
-        folder, because they rely on each other's packs.
+        """The folder for the tree's new packs in a large repository, which is pruned folder by folder. The
+        trees of a group have the same folder, because they rely on each other's packs. Different jobs and
+        groups are spread over all 256 folders.
         """
         if self.group_number is None:
             first_tree = min(self.group, default=self.tree)
         else:
-            # Count as if each group had consecutive trees. With groups of replicas, the real first trees
-            # would crowd into few folders.
+            # A group's trees need not be consecutive, and then the groups' real first trees would crowd into
+            # few folders. So count as if each group had eight consecutive trees.
             first_tree = _USUAL_GROUP_SIZE * self.group_number
         job_offset = blake3(self.job.encode()).digest()[0]
-        # Modulo a prime, so that groups of eight consecutive trees get different folders.
+        # Multiples of eight would reach only 32 of the 256 folders. Taken modulo a prime, they reach all.
         number = job_offset + first_tree % _FOLDER_PRIME
         return layout.FOLDERS[number % len(layout.FOLDERS)]
 
@@ -93,9 +99,9 @@ class KnownChunks:
     """A `ChunkBroker` that answers `Claim.KNOWN` for the chunks of a tree's previous snapshot, and of its
     group's takes that did not commit. It passes the other claims on to `others`.
 
-    It relies only on packs that exist and are neither marked for deletion nor retired when it is created. A
-    `TreeWriter` with this broker lists the packs that it reused in the tree's locations, and leaves hints for
-    the next take.
+    It relies only on packs that exist when it is created, and that no prune has marked for deletion or
+    *retired* (declared too sparsely needed for reuse). A `TreeWriter` with this broker lists the packs that
+    it reused in the tree's locations, and leaves hints for the next take.
 
     :raises StoreError: the store can't be read. Damaged objects only make the take store more.
     """
@@ -127,8 +133,8 @@ class KnownChunks:
         return self._index.indexed_packs(pack_numbers.tolist())
 
     def _reusable_packs(self, history: TreeHistory) -> list[IndexedPack]:
-        # The trash first: a prune deletes packs before their entry, so a pack that was marked is either in
-        # an entry or found to be gone.
+        # Read the marks for deletion before checking that packs exist. A prune deletes a pack before its
+        # mark, so we either see the mark or find the pack gone.
         repository = self._repository
         previous = history.previous
         marked = trash.MarkedPacks(repository.backend, repository.cipher)
@@ -137,6 +143,8 @@ class KnownChunks:
         if previous is not None:
             with suppress(IntegrityError):
                 packs = self._packs_of(previous, marked)
+                # A finished take's hint is a copy of its locations. Those of the previous snapshot add
+                # nothing.
                 committed = {previous.locations, *previous.peers}
                 hints = [name for name in hints if layout.digest_of(name) not in committed]
 
@@ -170,6 +178,7 @@ class KnownChunks:
         return names
 
     def _packs_of(self, previous: ManifestRef, marked: trash.MarkedPacks) -> dict[str, IndexedPack]:
+        """Return by digest the existing, unmarked packs with chunks of the previous snapshot's tree."""
         manifest = load_manifest(self._repository, previous)
         search = ChunkSearch(self._repository, manifest, marked)
         search.in_locations(previous)

@@ -7,6 +7,9 @@ early. So having more lanes than buffers makes smaller packs, never a deadlock.
 
 Uploader threads and buffers are created only while all others are in use, so a fast store needs few of both.
 A `RequestWindow` decides how many packs are uploaded at once.
+
+A pack is *open* while it accepts chunks, *pending* from its closing until its upload ends, and then *stored*.
+All state is guarded by `monitor.changed`, a condition variable that the whole writer shares as its lock.
 """
 
 from __future__ import annotations
@@ -75,13 +78,14 @@ class PackUploader:
     ) -> None:
         """Upload up to `uploaders` packs at once. A pack is full at `target` bytes or `max_entries` chunks.
 
-        :param first_uploaders: unless 0, the uploads follow the link from this number on.
-        :param backlog: the bytes of buffers that full packs may hold on any link. More are used only for the
-            uploads in flight. With None, full packs may hold all buffers.
+        :param first_uploaders: the limit on uploads begins at this number, and then adapts to their measured
+            speed. With 0 it is always `uploaders`.
+        :param backlog: once pending packs hold this many bytes, a new pack is opened only if it is needed to
+            keep the uploads busy. With None, pending packs may hold all buffers.
         :param on_stored: called by the uploader threads with each pack that is durable.
         :param restorable: this process may be part of a job that is taken and restored, as a training's save
             or a prune in a job's script is. Only a take's own processes can rule that out.
-        :param folder: the folder of all packs; empty for any.
+        :param folder: the folder below `packs/` into which all packs must go; empty for any.
         """
         self._on_stored = on_stored
         self._restorable = restorable
@@ -108,8 +112,8 @@ class PackUploader:
 
         The chunks have been copied when this returns, so the caller may reuse their buffer.
 
-        :param placed: called once all have their places, before the last are copied. Chunks that are appended
-            from then on lie behind them.
+        :param placed: called once space is reserved for all of `frames`, before the last are copied. The
+            caller can then let the next thread append, whose chunks will lie behind these.
         """
         if not frames:
             placed()
@@ -202,8 +206,9 @@ class PackUploader:
         with self._monitor.changed:
             self._monitor.wait(lambda: not pack.filling, pack.filled)
         if self._restorable and self._cipher.encrypts:
-            # Two incarnations may fill this pack with different chunks, and AES-GCM must never repeat a
-            # nonce. So the salt that is stored is chosen only when the content is settled.
+            # If this process is taken and restored, it fills this pack again, perhaps with other chunks.
+            # AES-GCM must never use a key and nonce twice. So the pack is encrypted anew, with a key that is
+            # chosen only now that the content is settled.
             pack.builder.rekey(self._cipher.for_new_pack())
         digest, data = pack.builder.finish(self._folder)
         with self._window.request(len(data)):

@@ -2,10 +2,19 @@
 
 A take learns at its start which chunks the repository has, and does not store those. A prune may meanwhile
 mark their packs for deletion, but then waits at least an hour (`trash.SHORTEST_GRACE`) before it deletes
-them. So a take that commits well within that hour only checks that its packs and manifests still exist, in
-case a clock was set forward or a prune ran with `--alone`, which does not wait. The nodes check the packs,
-and the coordinator the manifests. The hour begins anew when all nodes find at their end that none of their
-packs is marked. If it has passed all the same, the coordinator looks for every chunk, tree by tree.
+them. There are two checks:
+
+- The *quick check* (`_seems_intact`) suffices well within that hour. It asks only whether the packs and
+  manifests still exist, in case a clock was set forward or a prune ran with `--alone`, which does not wait.
+  The nodes check the packs, and the coordinator the manifests.
+- The *full check* (`_recheck`) looks for every chunk, tree by tree. It runs if the take is late, or if the
+  quick check fails.
+
+The hour counts from when the take read the marks (the *trash*). It begins anew when all nodes find at their
+end that none of their packs is marked.
+
+This process may also be stopped between its check and its commit. If that lasted too long, the full check
+runs after the commit, and a failure deletes the commit again.
 
 The time is measured by a clock that counts while the machine is suspended, so a suspend can't hide a delay
 (https://github.com/kopia/kopia/issues/1949).
@@ -44,7 +53,11 @@ class NodeChecks:
     """Whether every node has found all its packs at its end (`TreeWriter.packs_exist`)."""
 
     def note_unmarked(self, seconds: Iterable[float]) -> None:
-        """Move `loaded` forward, given each node's `TreeWriter.unmarked_after`. Call it at most once."""
+        """Move `loaded` forward. Call it at most once.
+
+        :param seconds: for each node, how long after its start it still found none of its packs marked, or 0
+            (`TreeWriter.unmarked_after`).
+        """
         self.loaded += min(seconds)
 
 
@@ -84,7 +97,8 @@ def add_commit_safely(repository: Repository, commit: Commit, *, relied_on: Reli
         was_created = repository.add_commit(commit)
         return commit.ref if was_created else None
 
-    # A restored job may repeat a commit that its earlier incarnation has made, expired and freed since.
+    # A training frees its expired checkpoints and weights without the hour's wait. If it is restored from a
+    # snapshot, it may repeat a commit whose data its earlier incarnation has already freed.
     may_be_freed = kind_of(commit) is not EntryKind.SNAPSHOT
     _create_safely(repository, relied_on, commit.nodes, commit.indexes, create, may_be_freed=may_be_freed)
     return was_created
@@ -103,7 +117,9 @@ def _create_safely(
     snapshot if it made one. If that took so long that a prune may have deleted data, check again, and delete
     the commit if the check fails.
 
-    :param may_be_freed: its data may go without a grace period, so any pause can have been too long.
+    :param indexes: the digests of the index objects that list the take's new packs.
+    :param may_be_freed: the data may be deleted without the hour's wait. Even a short delay can then be too
+        long, so the quick check is repeated after the commit.
     """
     trash_read_at = relied_on.loaded
     watch = trash.Stopwatch()
@@ -112,7 +128,8 @@ def _create_safely(
         trash_read_at = _recheck(repository, nodes)
 
     ref = create()
-    # Everything may have been paused at exactly that moment, or taken and restored much later.
+    # This process may have been stopped just before the commit, or taken and restored much later. Only
+    # `watch` notices a restore, since it also reads the wall clock.
     was_paused = watch.late or trash.boot_clock() - trash_read_at > trash.trusted_seconds()
     if ref is None:  # the commit is somebody else's, and not ours to delete
         return
@@ -132,12 +149,13 @@ def _seems_intact(
     repository: Repository, relied_on: ReliedOn, nodes: Sequence[NodeManifest], indexes: Sequence[str]
 ) -> bool:
     """Return whether there is no sign that something has been deleted before its time."""
-    if isinstance(relied_on, ChunkIndex):
+    if isinstance(relied_on, ChunkIndex):  # the nodes have checked no packs, so we do it here
         return _packs_exist(repository, relied_on, indexes)
     if not relied_on.packs_exist:
         return False
     # A prune that has deleted packs since a node looked has also marked or deleted the node's manifest.
-    # The prune of a single folder touches no manifest, and leaves a note instead (`trash.note_hurry`).
+    # The exception is the prune of one folder of a large repository, which touches no manifest. If it skips
+    # the wait, it leaves a note, which `was_hurried` finds.
     digests = {node.digest for node in nodes}
     marked = trash.MarkedPacks(repository.backend, repository.cipher)
     if any(map(marked.has_manifest, digests)) or marked.was_hurried():
@@ -184,7 +202,8 @@ def _recheck(repository: Repository, nodes: Sequence[NodeManifest]) -> float:
             manifest = load_manifest(repository, node.ref)
         except IntegrityError as error:
             raise PrunedMeanwhileError(what=error.message.rstrip(".")) from error
-        # A copy in another folder does not count, because that folder's prune does not know of this tree.
+        # In a large repository, only copies in the folders that the tree names count. The prunes of other
+        # folders don't know of this tree.
         search = ChunkSearch(repository.in_folders(node.folders), manifest, expiring)
         search.in_locations(node.ref)
         search.in_index()

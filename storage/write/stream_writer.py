@@ -9,6 +9,10 @@
 Each step is one call without the GIL for a whole batch (native/storage/). A source that must be read in order
 is read by the caller's thread. The result is plain data, from which `writer.py` makes the index and the
 manifest.
+
+Several workers process one stream's batches at once. Cutting and getting space in a pack must happen in
+order, so each batch has a number, its *turn*, and waits for it at these two steps (`batches.py`). The lock
+for all shared state is `monitor.changed`, a condition variable (`pipeline.py`).
 """
 
 from __future__ import annotations
@@ -64,9 +68,9 @@ class WriterSizes:
     uploaders: int = 2
     """The most threads that upload full packs."""
     first_uploaders: int = 0
-    """Unless 0, the uploads follow the link from this number on (`RequestWindow`)."""
+    """The first limit on uploads, which then adapts to their speed. With 0 it is always `uploaders`."""
     backlog: int | None = None
-    """The bytes that full packs may hold beyond what their uploads need; None for all of the budget."""
+    """Once full packs hold this many bytes, more are filled only to keep uploads busy. None for no limit."""
 
 
 LARGEST_PACK_TARGET = 256 << 20
@@ -104,7 +108,7 @@ would finish nothing sooner, and each needs a buffer.
 
 
 def _batch_cost(sizes: WriterSizes, params: ChunkerParams) -> int:
-    """Return the bytes of a `BatchBuffer`, with its thread's room for a chunk's planes and zstd's output."""
+    """Return the bytes of a `BatchBuffer`, plus its thread's scratch space for compressing one chunk."""
     return sizes.read_unit + 3 * params.maximum
 
 
@@ -198,7 +202,9 @@ class StreamWriter:
         :param progress: called with the totals after each buffer of pages, by one thread at a time, with
             ascending numbers. It must be quick.
         :param worker_init: called first in each thread, for example to lower its priority.
-        :param folder: see `PackUploader`, also for `restorable`.
+        :param restorable: whether this process may itself be taken and restored. `PackUploader` then encrypts
+            each full pack anew.
+        :param folder: the folder below `packs/` into which all packs must go; empty for any.
         :raises MemoryBudgetError: `memory` is too small.
         """
         self._monitor = monitor
@@ -247,7 +253,9 @@ class StreamWriter:
         self._names: set[str] = set()
         self._streams: list[StreamState] = []
         self._reading = 0
+        """The number of `add_stream` calls in progress."""
         self._read_ended = monitor.condition()
+        """Notified when a worker has stopped reading from a source."""
         self._finished = False
         self._stats = WriteStats()
 
@@ -289,7 +297,8 @@ class StreamWriter:
             self._monitor.check()
             self._begin(name)
             try:
-                with self._monitor.reporting():  # after an error, no worker begins to read
+                # This inner block records an error before `finally` waits, so no worker begins another read.
+                with self._monitor.reporting():
                     self._read(stream, source, begin)
                 source.finish()
             except StoppedError:
@@ -354,6 +363,8 @@ class StreamWriter:
         unit = self._sizes.read_unit
         chunker = Chunker(self._params, pages * PAGE_SIZE)
         workers_read = pages * PAGE_SIZE > unit and getattr(source, "reads_in_any_order", False)
+        # Read from `begin` to the end, and then wrap around. `stream.wrapped` later restores the address
+        # order.
         for part in (later, earlier):
             stream.wrapped = stream.submitted  # in the end, the number of batches of `later`
             for pieces in read_units(part, unit):
@@ -366,7 +377,7 @@ class StreamWriter:
                     _Batch(stream, stream.submitted, chunker, pieces, last, buffer, source_for_worker)
                 )
                 stream.submitted += 1
-        if workers_read:  # a batch is cut only after it has been read
+        if workers_read:  # wait until all batches are cut, which shows that they have been read
             stream.cutting.wait(stream.submitted)
 
     def _chunk_worker(self) -> Callable[[_Batch], None]:
@@ -428,7 +439,7 @@ class StreamWriter:
             yield
         except BaseException as error:
             stream.read_error = error
-            self._monitor.fail(error, reported=True)  # by this stream's `add_stream`
+            self._monitor.fail(error, reported=True)  # this stream's `add_stream` raises it
             raise
         finally:
             with self._monitor.changed:

@@ -2,10 +2,19 @@
 manifest.
 
 `stream_writer.py` makes the packs. While they are stored, a provisional index of them is written now and
-then. The index, the tree's locations and the manifest follow at the end.
+then. `TreeWriter.finish` then writes, in this order:
+
+    index object   the chunks in each of the tree's new packs
+    locations      the same for all packs that the tree stored or reused, so that a reader needs no index
+    hint           a copy of the locations, under a name by which the tree's next take finds it
+    metadata       for a large manifest, a copy of its metadata
+    manifest       the chunks of each stream
 
 The data becomes a snapshot only when a commit names the manifest. A failure leaves unreferenced data, and the
 next take reuses the indexed part.
+
+Until the commit, a prune may mark the tree's packs for deletion and delete them. `packs_unmarked` and
+`packs_exist` let the caller check for that (`safe_commit.py`).
 """
 
 from __future__ import annotations
@@ -45,7 +54,7 @@ LARGE_MANIFEST = 4096
 manifest costs about as much to read as any one request.
 """
 _SLOW_SECONDS = 300
-"""How long a tree must have taken before it is worth reading the trash again at its end."""
+"""How long a tree must have taken before it is worth reading the marks for deletion again at its end."""
 
 
 class TreeWriter:
@@ -73,15 +82,16 @@ class TreeWriter:
     ) -> None:
         """Check that the store is writable, and start the threads that compress and upload.
 
-        :param broker: unless it is a `KnownChunks`, the tree's locations lack the packs that it reuses, and
-            its readers must search the index.
+        :param broker: decides which chunks this writer stores. Only a `KnownChunks` also tells in which packs
+            the reused chunks are. With another broker the locations lack those, and readers search the index.
         :param threads: threads that hash and compress.
         :param memory: bytes for buffers; the manifest's tables (48 bytes per chunk) come on top.
         :param progress: called with the totals after each buffer of pages, by one thread at a time, with
             ascending numbers. It must be quick.
         :param worker_init: called first in each thread, for example to lower its priority.
-        :param probe: False to save the requests of that check, where no job is paused for a write that fails.
-        :param restorable: see `PackUploader`.
+        :param probe: False to skip the check that the store is writable. It is worth its requests only if a
+            job would otherwise be paused in vain.
+        :param restorable: whether this process may itself be taken and restored (see `PackUploader`).
         :raises MemoryBudgetError: `memory` is too small.
         :raises StoreError: the store can't be written to.
         """
@@ -95,14 +105,14 @@ class TreeWriter:
         self._known_chunks = broker if isinstance(broker, KnownChunks) else None
         hints = self._known_chunks.hints_prefix if self._known_chunks else ""
         self.folder = ""
-        """In a large repository, the folder of the tree's new packs."""
+        """The folder of the tree's new packs, if the repository is *large* (pruned by folder). Else empty."""
         if repository.config.large:
             self.folder = self._known_chunks.folder if self._known_chunks else secrets.choice(layout.FOLDERS)
         self._indexes = IndexWriter(
             self._backend, repository.cipher, least=2 * sizes.pack_target, hints=hints, folder=self.folder
         )
         self.needed_packs: dict[str, int] = {}
-        """The size of each pack in the tree's locations, by name."""
+        """The size of each pack in the tree's locations, by name. `finish` fills it."""
         self._other_packs: list[IndexedPack] = []
         self._other_streams: list[StoredStream] = []
         self._streams = StreamWriter(
@@ -169,9 +179,11 @@ class TreeWriter:
             self.close()
 
     def unmarked_after(self) -> float:
-        """Return how many seconds after this writer's start none of the tree's packs was marked for deletion,
-        or 0 if that is not known. Call it after `finish` and before `packs_exist`, because a deleted pack has
-        no mark either.
+        """Check that none of the tree's packs is marked for deletion, and return the time of this check, in
+        seconds since the writer's start. Return 0 if a pack is marked, or if the writer was so quick that the
+        check is skipped.
+
+        Call it after `finish` and before `packs_exist`, because a deleted pack has no mark either.
         """
         seconds = trash.boot_clock() - self._started_at
         if seconds < _SLOW_SECONDS:

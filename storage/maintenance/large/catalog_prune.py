@@ -1,8 +1,16 @@
 """Pruning a large repository's *catalog*, which is all that is in no folder of packs: commits, manifests,
 locations and metadata objects.
 
-This reads only commits. It also clears up after older releases, whose trash entries and index objects name
-packs of all folders.
+A *large* repository is pruned in parts: first the catalog, and then each folder of packs (`folder_prune.py`).
+This part applies the retention rules, and frees the objects that no remaining commit names. It reads no
+manifest. It overrides steps of `PruneRun`; `maintenance/prune.py` lists those.
+
+It also looks after three things that belong to no single folder:
+
+- the *fence*, an index object without packs, which makes older releases refuse to prune;
+- the *folder notes*, which say in which folders each commit has data (`catalog/folder_notes.py`);
+- older releases' index objects and trash entries (lists of objects to delete), which name packs of all
+  folders. Each is deleted once its packs are gone.
 """
 
 from __future__ import annotations
@@ -31,7 +39,9 @@ def _survey_commits(
     *,
     threads: int,
 ) -> set[SnapshotRef]:
-    """Do what `scan_usage` does, without the trees' manifests and chunks."""
+    """Call `on_tree` for each tree of these snapshots, or with the error of a damaged commit. Return the
+    snapshots that no longer exist. This stands in for `scan_usage`, which would also look for all chunks.
+    """
 
     def read(ref: SnapshotRef) -> Commit | IntegrityError | None:
         try:
@@ -64,6 +74,7 @@ class CatalogPrune(PruneRun):
         self._whole_repository = repository
 
     def _has_packs_left(self, entry: TrashEntry, left: Set[str]) -> bool:
+        """Ask the store. `left` is always empty here, because this prune's view lists no packs."""
         return self._any_exists(entry.packs)
 
     def _delete_orphans(self, scan: RepositoryScan) -> None:

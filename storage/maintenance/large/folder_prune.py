@@ -1,13 +1,19 @@
 """Pruning one folder of a large repository, at a cost that grows only with that folder.
 
-Invariant: each folder that a tree's commit names keeps a copy of each of the tree's chunks that it has. A
-tree that names no folders, as from an older release, counts in all folders. A folder's prune copies chunks
-only within the folder. So each folder is safe for the same reasons as an ordinary repository.
+Packs lie in 256 folders. In a *large* repository, each folder has its own index objects (lists of its packs'
+chunks), and a commit names the folders that each of its trees relies on. A tree that names no folders, as
+from an older release, counts in all. `FolderPrune` runs the usual steps (`maintenance/prune.py`) on a *view*:
+a `Repository` that shows only one folder's packs, and only the trees that rely on it.
 
-A chunk that a folder lacks may be in another folder. So a folder's prune refuses for missing chunks only if
-the tree names no other folder, or if a read has failed in the search. For the same reason, the prune reads
-the footers of old packs that no index object of the folder lists, before it marks them. For a damaged footer
-it reads older releases' index objects.
+Invariant: if a folder has a chunk of a tree that relies on the folder, it keeps a copy of that chunk. A
+folder's prune copies chunks only within the folder. So each folder is safe for the same reasons as an
+ordinary repository.
+
+One thing differs: a chunk that the folder lacks may be in another folder. That has two consequences.
+
+- The prune refuses for missing chunks only if the tree names no other folder, or if the search met errors.
+- So a lost index object may go unnoticed, and its packs would seem unneeded. The view therefore reads the
+  *footer*, a pack's own list of chunks, of each old pack that no index object of the folder lists.
 """
 
 from __future__ import annotations
@@ -46,8 +52,9 @@ class FooterReadingView(Repository):
         super().__init__(repository.backend, repository.config)
         self.folders = folders
         self._settled_before = -math.inf
-        """A time by the store's clock. A prune leaves packs alone that were stored later."""
+        """Packs stored up to this time, by the store's clock, are *old*. A prune leaves the others alone."""
         self._footers: dict[str, IndexedPack] = {}
+        """The packs whose footers have been read, by digest."""
 
     def set_clock(self, now: float, options: PruneOptions) -> None:
         """Decide which packs are old, given the time at which a scan with these options begins."""
@@ -79,13 +86,14 @@ class FooterReadingView(Repository):
 
         unread = {digest: unindexed_sizes[digest] for digest in unindexed_sizes.keys() - self._footers.keys()}
         new_packs, errors = self.read_footers(unread)
-        if not all(isinstance(error, ObjectMissingError) for error in errors):
+        has_bad_footers = not all(isinstance(error, ObjectMissingError) for error in errors)
+        if has_bad_footers:
             without_footer = unread.keys() - {pack.digest for pack in new_packs}
             new_packs += self._in_older_indexes(without_footer, on_damage)
         for error in errors:
             if isinstance(error, ObjectUnreadableError):  # the pack may hold anything
                 on_damage(error)
-        # As interim packs, they are spared for the whole grace period: their take may still run.
+        # Their take may still run. The flag `interim` says so, and spares them for the whole grace period.
         self._footers.update((pack.digest, replace(pack, interim=True)) for pack in new_packs)
         yield select([self._footers[digest] for digest in unindexed_sizes if digest in self._footers])
 
@@ -95,7 +103,8 @@ class FooterReadingView(Repository):
         """
         packs: list[IndexedPack] = []
         for key in Repository(self.backend, self.config).list_indexes():
-            if "/" not in key:
+            is_in_no_folder = "/" not in key
+            if is_in_no_folder:
                 try:
                     packs += (detached(pack) for pack in self.read_index(key) if pack.digest in digests)
                 except ObjectUnreadableError as error:
@@ -123,6 +132,9 @@ class FolderView(FooterReadingView):
         return sorted(listed.keys() - folder_notes.without_data_in(self.folder, notes.values()))
 
     def read_commit(self, ref: SnapshotRef) -> Commit:
+        """Return a commit with only the trees that may rely on this folder. `list_snapshots` must have listed
+        it, because the listed size and time tell whether the cached commit is still valid.
+        """
         version = (self._listed[ref].size, self._listed[ref].modified)
         cached_version, commit = self._commits.get(ref, (None, None))
         if commit is None or cached_version != version:
@@ -140,6 +152,7 @@ class FolderPrune(PruneRun):
         self._view = view
 
     def _clock(self) -> float:
+        """Return the time at which a scan begins, and tell the view, which decides by it what is old."""
         now = super()._clock()
         self._view.set_clock(now, self._options)
         return now

@@ -1,4 +1,16 @@
-"""The order of a large repository's prune. Its folders may be pruned anywhere, in any order, and at once."""
+"""The order of the prune of a *large* repository, in which each of the 256 folders of packs is pruned alone.
+
+    preview   If retention rules would delete snapshots, a dry run of the next two steps comes first. It
+              refuses the whole prune if a snapshot that the rules keep is damaged.
+    catalog   Apply the rules, and prune what is in no folder, such as manifests (`catalog_prune.py`).
+    folders   Prune each folder's packs (`folder_prune.py`): on any machine, in any order, or all at once.
+
+Two fields of `PruneOptions` say which step a call belongs to. If `folders` is set, only those folders are
+pruned. `ignored` is set only in the preview, and has the snapshots that the rules would delete.
+
+A commit names the folders that each tree relies on. If a tree names several, or none, no folder's prune can
+tell whether it is whole. So the preview checks such trees separately (`spread_trees.py`).
+"""
 
 from __future__ import annotations
 
@@ -35,6 +47,8 @@ def prune_large(
 ) -> PruneResult:
     """Prune the catalog, unless `options` names folders, and then the folders.
 
+    :param sizes: the sizes of the new packs into which needed chunks are copied; None for the defaults.
+    :param prune_elsewhere: prunes the folders instead of this process, for example on agents.
     :raises PruneRefusedError: a commit is damaged, or the rules would delete snapshots while a kept snapshot
         is damaged.
     """
@@ -63,8 +77,9 @@ def prune_folders(
     folders = options.folders or ()
     total = PruneResult()
     commits: CommitCache = {}
-    # With `alone`, packs may be deleted without the usual grace period. A note in the trash then makes takes
-    # check their chunks before they commit. It counts for an hour, so it is renewed.
+    # With `alone`, the user promises that no take runs, and packs may go without the usual grace period. In
+    # case one does run, `note_hurry` stores a note that makes takes check their chunks before they commit.
+    # The note counts for an hour, so it is renewed.
     is_hurried = bool(folders) and options.alone and not options.dry_run
     noted_at = -math.inf
     for number, folder in enumerate(folders, 1):
@@ -76,7 +91,8 @@ def prune_folders(
         try:
             view = FolderView(repository, folder, commits)
             result = FolderPrune(view, options, sizes).run()
-            if options.ignored:
+            rules_would_delete = bool(options.ignored)
+            if rules_would_delete:
                 _check_trees_that_begin_in(view, options)
             total.add(result)
         except PruneRefusedError as error:
@@ -123,7 +139,7 @@ def _folders_in_use(repository: Repository) -> tuple[str, ...]:
     """Return the folders that have packs, index objects or trash entries."""
     used: set[str] = set()
     for kind in (layout.PACKS, layout.INDEXES, layout.TRASH):
-        # One page shows all of a small repository. A large one is asked folder by folder.
+        # One page of the listing may show all objects. If it is full, each other folder is asked for one.
         page = list(islice(repository.backend.list(kind), _PAGE))
         used.update(layout.folder_in(stored.name) for stored in page)
         if len(page) == _PAGE:

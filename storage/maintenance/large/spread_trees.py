@@ -1,7 +1,8 @@
 """Checking the trees that are spread over several folders, before retention rules delete other snapshots.
 
-A folder's prune can't tell whether such a tree is whole, because a chunk that the folder lacks may be in
-another folder. This check searches all folders of the tree, and no others. It writes nothing.
+A large repository is pruned one folder of packs at a time, and a commit names the folders that each tree
+relies on. If a tree has several, a folder's prune can't tell whether it is whole: a chunk that the folder
+lacks may be in another. This check searches all folders of the tree, and no others. It writes nothing.
 """
 
 from __future__ import annotations
@@ -76,7 +77,8 @@ def _damage_of(
 
     view = _SpreadTreesView(repository, folders, commits)
     view.set_clock(time.time(), options)
-    # Marks don't matter: a prune copies what a snapshot needs out of a marked pack. The store is asked for
-    # each pack, because a listing would grow with the folders and not with the trees.
+    # Marks for deletion don't matter: a prune copies what a snapshot needs out of a marked pack.
+    # `StoredPacks` gets no listing of packs, and so asks the store for each. A listing would grow with the
+    # folders, and not with the trees.
     scan_usage(list(commits), StoredPacks(view, marked=()), note, threads=options.threads)
     return messages

@@ -1,5 +1,8 @@
 """Making an ordinary repository large, in place.
 
+In a *large* repository each folder of packs is pruned by itself, and a commit names the folders that each of
+its trees relies on. An ordinary prune would break that, since it moves chunks between folders.
+
 The upgrade writes three objects, in this order:
 
     fence    an index object that makes the ordinary prune of any release refuse to run
@@ -13,8 +16,8 @@ The upgrade need not wait for a running prune:
 
 - A prune reads the index after it has listed the commits. So if it has not seen the fence, it knows only
   trees without folders.
-- It deletes only packs that were marked before it began, and no later take relies on those.
-- Its own trash entries are in no folder, and everybody reads such entries.
+- It deletes only packs that were marked for deletion before it began, and no later take relies on those.
+- It stores its own marks directly below `trash/`, where the takes and prunes of all folders read them.
 """
 
 from __future__ import annotations
