@@ -64,7 +64,7 @@ class AgentTransport(Transport):
         self._is_migration = next(iter(begins.values())).HasField("move")
         self._outboxes: dict[str, asyncio.Queue[wire.ToNode | None] | RelayedStream] = {}
         self._ended: set[str] = set()
-        self._shared = wire.ToNode(begin=shared).SerializeToString()
+        self._shared_begin = wire.ToNode(begin=shared).SerializeToString()
         self._routes = relays_for(clients.values())
         self._tasks: set[asyncio.Task[None]] = set()
         self._inputs: Mapping[str, JsonObject] = {}
@@ -141,7 +141,7 @@ class AgentTransport(Transport):
         _log.debug("call Operate to %s", client.node)
         first_message = wire.ToNode(begin=begin)
         if link is None:
-            first_message.MergeFromString(self._shared)
+            first_message.MergeFromString(self._shared_begin)
             outbox: asyncio.Queue[wire.ToNode | None] = asyncio.Queue()
             outbox.put_nowait(first_message)
             self._outboxes[participant] = outbox
@@ -151,7 +151,7 @@ class AgentTransport(Transport):
         else:
             stream = link.operate(
                 client.relayed_call("Operate", first_message),
-                self._shared,
+                self._shared_begin,
                 participant,
                 self._receive,
                 lambda end: self._end(participant, client.relayed_error(end, link) if end.code else None),

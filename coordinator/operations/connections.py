@@ -61,12 +61,12 @@ def of_departed_clients(ends: Collection[InTransitEnd], addresses: Collection[st
 
     :param addresses: the IP addresses of the job's nodes.
     """
-    closed = {(end.local_port, end.remote_port) for end in ends if not end.queued}
+    closed_port_pairs = {(end.local_port, end.remote_port) for end in ends if not end.queued}
     departed = []
     for end in ends:
         if not end.queued or end.empty:
             continue
-        client_has_closed = end.complete or end.other_end in closed
+        client_has_closed = end.complete or end.other_end in closed_port_pairs
         if not client_has_closed:
             continue
         if end.within_node or end.remote in addresses:

@@ -115,15 +115,15 @@ class Placement:
         """
         aliases = {(kind, address, port): to for kind, address, port, to in job.aliases}
         # A UDP redirect leads to an alias, which in turn leads to the real address.
-        ports = [
+        migrated_ports = [
             (kind, address, port, aliases.get((kind, to, port), to))
             for kind, address, port, to in job.redirects
         ]
         addresses_in_use = {address for tree in self.trees for address in tree.own.values()}
-        dialled, listening = _dialled_and_listening(old if ports or aliases else ())
+        dialled, listening = _dialled_and_listening(old if migrated_ports or aliases else ())
         redirects = []
         endpoints = dict(self.endpoints)
-        for kind, address, port, address_at_take in (*ports, *job.aliases):
+        for kind, address, port, address_at_take in (*migrated_ports, *job.aliases):
             new_address = self.endpoints.get(f"{address_at_take}:{port}") or self.peers.get(address_at_take)
             has_open_connection = kind == "tcp" and f"{address}:{port}" in dialled
             if new_address and has_open_connection:
@@ -178,7 +178,7 @@ def _translations(
         for address, new_address in tree.own.items():
             peers.setdefault(address, new_address)
 
-    ports: dict[str, dict[str, str]] = {}
+    exceptions_by_address: dict[str, dict[str, str]] = {}
     for tree, old_tree in zip(placed, old, strict=True):
         if tree.own.items() <= peers.items():  # `peers` is right for all of this tree's addresses
             continue
@@ -189,15 +189,15 @@ def _translations(
             addresses = tree.own if listens_on_all else tree.own.keys() & {host}
             for address in addresses:
                 if tree.own[address] != peers[address]:
-                    ports.setdefault(address, {})[port] = tree.own[address]
+                    exceptions_by_address.setdefault(address, {})[port] = tree.own[address]
     # A connection that the last restore's table redirected still shows the dialled address.
     for address, address_at_take in former.items():
         if address not in peers and address_at_take in peers:
             peers[address] = peers[address_at_take]
-            ports[address] = ports.get(address_at_take, {})
+            exceptions_by_address[address] = exceptions_by_address.get(address_at_take, {})
 
     endpoints = {}
-    for host, moved_ports in ports.items():
+    for host, moved_ports in exceptions_by_address.items():
         for port, new_address in moved_ports.items():
             endpoints[f"{host}:{port}"] = new_address
     return peers, endpoints
@@ -249,9 +249,9 @@ def _needs_all_sockets(old: Sequence[OldTree], placement: Placement) -> bool:
     """Return whether the ports of inner connections matter: if trees that have shared an address get
     different ones, or if trees come together whose ports may collide.
     """
-    first_on: dict[str, OldTree] = {}
+    first_tree_on_node: dict[str, OldTree] = {}
     for old_tree, tree in zip(old, placement.trees, strict=True):
-        first = first_on.setdefault(tree.node, old_tree)
+        first = first_tree_on_node.setdefault(tree.node, old_tree)
         joins_other_tree = (first.node, first.interfaces) != (old_tree.node, old_tree.interfaces)
         inner_addresses = tree.own.keys() & old_tree.inner_hosts
         if joins_other_tree or any(

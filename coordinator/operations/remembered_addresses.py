@@ -95,7 +95,7 @@ def _notes_on_later_nodes(
     """
     nodes = [tree.node for tree in placement.trees]
     first_on = {tree.node: tree.tree for tree in reversed(placement.trees)}
-    passed_on = []
+    nodes_left_by_trees = []
     for address, new_address in placement.peers.items():
         node = node_at.get(address)
         tree = tree_at.get(new_address)
@@ -104,11 +104,11 @@ def _notes_on_later_nodes(
         if new_address == address or nodes[tree] == node:  # the address still reaches that tree
             continue
         if (node, tree) not in noted and ports([tree], new_address):
-            passed_on.append((node, tree))
+            nodes_left_by_trees.append((node, tree))
     return [
         f"tree {tree} ran on {node} for a time: if it announced that address then, "
         f"new connections to it now reach tree {first_on[node]}"
-        for node, tree in dict.fromkeys(passed_on)
+        for node, tree in dict.fromkeys(nodes_left_by_trees)
     ]
 
 

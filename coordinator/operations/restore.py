@@ -127,9 +127,9 @@ def _refuse_if_original_runs(commit: Commit) -> None:
     """
     summary = summary_of(commit)
     original = summary.get("original")
-    space = summary.get("original_space", 0)
+    pid_namespace = summary.get("original_space", 0)
     if original and process_alive(
-        original["pid"], original["starttime"], original["boot"], original.get("space", space)
+        original["pid"], original["starttime"], original["boot"], original.get("space", pid_namespace)
     ):
         raise OriginalRunsError(snapshot=commit.snapshot, pid=original["pid"])
 

@@ -141,9 +141,9 @@ class FailureDetector:
         may_wait = waited < self.limit.total_seconds()
         job, off_nodes, answers = self._ask_nodes()
         lease = self._read_lease(job, answers)
-        migrating = undecided_migration_nodes(self.jobs, self.job)
-        other_hosts = migrating
-        if job is None or self._is_outdated(job, answers, migrating, lease):
+        migration_nodes = undecided_migration_nodes(self.jobs, self.job)
+        other_hosts = migration_nodes
+        if job is None or self._is_outdated(job, answers, migration_nodes, lease):
             job = self._reconstruct(answers, lease)
             off_nodes = self._nodes_off(job)
             other_hosts = list(self.cluster.nodes)  # without its record, the job may be anywhere
@@ -165,14 +165,14 @@ class FailureDetector:
             )
             for node in survey.silent
         }
-        survey = replace(survey, silent=silent, broken=self.broken, migration_undecided=bool(migrating))
+        survey = replace(survey, silent=silent, broken=self.broken, migration_undecided=bool(migration_nodes))
         is_stopped = job.stopped or job.stop_asked
         may_be_replaying = wants_same_step(job.labels) and not is_stopped
         if may_be_replaying and not assess(survey).lost:
             survey = replace(survey, refusing=refusing_trees(job, self.cluster))
         survey, _ = ask_kubernetes(survey, self.settings, answers.awake)
         if lease:
-            paused_past_lease = bool(migrating) and waited > lease.term.total_seconds()
+            paused_past_lease = bool(migration_nodes) and waited > lease.term.total_seconds()
             survey = replace(survey, lease_left=lease.left, paused_past_lease=paused_past_lease)
         loss = assess(survey)
         return NodeLossReport(job, answers, loss, lease, causes=loss_causes(survey, loss), may_wait=may_wait)
@@ -217,7 +217,11 @@ class FailureDetector:
         return leases.lease_status(self.job, with_witnesses) if has_quorum else None
 
     def _is_outdated(
-        self, job: ClusterJob, answers: NodeSurvey, migrating: Sequence[str], lease: leases.LeaseStatus | None
+        self,
+        job: ClusterJob,
+        answers: NodeSurvey,
+        migration_nodes: Sequence[str],
+        lease: leases.LeaseStatus | None,
     ) -> bool:
         """Return whether the nodes show that the job's record is out of date."""
         # A failed restore puts the record back and withdraws its lease, but a worker that has died in it
@@ -228,7 +232,7 @@ class FailureDetector:
         if not is_outdated(job, trees):
             return False
         # While a command changes the job, trees differ from its record for a good reason.
-        return not (migrating or self.jobs.is_locked(self.job))
+        return not (migration_nodes or self.jobs.is_locked(self.job))
 
     def _reconstruct(self, answers: NodeSurvey, lease: leases.LeaseStatus | None) -> ClusterJob:
         """Rebuild the job's record from a snapshot, the nodes' answers and the lease."""

@@ -146,16 +146,16 @@ class RecoveryTimer:
         """
         if self._is_retry:
             return
-        kept_until = summary_of(commit).get("take", {}).get("paused_at") or commit.created.timestamp()
+        redone_from = summary_of(commit).get("take", {}).get("paused_at") or commit.created.timestamp()
         # The death can't precede that pause, although the lease's last renewal may.
-        self._died_at = min(max(self._died_at, kept_until), runtime.time())
+        self._died_at = min(max(self._died_at, redone_from), runtime.time())
         if commit.snapshot == job.restored_from and "unfinished" not in self.report.causes.values():
             # The job did no work between the snapshot and its last restore from it.
-            kept_until = datetime.fromisoformat(job.started).timestamp()
-        until = max(self._died_at, self._worked_until)
-        if until <= kept_until and self._last_output:
-            until = self._last_output
-        self.report.since_snapshot_seconds = round(max(0.0, until - kept_until), 1)
+            redone_from = datetime.fromisoformat(job.started).timestamp()
+        redone_until = max(self._died_at, self._worked_until)
+        if redone_until <= redone_from and self._last_output:
+            redone_until = self._last_output
+        self.report.since_snapshot_seconds = round(max(0.0, redone_until - redone_from), 1)
         self.report.redone_seconds = self.report.since_snapshot_seconds
 
     def time_running(self) -> None:
@@ -167,9 +167,9 @@ class RecoveryTimer:
         self.lap("replay")
         report = self.report
         redone_steps = replay.computed_steps + (replay.steps_lost or 0)
-        share = redone_steps / (redone_steps + replay.skipped_steps)
+        redone_fraction = redone_steps / (redone_steps + replay.skipped_steps)
         report.redone_steps = redone_steps
-        report.redone_seconds = round((report.redone_seconds or 0) * share, 1)
+        report.redone_seconds = round((report.redone_seconds or 0) * redone_fraction, 1)
         report.death_to_first_step_seconds = round(installed_at - self._died_at, 3)
 
     def await_first_step(self, restored: RestoreReport) -> None:

@@ -440,12 +440,12 @@ class SameStepRecovery:
                     return
             report.reason = f"the job had reached step {plan['target']} before it could skip any step"
 
-        behind = max(0, stored["newest_step"] - plan["target"])
+        steps_after_target = max(0, stored["newest_step"] - plan["target"])
         # The mirror promises no more than its newest whole version. The job computes the later steps again.
-        after_version = behind if plan.get("mirrored") else 0
-        report.steps_lost = behind - after_version
+        steps_after_version = steps_after_target if plan.get("mirrored") else 0
+        report.steps_lost = steps_after_target - steps_after_version
         report.computed_steps = (
-            max(0, plan["target"] - report.skipped_steps - self._snapshot_step) + after_version
+            max(0, plan["target"] - report.skipped_steps - self._snapshot_step) + steps_after_version
         )
 
 

@@ -87,8 +87,8 @@ def evacuate(
     jobs = executor.store.cluster
     notes: list[str] = []
     jobs.require_store(request.job)
-    job, alone = job_to_migrate(request, executor)
-    if not alone and jobs.open_migration(job.id):
+    job, has_one_container = job_to_migrate(request, executor)
+    if not has_one_container and jobs.open_migration(job.id):
         job = current_record(jobs, job, executor.cluster)
     request.check(job)
     request, options = _with_gpus_of(job, request, options)

@@ -398,8 +398,8 @@ class Rerouting:
     def _addresses_returned_to(self) -> set[str]:
         """Return the addresses of the nodes to which a tree moves that was started there."""
         pairs = zip(self._job.first_nodes, self._job.nodes, strict=False)
-        homes = (first for first, present in pairs if self._moves.get(present) == first)
-        return self._addresses_of(homes)
+        nodes_returned_to = (first for first, present in pairs if self._moves.get(present) == first)
+        return self._addresses_of(nodes_returned_to)
 
     def _redirects(self, ports: Sequence[_Port]) -> Iterator[Redirect]:
         """Yield the job's redirects of single ports after the migration, oldest first."""
@@ -407,7 +407,7 @@ class Rerouting:
         yield from (redirect for redirect in old_redirects if self._stays_unchanged(redirect))
 
         new_redirects = []
-        homes = self._addresses_returned_to()
+        first_node_addresses = self._addresses_returned_to()
         for kind, address, port in ports:
             former_addresses = self._former_of.get(address, [])
             if kind == "udp":
@@ -420,7 +420,7 @@ class Rerouting:
             ]
             target = self._new_addresses[address]
             # A listener that is back where the job has always known it needs no redirect.
-            may_be_first_node = not self._job.first_nodes or target in homes
+            may_be_first_node = not self._job.first_nodes or target in first_node_addresses
             if earlier_addresses[:1] == [target] and may_be_first_node:
                 continue
             yield from (Redirect(kind, earlier, port, target) for earlier in earlier_addresses)
