@@ -34,6 +34,8 @@ def _rule(pattern: str, flags: int = 0) -> re.Pattern[str]:
     return re.compile(pattern, re.IGNORECASE | flags)
 
 
+# Each rule has the kind under which its matches are counted, and a pattern whose group `secret` is hidden.
+# The rules are applied in order, and `(?!<redacted>)` skips what an earlier one has hidden.
 # Repeats that may lack a terminator are bounded, so that one endless log line costs nothing extra.
 _RULES: tuple[tuple[str, re.Pattern[str]], ...] = (
     ("private key", re.compile(rf"(?P<secret>{_KEY_BEGIN}.*?(?:{_KEY_END}|\Z))", re.DOTALL)),

@@ -2,6 +2,16 @@
 
 A signal that comes when the operation can no longer be undone is deferred. A command that ends with its
 operation has obeyed that signal. A command that goes on must call :func:`deliver_deferred`.
+
+These signals are thus in one of three modes:
+
+    mode       set by                                  a signal then
+    raising    `interruptible`                         raises `InterruptedBySignalError`
+    ignored    the first signal, or `ignore_signals`   is dropped
+    deferred   `defer_signals` or `deferring`          is added to `_deferred`
+
+No variable holds the mode: the installed handler shows it, and `_record` means deferred. Only the main thread
+can set handlers, so calls from other threads leave the mode as it is.
 """
 
 from __future__ import annotations
@@ -181,7 +191,8 @@ def interruptible(spared: signal.Signals | None = None) -> Iterator[None]:
 
     _received.clear()
     _from_recovery.clear()
-    signal.signal(_RECOVERY_SIGNAL, _on_recovery_signal)  # for good: a late one would kill the process
+    # This handler is never removed: without one, a late signal would kill the process.
+    signal.signal(_RECOVERY_SIGNAL, _on_recovery_signal)
     _entered.append(on_first_signal)
     try:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, INTERRUPTING)  # an enclosing context may have blocked them
@@ -195,7 +206,7 @@ def interruptible(spared: signal.Signals | None = None) -> Iterator[None]:
     finally:
         _entered.remove(on_first_signal)
         _received.clear()
-        # Before the handlers go: a signal that has been blocked is recorded now.
+        # Unblock before the old handlers return, so that `_record` still gets a signal that is pending.
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked_before)
         for number, handler in old_handlers.items():
             signal.signal(number, handler)

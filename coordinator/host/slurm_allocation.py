@@ -16,7 +16,7 @@ from cw_snapshot.snapshot.kernel import procfs
 JOB_LABEL = "slurm.job"
 STEP_LABEL = "slurm.step"
 UNCHANGED_LABEL = "slurm.unchanged"
-"""The label of a step that the plugin protects."""
+"""The label of a Slurm step that our Slurm plugin protects, with no change to the user's script."""
 _LABELS = {
     STEP_LABEL: "SLURM_STEP_ID",
     "slurm.partition": "SLURM_JOB_PARTITION",

@@ -1,5 +1,12 @@
 """The coordinator's connections to participants on other nodes: one gRPC stream for each tree, direct or
 through a relay, and one queue that collects the messages from all of them.
+
+Each stream starts with a `Begin`, which holds the participant's request. The coordinator then sends a command
+for each phase, and the participant answers with a *vote*: yes with its result, or no with its error. In a
+take it may also send *claims*, which ask whether it is the one to upload certain chunks.
+
+A *relay* is an agent that carries the streams of many nodes of a large job (docs/internals/relays.md). All
+streams are served in the event loop's thread. The caller's thread reads `inbox`.
 """
 
 from __future__ import annotations
@@ -45,8 +52,8 @@ class AgentTransport(Transport):
     """The coordinator's gRPC streams to the participants of one operation, by participant name.
 
     :param begins: the first message for each participant, which holds its request.
-    :param broker: decides which tree uploads a chunk, for the trees that are in no group. In a group, the
-        first tree answers those claims.
+    :param broker: answers the claims of the trees that are in no group. A group is a set of trees that
+        deduplicate among themselves, and its first tree answers their claims.
     :param shared: large fields that belong to every `Begin`. A relay gets them only once.
     """
 
@@ -59,10 +66,12 @@ class AgentTransport(Transport):
     ) -> None:
         self.inbox: runtime.Queue[InboxMessage] = runtime.new_queue()
         self.epoch = next(iter(begins.values())).epoch
+        """The operation's number, by which agents refuse the commands of earlier operations on the job."""
         self._broker = broker
         self._begins = begins
         self._is_migration = next(iter(begins.values())).HasField("move")
         self._outboxes: dict[str, asyncio.Queue[wire.ToNode | None] | RelayedStream] = {}
+        """What waits to be sent, by participant. None closes the sending side of the stream."""
         self._ended: set[str] = set()
         self._shared_begin = wire.ToNode(begin=shared).SerializeToString()
         self._routes = relays_for(clients.values())
@@ -92,6 +101,7 @@ class AgentTransport(Transport):
         self._send(command(""), {name: command(json.dumps(document)) for name, document in inputs.items()})
 
     def reply(self, replies: Mapping[str, QuiesceReply]) -> None:
+        """Send each participant the reply to its report in one round of the search for a quiesce point."""
         texts = {name: msgspec.json.encode(reply).decode() for name, reply in replies.items()}
         # In most rounds many nodes get the same reply, which a relay needs only once.
         common_text = next(iter(texts.values()))
@@ -99,6 +109,7 @@ class AgentTransport(Transport):
         self._send(wire.ToNode(reply=common_text), other_replies)
 
     def others_advance(self) -> None:
+        """Tell the participants that a phase still makes progress, so that those that wait don't give up."""
         self._send(wire.ToNode(others_advance=wire.Nothing()))
 
     def finish(self, *, durable: bool) -> None:

@@ -1,5 +1,15 @@
 """Run takes and restores on the nodes of a cluster, where each tree is handled by a worker of its node's
 agent.
+
+The base class in executor.py describes the methods that have no docstring here. It also has `op`, the running
+operation's record (None in a dry run), and `_held`, the exit stack that closes when the operation ends.
+
+`store.cluster`, or `jobs`, has the jobs' records. If it is `shared`, they are in the cluster store, and
+otherwise in this machine's state directory. During an outage of the cluster store, reads return this
+machine's last copy of a record, and `jobs.outage` returns the store's error (docs/internals/job-records.md).
+
+Agents may be of older releases. Each states its protocol version, and a constant such as `GROUPS_PROTOCOL` is
+the first version that has a feature.
 """
 
 from __future__ import annotations
@@ -105,6 +115,7 @@ class ClusterExecutor(Executor):
         self._loaded_cluster = cluster
         self._clients: Mapping[str, AgentClient] = {}
         self._facts: Mapping[str, wire.NodeFacts] = {}
+        """What each agent has said about its node. :meth:`connect` fills this and `_clients`."""
         self._bytes_by_participant: dict[str | None, tuple[int, int]] = {}
         self._bytes_of_all = (0, 0)
         """The bytes done and the total, each summed over the participants."""
@@ -144,6 +155,7 @@ class ClusterExecutor(Executor):
         if record.nodes != self.nodes:
             raise BusyError(job=job, evidence=["the job has just been moved to other nodes"])
         if jobs.outage(job):
+            # This raises unless the nodes' trees match the copy.
             answers_of(trees_of_copy(jobs, record, tree_states(record, self.cluster), self.cluster))
         return record
 
@@ -234,6 +246,8 @@ class ClusterExecutor(Executor):
         for begin, node, request in zip(begins.values(), nodes, node_requests, strict=True):
             begin.MergeFrom(common)
             if isinstance(repository, CachedRepository) and isinstance(request, NodeRestoreRequest):
+                # Tell the node which caches have its tree's data. A newer agent also understands shares,
+                # which are the parts of a cached snapshot by tree.
                 knows_shares = self._facts[node].protocol >= GROUPS_PROTOCOL
                 locations = repository.cache_locations(
                     request.snapshot, request.manifest, knows_shares=knows_shares
@@ -252,7 +266,8 @@ class ClusterExecutor(Executor):
         """Return an epoch for this operation that is higher than any that its nodes know.
 
         Epochs order the operations on a job. With a shared store, the epoch is that of our hold on the job.
-        Otherwise it comes from a counter on this machine.
+        Otherwise it comes from a counter on this machine. A node refuses epochs below its `fence`. If ours is
+        too low, `confirm` raises it by a write to the store.
         """
         newest_epoch = max(max(facts.newest_epoch, facts.fence) for facts in self._facts.values())
         held_epoch = self.store.cluster.epoch(job)
@@ -299,7 +314,8 @@ class ClusterExecutor(Executor):
         """Kill trees of one incarnation of a job; `nodes` maps each tree's number to its node. Return an
         error message for each node on which that failed.
         """
-        # Incarnation 0 is not named: a tree that was started, not restored, may have a higher number.
+        # With None, the agent kills the tree of any incarnation. We use that for incarnation 0, since a tree
+        # that was started, not restored, may have a higher number on its node.
         only_incarnation = incarnation or None
         epoch = self.store.cluster.epoch(job)
         no_grace = timedelta()
@@ -463,6 +479,16 @@ class ClusterExecutor(Executor):
     def place_restore(
         self, request: RestoreRequest, commit: Commit, repository: Repository
     ) -> Iterator[RestorePlacement]:
+        """Place a restore, and see that no other incarnation of the job runs. The steps are:
+
+        1. The nodes on which the job may have run must answer that it does not run there.
+        2. All other nodes are asked in the background, while nodes and addresses are chosen.
+        3. The new incarnation is recorded, and the caller's `with` block begins the restore.
+        4. Before any file is changed, the restore calls `confirm`. That asks the nodes again, and gets the
+           job's new lease, or voids its old ones.
+
+        If the restore fails and leaves no tree, the old record is put back and the new lease is withdrawn.
+        """
         job = commit.job
         cluster = self.cluster
         old_record = self.store.cluster.find(commit.job)
@@ -517,6 +543,7 @@ class ClusterExecutor(Executor):
                     self._place(request, commit, repository), incarnation=incarnation, confirm=confirm
                 )
                 record = incarnations.new_record(request, commit, placed, lease_term)
+                # `confirm` adds the function that withdraws the lease, and a rollback of the record calls it.
                 withdrawals: list[Callable[[], None]] = []
                 with incarnations.provisional_record(
                     jobs, record, old_record, withdrawals, due=bool(request.replaces)
@@ -535,6 +562,8 @@ class ClusterExecutor(Executor):
     ) -> None:
         """Get a lease for a restore, and send it to the participants with the next phase.
 
+        :param dead: the nodes that are assumed dead.
+        :param awake: the nodes that have just answered.
         :param withdrawals: gets the function that withdraws the lease.
         """
         assert self._transport is not None
@@ -543,7 +572,8 @@ class ClusterExecutor(Executor):
         quorum = self._held.enter_context(quorum_of(job.id, with_witnesses_of(job, self.cluster)))
         lease = leases.acquire(quorum, job, timedelta(seconds=job.lease), restore=operation, dead=dead)
         withdrawals.append(partial(leases.withdraw, quorum, lease))
-        # Until this write, a recovery may go on without any proof. So no tree may get the lease before it.
+        # While the record says `awaits_lease`, a recovery assumes that no tree has run, and needs no proof of
+        # death. So that flag is cleared before any tree gets the lease.
         self.store.cluster.update(job, witnesses=job.witnesses, awaits_lease=False)
         document = lease_json(lease)
         participants = zip(participant_names(job.nodes), job.nodes, strict=True)
@@ -557,12 +587,13 @@ class ClusterExecutor(Executor):
         self.connect(commit.job, nodes)
         summary = summary_of(commit)
         times = summary.get("take", {}).get("node_times", {})
-        uses_nccl = any(
-            "down" in tree_times for tree_times in times.values()
-        )  # the phase that ends communicators
+        # Only the take of an NCCL job has the phase DOWN, which ends its communicators.
+        uses_nccl = any("down" in tree_times for tree_times in times.values())
         if uses_nccl and not self.supports_nccl(commit.job):
             raise PlacementError(nodes=nodes_text(self.nodes), evidence=["an agent is too old for NCCL jobs"])
 
+        # An outline is a short form of a tree's metadata. It leaves out the connections within the job, so
+        # the whole metadata is read below if those turn out to matter.
         outlines = outlines_of_trees(repository, commit)
         old_trees = _old_trees(commit, outlines)
         # A job of one machine has no earlier nodes or addresses.
@@ -595,6 +626,7 @@ class ClusterExecutor(Executor):
         return RestorePlacement(nodes, 0, placement, gpu, outside=outside)
 
     def _check_gpu_targets(self, commit: Commit, trees: Sequence[TreeOutline], nodes: Sequence[str]) -> None:
+        """Raise if a node that is new to the job lacks a needed GPU check, or splits an NVLink domain."""
         record = self.store.cluster.find(commit.job)
         nodes_of_job = {*(tree.node for tree in commit.nodes), *(record.nodes if record else ())}
         labels = job_of(summary_of(commit)).get("labels", {})
@@ -649,7 +681,8 @@ class ClusterExecutor(Executor):
         if done.raised and not isinstance(done.raised, InterruptedBySignalError):
             raise done.raised
         if outcome is not BarrierOutcome.DONE:
-            # After GO, a node that has heard COMPLETE keeps its tree.
+            # LOST means a failure after the order to resume. A node that has already got the last phase,
+            # COMPLETE, then keeps its tree, so we kill all trees. Before that order, the nodes do so.
             running = dict(enumerate(placed.nodes)) if outcome is BarrierOutcome.LOST else {}
             kill_errors = self._kill(job, placed.incarnation, running)
             raise failures.restore_error(job, done, kill_errors) from done.raised

@@ -2,6 +2,9 @@
 those not yet accepted, and closed ones with undelivered data (docs/internals/tcp.md).
 
 A single tree can't tell whether the other end belongs to another tree of the job or to an outsider.
+
+Each tree reports such ends under the key `unheld` of its dump's result. An end is `queued` if it waits in a
+listener's accept queue, and otherwise closed. It is `empty` if only a FIN is left to read or deliver.
 """
 
 from __future__ import annotations
@@ -66,6 +69,8 @@ def of_departed_clients(ends: Collection[InTransitEnd], addresses: Collection[st
     for end in ends:
         if not end.queued or end.empty:
             continue
+        # Either the queued end has the client's FIN already (`complete`), or the client's end is among the
+        # closed ones.
         client_has_closed = end.complete or end.other_end in closed_port_pairs
         if not client_has_closed:
             continue

@@ -120,11 +120,14 @@ def place_into(
 ) -> Placement:
     """Map a job's old addresses to its new ones for a restore into containers. It works like :func:`place`,
     but counts a container with a network of its own as a node.
+
+    :param former: maps the addresses that the job had before earlier restores to those at the take.
+    :param targets: the container of each tree; empty for a restore outside containers.
     """
     hosts = list(nodes)
     interfaces_by_host = dict(interfaces)
     for tree, (participant, target) in enumerate(zip(participant_names(nodes), targets, strict=False)):
-        if target.interfaces is not None:
+        if target.interfaces is not None:  # None: the container uses its node's network
             hosts[tree] = participant
             interfaces_by_host[participant] = target.interfaces
     placement = place(old, hosts, interfaces_by_host, former, management)
@@ -155,7 +158,11 @@ def container_fields(
 
 
 def note_snapshot_of_run(settings: Settings, job: str, commit: Commit) -> None:
-    """If the job is in wrapped pods, tell their drivers that it has a snapshot. They have no repository."""
+    """If the job is in wrapped pods, record in Kubernetes that it has a snapshot.
+
+    Wrapped pods get their cw-standby at admission (docs/internals/unchanged-pods.md). The drivers that serve
+    them have no access to the repository, so they can't look for the snapshot themselves.
+    """
     record = job_of(summary_of(commit))
     namespace = namespace_of(record.get("owner", ""))
     run = record.get("labels", {}).get(RUN_LABEL)

@@ -2,6 +2,9 @@
 
 Takes and restores run the same way on both. An executor supplies the transport, and knows what differs: which
 records and locks protect the job, and how much can be said about a failure.
+
+The subclasses are `LocalExecutor` and `ClusterExecutor`, and the callers are take.py and restore.py. A method
+that is not abstract does by default what is right for one machine, which is often nothing.
 """
 
 from __future__ import annotations
@@ -98,7 +101,9 @@ class Executor(ABC):
         self.store = store
         self.settings = settings
         self.op: Operation | None = None
+        """The record of the running operation; None in a dry run."""
         self.begun = 0.0
+        """The monotonic time at which the operation began."""
         self.check_holds: Callable[[], None] = lambda: None
         """Raises HoldLostError if another job may have got a spare that the caller holds for this operation.
         It may wait for the cluster's store, so it is never called in a pause.
@@ -154,6 +159,7 @@ class Executor(ABC):
 
         :param nodes: the node of each tree.
         :param root: the pid of a job that has no record.
+        :param moving: the operation is a migration.
         :param gpu: the limit has to cover the copies of GPU memory too.
         """
         if self.settings.max_pause is None:
@@ -197,6 +203,8 @@ class Executor(ABC):
     ) -> Transport:
         """Send `node_requests[i]` to `nodes[i]`, and return the transport through which the coordinator then
         talks to those participants. `repository` may be None only for `take --plan`.
+
+        :param broker: decides which tree uploads a chunk that several have.
         """
 
     def before_phase(self, phase: Phase) -> None:  # noqa: B027
@@ -258,7 +266,13 @@ class Executor(ABC):
         return in_transit.evidence_lines(doubtful_ends)
 
     def match_connections(self, resumed: Mapping[str, PauseEndResult]) -> None:
-        """Tell the trees, along with the next phase, which of their connections they need not report."""
+        """Tell the trees, along with the next phase, which of their connections they need not report.
+
+        A connection with both ends in the job needs no report. To find those, each tree sends a digest of its
+        connections, made of counters that cancel out over the two ends. It gets back those that did not.
+
+        :param resumed: what each participant has reported at the end of its pause.
+        """
         # An older agent sends no digest, and has reported all its connections. Then the others must too.
         if all("connections" in result for result in resumed.values()):
             unbalanced = digests.unbalanced_counters(result["connections"] for result in resumed.values())
@@ -329,7 +343,10 @@ class Executor(ABC):
         """
 
     def set_up_mirror(self, job: str) -> list[str]:
-        """Set up the mirror of a running job, if it has one. Return a note if that failed."""
+        """Set up the mirror of a running job, if it has one. Return a note if that failed.
+
+        The mirror keeps a copy of each rank's training state on a second node (docs/internals/mirror.md).
+        """
         return []
 
     def mark_stopping(self, job: str, *, stopping: bool) -> None:  # noqa: B027

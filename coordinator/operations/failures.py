@@ -1,4 +1,15 @@
-"""Combine the errors of a cluster's nodes into one error for the user."""
+"""Combine the errors of a cluster's nodes into one error for the user.
+
+The input, `done`, is what the coordinator has collected in the operation (phase_driver.py):
+
+- `errors` has each failed participant's error. A higher exit code counts as more severe.
+- `raised` is the coordinator's own error, if it had one.
+- `silent` names the participants that have not confirmed their end.
+- `barrier.phase` is the phase in which the operation ended, and `barrier.why` lists the reasons. The first
+  reason is shown as the cause, and the others as evidence.
+
+A refusal in an early phase, before the trees are stopped, is passed on unchanged.
+"""
 
 from __future__ import annotations
 
@@ -129,7 +140,9 @@ def restore_error(job: str, done: OperationResult, left: Mapping[str, str]) -> C
         evidence += [f"{node}: {why}" for node, why in left.items()]
         return RestoreInDoubtError(job=job, nodes=list(left), cause=cause, evidence=evidence)
     for error in done.errors.values():
-        if error.code in ("container-too-small", "not-guarded"):  # an older snapshot would fail alike
+        # These are not wrapped: RestoreAbortedError makes callers try an older snapshot, which would fail in
+        # the same way.
+        if error.code in ("container-too-small", "not-guarded"):
             return error
     fix = worst.fix if worst is not None else ""
     return RestoreAbortedError(cause=cause, fix=fix, evidence=evidence)

@@ -1,9 +1,11 @@
 """Record the new incarnation that a restore on nodes begins.
 
 Invariant: the job's record names every node on which a tree may run. So it is written before the new trees
-exist, and rolled back only if none of them can be left. The death of a recorded incarnation with a lease
-can always be proven: the record says `awaits_lease` until the lease exists, and the lease outlasts the
-record.
+exist, and rolled back only if none of them can be left.
+
+A recovery must also be able to prove the death of any recorded incarnation that is to have a lease. Until the
+lease exists, the record says `awaits_lease`, which means that no tree has run. If the restore fails, the
+lease is withdrawn only after the record has been rolled back.
 """
 
 from __future__ import annotations
@@ -37,6 +39,8 @@ def may_run_on(
     """Return the nodes on which an earlier incarnation of the job may still run, which a restore must check
     first. They come from the job's record, and from the snapshot if that record is missing or may be out of
     date.
+
+    :param cluster: the names of the nodes in the cluster file.
     """
     nodes = nodes_that_may_run(jobs, old_record)
     if not _record_supersedes_snapshot(jobs, old_record, commit):
@@ -86,6 +90,8 @@ def new_record(
         awaits_lease=bool(lease),
     )
     if request.replaces:
+        # A recovery or restart continues in the old incarnation's allocation, whatever this command's
+        # environment says.
         record = replace(record, labels=request.replaces.labels, ends=request.replaces.ends)
     if placed.gpu:
         record = replace(record, labels=choice.as_gpu_job(record.labels))
@@ -129,7 +135,12 @@ def provisional_record(
 
 
 def lease_term(request: RestoreRequest, commit: Commit, old_record: ClusterJob | None) -> timedelta:
-    """Return how long the restored job's lease lasts without a renewal; zero for no lease."""
+    """Return how long the restored job's lease lasts without a renewal; zero for no lease.
+
+    The request's term comes first. Without one, root's restore outside containers keeps the job's last term.
+    """
+    # The placeholder is the process that waits in a container. A cw-standby has a descriptor that connects it
+    # to the job (`tether`), and any other has -1. Without containers, this is true.
     behind_standbys = all(target.placeholder.tether >= 0 for target in request.into)
     if request.lease and not behind_standbys:
         raise ContainerLeaseError(job=commit.job)

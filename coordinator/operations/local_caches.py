@@ -23,13 +23,15 @@ def through_caches(
 ) -> OperationContext:
     """Return a context whose repository goes through the caches, or `context` if the request uses none.
 
-    A take writes to the cache entry that `request.shelf` names. A restore reads from the nearest cache.
+    A take writes to a cache entry, from which a `WriteBehindBackend` uploads later. `request.shelf` is that
+    entry's name, or empty for no cache. A restore reads from the nearest cache that has the data.
     """
     settings = context.settings
     config = repository.config
     key = repository.opened_by
     if isinstance(request, NodeTakeRequest) and request.shelf:
         entry = agent_cache.cache.entry(request.job, request.shelf)
+        # `functools.cache` makes the backend on first use, and then returns the same one.
         write_behind = cache(
             lambda: WriteBehindBackend(repository_url(settings), entry, *request_limits(settings))
         )

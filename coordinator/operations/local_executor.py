@@ -1,4 +1,8 @@
-"""Run takes and restores of a job on this machine, in the command's own process."""
+"""Run takes and restores of a job on this machine, in the command's own process.
+
+The phases are driven as in a cluster, but with one participant, which `LocalTransport` calls directly. The
+base class in executor.py describes the methods of `LocalExecutor` that have no docstring here.
+"""
 
 from __future__ import annotations
 
@@ -87,6 +91,7 @@ class LocalTransport(Transport):
         """
         self._name = name
         self._has_ended = False
+        """Whether the participant has finished or undone its part. Closing then undoes nothing."""
 
     def attach_inputs(self, inputs: Mapping[str, JsonObject]) -> None:
         self.participant.receive_input(inputs[self._name])
@@ -120,6 +125,7 @@ class LocalTransport(Transport):
         if not self._has_ended:
             self._has_ended = True
             try:
+                # `cause` is the coordinator's own error, which the phase driver sets.
                 self.participant.undo(self.error or self.cause)
             except Exception as undo_error:
                 log_unexpected(undo_error, file_only=True)
@@ -191,6 +197,7 @@ class LocalExecutor(Executor):
         if request.pid:
             return {"root": request.pid}
         record = self.store.running(request.job)
+        # Only a job in a container behind cw-standby uses the agent's cache.
         self._cache = AgentCache.find(self.settings.state_dir) if record.standby else None
         if self._cache:
             self.nodes = [self._cache.node]
@@ -228,6 +235,7 @@ class LocalExecutor(Executor):
 
     def expected_durable(self, request: TakeRequest) -> float | None:
         try:
+            # This only creates the participant, `_take`, whose dry run gives the prediction.
             self.open_transport(
                 self.nodes,
                 [request.node_request(plan_only=True)],
@@ -243,6 +251,7 @@ class LocalExecutor(Executor):
 
     @property
     def _take(self) -> TakeParticipant:
+        """The participant that :meth:`open_transport` has created for a take."""
         return cast("TakeParticipant", self._transport.participant)
 
     @property
@@ -300,9 +309,11 @@ class LocalExecutor(Executor):
         self, request: RestoreRequest, commit: Commit, repository: Repository
     ) -> Iterator[RestorePlacement]:
         if commit.nodes[0].node not in self.nodes:
+            # On another machine than that of the take, a GPU job may need a stored result of `gpu-check`.
             require_verdict_here(job_of(summary_of(commit)).get("labels", {}), self.settings)
         incarnation = self.store.free_incarnation(commit.job, commit.incarnation + 1) if self.op else 0
         placement = None
+        # Addresses change only in a container that has a network of its own.
         if request.into and request.into[0].interfaces:
             (tree_entry,) = commit.nodes
             taken_tree = old_tree(tree_entry.node, {}, whole_outlines(repository, commit)[0])

@@ -1,4 +1,15 @@
-"""Drive all nodes through the phases of one operation."""
+"""Drive all participants through the phases of one operation.
+
+For each phase, the driver sends a command to all participants, and reads the transport's inbox until the
+`Barrier` names the next phase. After a failure that is one of the `ENDINGS`, such as ABORT. A message is:
+
+- `PhaseAnswer`: a vote, which is yes with the phase's result, or no with an error.
+- `BytesDone`: progress, which may extend the phase's deadline.
+- `RoundReport`: a tree's state in the search for a quiesce point. When all have reported, each gets a reply.
+- `StreamEnded`: the participant has ended or is cut off.
+
+As in `Barrier`, a `node` here is the name of a participant.
+"""
 
 from __future__ import annotations
 
@@ -174,7 +185,8 @@ class PhaseDriver:
                 gc.enable()
             self._transport.send_phase(phase)
             if phase is Phase.PAGES:
-                self._round_handler = None  # frees all ranks' statuses, now that the job runs
+                # The pause is over. Dropping the handler frees what it has stored about every rank.
+                self._round_handler = None
             next_phase = self._await(phase)
             self.result.times[phase.value] = round(runtime.monotonic() - started_at, 6)
             phase = next_phase
@@ -228,6 +240,7 @@ class PhaseDriver:
         self._extend_deadline(deadlines.NETWORK)
         if body.vote.yes:
             results = self.result.by_phase.setdefault(body.vote.phase, {})
+            # `agreeing` names the other participants that have sent the very same vote.
             results.update(dict.fromkeys((node, *message.agreeing), body.result))
         elif body.error is not None:
             self._record_error(node, body.error)

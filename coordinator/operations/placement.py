@@ -2,6 +2,16 @@
 
 A tree is the unit of placement: it is restored as a whole on one node. A node may have several, and the trees
 of one old node may go to different new ones.
+
+:func:`place` pairs the interfaces of each tree's old and new node. Its result serves two needs:
+
+- The sockets in the snapshot get new addresses: local ends by their tree's table `own`, and remote ends by
+  `peers`, with the exceptions in `endpoints`.
+- The job still remembers old addresses, and will dial them. Nodes redirect such new connections: whole
+  addresses by `former`, and single ports by `redirects` (docs/internals/routes.md).
+
+An *inner* connection has both ends in the job. A large job has very many, so callers first leave them out,
+and pass them only if the result says `needs_all_sockets`.
 """
 
 from __future__ import annotations
@@ -92,7 +102,8 @@ class Placement:
     """
     redirects: list[list[Any]] = field(default_factory=list)
     """The job's ports that earlier migrations moved to another node: protocol, old address, port, and the
-    address to which new connections go. So are the ports of a tree on whose first node another tree runs.
+    address to which new connections go. remembered_addresses.py adds the listening ports of each tree that
+    was started on a node where another tree now runs.
     """
     notes: list[str] = field(default_factory=list)
     """Tells the user of addresses that the job may remember, and that now reach another tree."""
@@ -114,7 +125,8 @@ class Placement:
         :param old: its trees, whose open connections to those ports get the real addresses.
         """
         aliases = {(kind, address, port): to for kind, address, port, to in job.aliases}
-        # A UDP redirect leads to an alias, which in turn leads to the real address.
+        # An alias maps the address by which peers know a migrated UDP port to its real address. A UDP
+        # redirect leads to such an alias, so it is resolved here.
         migrated_ports = [
             (kind, address, port, aliases.get((kind, to, port), to))
             for kind, address, port, to in job.redirects
@@ -232,7 +244,8 @@ def place(
     not_redirected: set[str] = set()
     for node in nodes:
         not_redirected |= _all_addresses(interfaces[node]) | _all_addresses(management.get(node, {}))
-    # A redirection affects the whole node, which must still reach the old one by its management address.
+    # An old management address is redirected only if the job has connected to it. A redirection affects the
+    # whole new node, which must otherwise still reach the old node at that address.
     old_management = {address for tree in old for address in _all_addresses(tree.management)}
     not_redirected |= old_management.difference(*(tree.hosts("remote") for tree in old))
     targets = {address: peers.get(to, to) for address, to in former.items()} | peers
@@ -257,6 +270,7 @@ def _needs_all_sockets(old: Sequence[OldTree], placement: Placement) -> bool:
         if joins_other_tree or any(
             tree.own[address] != placement.peers[address] for address in inner_addresses
         ):
+            # The ports matter. But a second placement is needed only if any connections were left out.
             return any(old_tree.inner_hosts for old_tree in old)
     return False
 

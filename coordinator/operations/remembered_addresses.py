@@ -1,7 +1,9 @@
 """Keep the addresses that a job remembers, such as MASTER_ADDR, leading to the right trees when it comes back
 to nodes that it ran on before (docs/internals/routes.md). No I/O.
 
-A job learns most addresses at its start, so those of a tree's *first node* belong to that tree for good.
+A tree's *first node* is the one on which it was started. A job learns most addresses at its start, so those
+of a first node belong to its tree for good.
+
 While another tree runs there they can't be redirected as a whole, because that tree must be reachable too.
 
 If the spare of a recovery is a tree's first node, that tree returns to it, and leaves its own node to the
@@ -90,6 +92,8 @@ def _notes_on_later_nodes(
 ) -> list[str]:
     """Warn of each listening tree whose last node, which was not its first, now runs another tree.
 
+    :param node_at: the job's new node that has each address.
+    :param tree_at: the lowest-numbered tree at each new address.
     :param noted: the pairs of a node and a tree that have a note already.
     :param ports: returns the ports on which some trees listen at a new address.
     """
@@ -126,6 +130,8 @@ def keep_remembered(
     for placed in placement.trees:
         trees_on.setdefault(placed.node, []).append(placed.tree)
     node_at = _nodes_by_address(trees_on, interfaces)
+    # A tree's `own` maps its old addresses to its new ones. Reversed, so that the lowest-numbered tree of a
+    # node gets the node's addresses.
     tree_at = {
         new_address: tree.tree for tree in reversed(placement.trees) for new_address in tree.own.values()
     }
@@ -141,8 +147,11 @@ def keep_remembered(
             all_ports |= listening_ports(listeners[tree], old_addresses)
         return all_ports
 
+    # `former` redirects all ports of an address, and `redirects` single ports.
     former = dict(placement.former)
     redirects = {(kind, address, port): to for kind, address, port, to in placement.redirects}
+    # For the notes, by first node and tree: the tree's listening ports that still lead to it there, and those
+    # that lead to another tree.
     kept_ports: dict[tuple[str, int], set[int]] = {}
     shared_ports: dict[tuple[str, int], set[int]] = {}
     for address, tree, new_address in _first_addresses(placement, old, job, interfaces, tree_at):
@@ -188,7 +197,9 @@ def _first_addresses(
     """
     interfaces_by_node = {tree.node: tree.interfaces for tree in old} | dict(interfaces)
     owners: dict[str, tuple[int, str]] = {}
-    if not job.first_nodes:  # an older release has moved it, so any earlier address may be the first
+    # An older release did not record `first_nodes` when it moved a job. Any former address may then be that
+    # of a first node.
+    if not job.first_nodes:
         for address in job.former_addresses:
             new_address = placement.peers.get(address, "")
             if new_address in tree_at:

@@ -1,4 +1,16 @@
-"""Restore a job: either all its trees run again, or none does."""
+"""Restore a job: either all its trees run again, or none does.
+
+The executor chooses the nodes and addresses. All trees then go through these phases together
+(docs/internals/take-and-restore.md):
+
+- PLAN checks the node and the job's files. A dry run ends here.
+- FETCH gets criu's images, and is the first phase that changes files.
+- SKELETON rebuilds the processes, and PAGES fills their memory.
+- GO resumes them, and COMPLETE makes the restore final.
+
+*Later files* are those that the job made after the snapshot (files/later_files.py). *Start findings* say what
+would make future takes of the restored job fail.
+"""
 
 from __future__ import annotations
 
@@ -116,7 +128,7 @@ def restore(
         finally:
             if executor.op:
                 executor.op.result = report.to_json()
-    if executor.op and executor.op.unwritten:
+    if executor.op and executor.op.unwritten:  # why the operation's record could not be written
         report.notes.append(executor.op.unwritten)
     return report
 
@@ -208,14 +220,16 @@ def _run_phases(
         executor.before_phase(phase)
         if phase in (Phase.PLAN, Phase.FETCH, Phase.GO):
             with dropping(ClusterStoreUnreachableError):  # an outage must not keep the job down
-                executor.check_holds()
+                executor.check_holds()  # raises if another job may have got one of our spares
         if phase is Phase.FETCH:
-            placed.confirm()
+            placed.confirm()  # raises if the job turns out to run elsewhere
         if phase is Phase.SKELETON:
-            # This may be slow, and from the next phase on the nodes don't wait for long.
+            # `node_input` may list all other jobs, which is slow. It is done now, because from the next phase
+            # on the nodes don't wait long for the coordinator.
             plans = driver.result.results(restore_messages.PLAN)
             later_files.read_plans(plans)
             if later_files.entries:
+                # An older agent does not search for later files, so its plan lacks the key.
                 searchers = [name for name, plan in plans.items() if "later" in plan]
                 transport.attach_inputs(dict.fromkeys(searchers, later_files.node_input()))
         if phase is Phase.GO:

@@ -2,6 +2,16 @@
 
 `_take` is the main path. The nodes do the work, phase by phase (docs/internals/take-and-restore.md). The
 coordinator checks their results between the phases, and commits at the end.
+
+- OPEN checks the job and starts criu.
+- STOP, SKELETON and SHADOW are the pause, and GO ends it.
+- PAGES stores the memory, in the repository or in the agents' caches.
+- UPLOAD, only with caches, copies it from there to the repository.
+
+With GPUs the pause is wider. CUT and DOWN quiesce NCCL, and LOCK and HOLD copy GPU memory to the host, all
+before OPEN. RELEASE and UP undo that after GO.
+
+In a cluster, the trees form *groups*, each of which settles by itself who uploads a chunk that several have.
 """
 
 from __future__ import annotations
@@ -135,6 +145,10 @@ def _phase_driver(
 ) -> PhaseDriver:
     """Send the take's requests to the nodes, and return the driver of its phases. Without a repository it is
     a dry run.
+
+    :param index: the stored chunks, if the coordinator decides who uploads; else empty.
+    :param cache_entry: the name under which the nodes cache the take (their `shelf`); empty for no cache.
+    :param previous: each tree's part of the previous snapshot, whose chunks need no upload.
     """
     executor.fit_pause_limit(request.job, executor.nodes, request.pid)
     node_requests = [
@@ -172,11 +186,13 @@ def _phase_driver(
 def _take(
     request: TakeRequest, executor: Executor, repository: Repository, report: TakeReport, attempt: Attempt
 ) -> None:
+    """Run one attempt, and fill `report`. The driver calls `before_phase` and, at the end, `conclude`."""
     executor.stage("preflight")
     # The repository is read first: if it does not answer, that must cost the job nothing.
     if request.name is not None:
         repository.check_name_free(request.name)
     last_commit = _previous_snapshot(request, executor, repository)
+    # This notes the time, so it must be created before any node begins. `conclude` uses it.
     checks = NodeChecks()
     groups = _groups(request.job, executor, last_commit)
     # The nodes look up which chunks are stored already. If an agent is too old for that, there are no groups,
@@ -187,6 +203,7 @@ def _take(
     caches = executor.replication(repository, last_commit, report.notes)
     cache_entry = ""  # empty: the nodes write straight to the repository
     if caches:
+        # `why_not` is the reason why this snapshot can't be cached, or empty.
         bypasses_caches = caches.why_not or request.stop
         cache_entry = "" if bypasses_caches else caches.entry
     driver = _phase_driver(request, executor, repository, index, cache_entry, groups, previous)
@@ -201,6 +218,7 @@ def _take(
 
     @cache
     def check_commit_size() -> None:
+        """Raise before the pause if the commit would be too large. `@cache` makes this run only once."""
         open_results = driver.result.results(take_messages.OPEN).values()
         prepared_results = driver.result.results(take_messages.PREPARED).values()
         records = [tree["record"] for tree in open_results]
@@ -237,13 +255,15 @@ def _take(
         last_results = driver.result.results(take_messages.UPLOAD) or driver.result.results(
             take_messages.PAGES
         )
+        # The snapshot reuses stored chunks, which may have been marked for deletion meanwhile. So the commit
+        # needs to know when the nodes last read those marks, and whether they found all their packs.
         checks.note_unmarked(tree.get("unmarked_after", 0.0) for tree in last_results.values())
         checks.packs_exist = all(tree.get("packs_exist") for tree in last_results.values())
         relied_on = checks if nodes_find_chunks else index
         report.snapshot = _commit(repository, relied_on, pending_commit(), keep_id=caches is not None)
         defer_signals()
         report.durable_seconds = round(runtime.monotonic() - executor.begun, 3)
-        # Before any tree is killed: its node may vanish at once, and this command with it.
+        # Record the stop before any tree is killed: its node may vanish at once, and this command with it.
         executor.mark_stopping(request.job, stopping=_stops_job(request, report))
         return not restore_obstacles(report.findings)
 
@@ -270,7 +290,8 @@ def _take(
         if caches:
             caches.drop_older()
     else:
-        # The command that started or moved the job may have died before it set up the mirror.
+        # With `--mirror`, nodes keep copies of each other's training state. The command that started or moved
+        # the job may have died before it set that up.
         report.notes += executor.set_up_mirror(request.job)
     for remark in notes_of_take(repository, request.job, report.snapshot):
         report.warn("clocks", remark)
@@ -384,12 +405,17 @@ def _build_commit(
     before: tuple[str, ...],
     groups: Sequence[Sequence[int]],
 ) -> Commit:
+    """Return the commit for the trees in `report`. Their samples and outlines are removed from the report.
+
+    :param before: the ids of the snapshots that this one follows.
+    """
     incarnation, summary = executor.commit_summary(report)
     trees = list(report.node_facts.values())
     now = runtime.now()
     if "container" in trees[0]:
         summary = {**summary, "owner": trees[0]["owner"], "containers": [tree["container"] for tree in trees]}
-    samples = [tree.pop("sample", "") for tree in trees]  # not for the report
+    # From these samples of each tree's chunks, the next take chooses its groups.
+    samples = [tree.pop("sample", "") for tree in trees]
     if len(samples) > GROUP_SIZE and any(samples):
         summary["samples"] = samples
     if executor.in_cluster and _stops_job(request, report):
@@ -410,7 +436,11 @@ def _build_commit(
 
 
 def _move_outlines(stored: Sequence[TakenTree], summary: CommitSummary) -> None:
-    """Move the trees' outlines from the report to the commit, if that has room. A restore can do without."""
+    """Move the trees' outlines from the report to the commit, if that has room.
+
+    An outline is the part of a tree's metadata that a restore's coordinator needs, such as its sockets.
+    Without outlines, the restore reads each tree's metadata.
+    """
     outlines = [tree.pop("outline") for tree in stored if "outline" in tree]
     if len(outlines) == len(stored):
         encoded = encode_outlines(outlines)
@@ -420,6 +450,8 @@ def _move_outlines(stored: Sequence[TakenTree], summary: CommitSummary) -> None:
 
 def _manifest_of(stored: Mapping[str, Any]) -> ManifestRef:
     """Return the tree that a node has reported as `StoredPages`."""
+    # After `repo upgrade`, nodes report their packs' folders under another key, which older coordinators must
+    # not see.
     folders = stored.get("upgraded_folders", stored.get("folders"))
     return ManifestRef(
         stored["manifest"],

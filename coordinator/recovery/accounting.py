@@ -46,11 +46,17 @@ def record_recovery(
 
 
 def same_step_costs(report: RecoverReport, down: float) -> SameStepCosts | None:
-    """Divide the `down` seconds of a recovery into its parts; None for a job without the same-step hook."""
+    """Divide the `down` seconds of a recovery into its parts; None for a job without the same-step hook.
+
+    With that hook, a recovery saves the survivors' newest state (the rescue), restores the snapshot, and
+    skips the steps up to that state (the replay). Otherwise it is a rollback: all steps since the snapshot
+    are computed again. See docs/internals/same-step.md.
+    """
     replay = report.same_step
     if replay is None:
         return None
-    # A job that has computed all its steps again has paid for a rollback, though it has lost none.
+    # `steps_lost` is None if no replay has finished. A replay that has skipped no step has cost as much as a
+    # rollback, so it counts as one.
     rolled_back = replay.steps_lost is None or not replay.skipped_steps
     rescue_seconds = report.phase_seconds.get("rescue", 0.0)
     until_first_step = report.death_to_first_step_seconds or 0.0

@@ -1,7 +1,17 @@
 """The calls that roll back a job in containers. `recover` and waiting standbys both use them.
 
-They only mark the surviving trees and kill them. The survivors' standbys stay, and that of tree 0 restores
-the job, as after any start of its containers. So it does not matter who is killed after the marks are set.
+In a *rollback*, all trees go back to a snapshot, and the surviving containers are used again:
+
+1. `survey` asks the nodes for the job's trees, and for the standbys that wait for one.
+2. `plan` requires proof that the silent nodes are dead, and chooses a standby for each lost tree.
+3. `end_survivors` *marks* each surviving tree, by storing a `RollbackOrder` on its node, and then kills it.
+4. The survivors' standbys stay, and that of tree 0 restores the job, as after any start of its containers.
+   `await_restore` only watches that.
+
+Once the marks are set, the standbys finish the rollback even if the caller dies.
+
+For a job with the same-step hook, a *rescue* saves the survivors' newest state before step 3. After step 4,
+the job skips forward to that state in a *replay* (docs/internals/same-step.md).
 """
 
 from __future__ import annotations
@@ -92,6 +102,7 @@ class ContainerSurvey:
     job: JobSurvey
     waiting: list[Standby]
     awake: list[str]
+    """The nodes that have answered. All others are `silent`, even if they were not asked."""
     silent: list[str]
     errors: dict[str, CwError]
     migrating: bool
@@ -102,7 +113,7 @@ class ContainerSurvey:
     rescuing: bool = False
     """Whether a standby is rescuing the survivors."""
     doubts: Mapping[str, str] | None = None
-    """Why Kubernetes has not given up silent nodes. None until the proofs have been gathered."""
+    """By silent node, why Kubernetes gives no proof of its death. None until `with_proofs` has asked."""
     unfit: Mapping[str, str] = field(default_factory=dict)
     """The nodes whose standbys are left out of `waiting`, with the reason."""
 
@@ -125,8 +136,9 @@ class ContainerRollback:
     """The steps of one job's rollback. Containers of other owners are never seen or touched.
 
     :param trees: the job's --nnodes.
-    :param declared: what the user of `recover` says.
-    :param lease: the job's lease, if its end counts as proof of death. The restore must fence it first.
+    :param declared: the options of `recover`, such as the nodes that count as dead; None for a standby.
+    :param lease: the job's lease, if its end counts as proof of death. The restore must then first have the
+        witnesses stop renewing it.
     """
 
     job: str
@@ -168,7 +180,8 @@ class ContainerRollback:
     ) -> dict[str, str]:
         """Return the nodes that the restore would refuse for lack of a GPU verdict, each with the reason.
 
-        The restore itself would find that out only after the survivors are dead.
+        A verdict is a node's stored result of `gpu-check`. The restore itself would miss it only after the
+        survivors are dead.
         """
         abilities: dict[str, list[str]] = {}
         for tree in job.trees:
@@ -240,7 +253,9 @@ class ContainerRollback:
         return replacements
 
     def with_proofs(self, survey: ContainerSurvey) -> ContainerSurvey:
-        """Return the survey with what the marks, the lease and Kubernetes say of its silent nodes."""
+        """Return the survey with the proofs of death for its silent nodes: a node is known to be switched
+        off, its lease has run out, or Kubernetes has given it up.
+        """
         if survey.doubts is not None:
             return survey
         off = marked_off(self.settings, survey.job.silent)
@@ -273,7 +288,10 @@ class ContainerRollback:
         return any(isinstance(facts, CwError) or facts.restores for facts in answers)
 
     def mark_survivors(self, survey: ContainerSurvey, no_replay: str = "") -> None:
-        """Mark the job's trees for a rollback. A waiting standby that sees the marks ends them."""
+        """Mark the job's trees for a rollback. A waiting standby that sees the marks ends them.
+
+        :param no_replay: why a job with the same-step hook gets no replay; empty if nothing prevents it.
+        """
         order = RollbackOrder()
         trees_by_node = defaultdict[str, list[tuple[int, int]]](list)
         if survey.loss and survey.loss.order:
@@ -303,7 +321,7 @@ class ContainerRollback:
             answers_of(ask_all(kill_calls))
 
     def rescue_survivors(self, survey: ContainerSurvey, commit: Commit) -> str:
-        """Rescue the trees that still run. Return why the recovery will be a rollback, or ""."""
+        """Rescue the trees that still run. Return why there can be no replay, or "" if there can."""
         recovery = SameStepRecovery(self.job, self.cluster, survey.awake)
         survivors = [(tree_record.node, tree_record.tree) for tree_record in survey.seen if tree_record.runs]
         recovery.rescue(survivors, commit.snapshot, restore_bytes_of(commit))
@@ -340,7 +358,7 @@ class ContainerRollback:
             raise_if_interrupted()
             runtime.sleep(deadlines.survey_poll_seconds(len(self.cluster.nodes)))
         try:
-            self.plan(survey)
+            self.plan(survey)  # only to raise if the rollback has become impossible
         except CwError as error:
             error.evidence.append("the surviving ranks are marked for a rollback, but were not ended")
             raise
@@ -351,6 +369,8 @@ class ContainerRollback:
     ) -> list[TreeRecord]:
         """Wait until the job's containers have restored it, and return its new trees in order.
 
+        :param before: the survey from before the survivors were killed.
+        :param first_node: the node of tree 0, for the error's advice.
         :param ended: the incarnation that was ended, if not that of `before`.
         :raises RollbackFailedError: a container has given up, or no restore has been seen for too long.
         """
@@ -369,12 +389,13 @@ class ContainerRollback:
             if self.is_restoring(survey):
                 deadline = runtime.monotonic() + deadlines.ROLLBACK.total_seconds()
             elif len(new_trees) == self.trees and survey.seen == self.survey(without=skipped).seen:
+                # No restore is under way, and a second survey shows that the trees have not changed since the
+                # first.
                 return [new_trees[tree] for tree in range(self.trees)]
             elif skipped and runs_in_part:
                 skipped = []  # a silent node may have returned, and its container have got the missing tree
-            elif (
-                survey.loss is None and not survey.errors
-            ):  # a node that is silent may still have a container
+            elif survey.loss is None and not survey.errors:
+                # No container is left, and no node that might still have one has failed to answer.
                 break
             runtime.sleep(deadlines.survey_poll_seconds(len(self.cluster.nodes)))
         raise RollbackFailedError(job=self.job, node=first_node)
@@ -411,6 +432,7 @@ class ContainerRollback:
                 raise_if_interrupted()
                 runtime.sleep(deadlines.RETRY.total_seconds())
                 continue
+            # Survey without our own order, so that `loss.order` shows only the marks of a new rollback.
             loss = replace(self, declared=None).survey(without=before.silent).loss
             is_rolled_back_again = loss is not None and (
                 loss.incarnation != trees[0].incarnation or loss.order is not None

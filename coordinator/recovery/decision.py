@@ -2,6 +2,10 @@
 
 Invariant: no tree is killed before each silent node is proven dead, a snapshot and the replacements are
 chosen, and the nodes have confirmed their answers. No tree is restored while an older one may run.
+
+The input is `Knowledge`: what the nodes have said of the job, and which actions are done. While a silent node
+is not proven dead, the answer is to ask again or give up. After that, it is the first action in `_steps` that
+is not done yet. docs/internals/recovery.md has a diagram.
 """
 
 from __future__ import annotations
@@ -35,16 +39,22 @@ class Action(Enum):
     ASK_AGAIN = auto()
     GIVE_UP = auto()
     SETTLE = auto()
+    """End the job's other operations, such as an interrupted migration."""
     CHOOSE_SNAPSHOT = auto()
     CHOOSE_REPLACEMENTS = auto()
     CONFIRM = auto()
+    """Ask the nodes once more which trees run."""
     PREPARE = auto()
+    """Record that the recovery has begun."""
     RESCUE = auto()
+    """Save the newest training state of the surviving trees (docs/internals/same-step.md)."""
     FENCE = auto()
+    """Have the witnesses stop renewing the job's lease."""
     END_SURVIVORS = auto()
     WAIT_FOR_LEASE = auto()
     RESTORE = auto()
     REPLAY = auto()
+    """Have the restored job skip forward to the rescued state."""
     DONE = auto()
     """The one who asks has done its part."""
 
@@ -55,6 +65,9 @@ class Knowledge:
 
     kind: JobKind
     loss: JobAssessment
+    """The job's state. Its `suspects` are the silent nodes that must be proven dead. Of those, `unproven`
+    have no proof yet, and `dead_by_lease` are dead only once the job's lease has ended.
+    """
     role: Role = Role.COMMAND
     nodes: Sequence[str] = ()
     """The node of each tree, by the job's record."""

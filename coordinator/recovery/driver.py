@@ -1,4 +1,9 @@
-"""The loop of every recovery: gather, decide, log, and carry out."""
+"""The loop of every recovery: gather, decide, log, and carry out.
+
+:func:`drive` surveys the job, and then asks `next_action` (decision.py) for one action after another. Each
+action is a method of one of two interfaces: `Party`, for whoever leads the recovery, and `Effects`, for the
+kind of job. `Knowledge` carries what the steps have found out. docs/internals/recovery.md shows their order.
+"""
 
 from __future__ import annotations
 
@@ -41,10 +46,13 @@ class Party:
         raise NotImplementedError
 
     def record_stop(self, knowledge: Knowledge) -> Knowledge:
+        """Record the job as stopped: `take --stop` has killed it, and could not record that itself."""
         raise NotImplementedError
 
     def settle(self, knowledge: Knowledge) -> Knowledge | None:
-        """Make sure that no take, restore or migration is changing the job. It may turn out to be whole."""
+        """Make sure that no take, restore or migration is changing the job. Afterwards the job may turn out
+        to have lost nothing.
+        """
         raise NotImplementedError
 
     def choose_snapshot(self, knowledge: Knowledge) -> Knowledge:
@@ -97,7 +105,8 @@ def _step_for(action: Action, party: Party, get_effects: Callable[[], Effects]) 
     }
     if action in party_steps:
         return party_steps[action]
-    # The effects are made this late because they keep their survey, and `settle` may replace that.
+    # An `Effects` object keeps the party's survey from the time of its creation. So it is created only now,
+    # after `settle`, which may survey again.
     effects = get_effects()
     effect_steps: dict[Action, _Step] = {
         Action.CHOOSE_REPLACEMENTS: effects.choose_replacements,

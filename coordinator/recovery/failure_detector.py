@@ -1,6 +1,10 @@
 """The failure detector of `recover`: surveys a recorded job, and gathers the proofs for its silent nodes.
 
 It decides nothing itself: `cluster/loss` assesses the survey, and `decision` chooses the next action.
+
+A *survey* asks all nodes for their trees of the job. The nodes that answer are `awake`, and the trees that
+they report are `seen`. A silent node may only be cut off, so its death needs a *proof*: it is marked as
+switched off, Kubernetes has given it up, the user declares it dead, or the job's lease ends its trees.
 """
 
 from __future__ import annotations
@@ -73,6 +77,7 @@ class NodeLossReport:
     causes: dict[str, str] = field(default_factory=dict)
     """A key of `wording.LOSS_CAUSES` for each node that lacks its tree."""
     may_wait: bool = False
+    """Whether there is time left to wait for proof."""
 
     @property
     def reported_proofs(self) -> dict[str, str]:
@@ -96,6 +101,7 @@ class FailureDetector:
     settings: Settings
     assume_dead: Collection[str]
     broken: Collection[str]
+    """The nodes of `--broken`, whose trees count as lost even if they answer."""
     limit: timedelta = timedelta()
     """How long to wait for proof."""
     _wait_began_at: float = 0.0
@@ -139,6 +145,7 @@ class FailureDetector:
         :param waited: for how many seconds it has been waiting for proof.
         """
         may_wait = waited < self.limit.total_seconds()
+        # First find the job's true record, and the lease that belongs to it.
         job, off_nodes, answers = self._ask_nodes()
         lease = self._read_lease(job, answers)
         migration_nodes = undecided_migration_nodes(self.jobs, self.job)
@@ -154,6 +161,7 @@ class FailureDetector:
         if lease and not _is_lease_of(job, lease):
             lease = None  # of another run
 
+        # Then gather what each source knows about the silent nodes.
         survey = JobSurvey.of_record(job, answers.seen, answers.awake, other_hosts)
         late = self._late_nodes(job, lease, survey.silent) if lease and may_wait else set()
         silent = {
@@ -167,6 +175,8 @@ class FailureDetector:
         }
         survey = replace(survey, silent=silent, broken=self.broken, migration_undecided=bool(migration_nodes))
         is_stopped = job.stopped or job.stop_asked
+        # A restored job with `--same-step` replays its steps. A rank that refuses that replay stays alive and
+        # waits, but its tree counts as lost (docs/internals/same-step.md).
         may_be_replaying = wants_same_step(job.labels) and not is_stopped
         if may_be_replaying and not assess(survey).lost:
             survey = replace(survey, refusing=refusing_trees(job, self.cluster))
@@ -224,8 +234,10 @@ class FailureDetector:
         lease: leases.LeaseStatus | None,
     ) -> bool:
         """Return whether the nodes show that the job's record is out of date."""
-        # A failed restore puts the record back and withdraws its lease, but a worker that has died in it
-        # leaves its tree's record. Another machine's restore would show in a shared record, or by its lease.
+        # A recovery whose restore has failed puts the old record back, which then has `leaving` set. Nodes
+        # may still report dead trees of that failed incarnation, and those must not make the record seem old.
+        # We ignore them only if no other machine can have restored the job: that would show in a shared
+        # record, or as another lease.
         is_newest = self.jobs.shared or (lease is not None and _is_lease_of(job, lease))
         was_rolled_back = is_newest and bool(job.leaving)
         trees = [tree for tree in answers.seen if not (was_rolled_back and _was_lost_or_killed(tree))]
@@ -260,6 +272,7 @@ def _was_lost_or_killed(tree: TreeRecord) -> bool:
 
 
 def _is_left_by_failed_restore(job: ClusterJob, lease: leases.LeaseStatus) -> bool:
+    """Return whether the lease is of a later incarnation than the record, and has run out on all nodes."""
     return lease.incarnation > job.incarnation and not any(lease.left_on.values())
 
 

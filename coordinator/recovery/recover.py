@@ -1,5 +1,12 @@
 """`cw-snapshot recover`: after a node loss, restores all of a job's trees from one snapshot, with spares in
 place of the lost nodes.
+
+This file has the outer loop. One *try* is one run of `drive` (driver.py), which calls the steps of
+`RecoverCommand`, and those of the `Effects` for processes or for containers. `RecoverCommand` also holds the
+state that the steps share.
+
+After its restore, a job with `--same-step` *replays*: it skips forward to the step at which the node died
+(same_step.py). If that breaks, the job needs another try.
 """
 
 from __future__ import annotations
@@ -56,11 +63,13 @@ class Recovery:
             if self._try() is Action.DONE:
                 command.timer.time_redone(command.latest.job, command.commits[0])
             return command.report
+        # `recording` is an exit stack. It closes the operation's record, which a step opens.
         with audit.action(command.settings, "recover", job=command.job), command.recording:
             with command.jobs.restart_lock(command.job):
                 self._try_until_done()
             report = command.report
             report.notes += command.refusals
+            # Without a replay, the job's log tells when it has made its first step.
             if isinstance(self._effects, ProcessEffects) and self._effects.restored:
                 command.phase("first-step")
                 command.timer.await_first_step(self._effects.restored)
@@ -98,9 +107,10 @@ class Recovery:
             command.report.add_earlier_try(earlier)
 
     def _try(self) -> Action:
+        """Run the steps once. Return DONE, or NOTHING if the job needs no recovery."""
         command = self._command
         self._effects = None
-        with command.held:
+        with command.held:  # releases the caches and spares that the steps acquire
             last_action = drive(command.job, command, self._effects_for)
         if last_action is Action.NOTHING:
             command.finish_without_loss()
@@ -116,4 +126,5 @@ class Recovery:
     def _has_loss(self) -> bool:
         """Wait until the job's silent nodes answer or are proven dead, and return whether it is down."""
         command = self._command
+        # SETTLE is the first action for a job that is proven to be down, and `drive` returns before doing it.
         return drive(command.job, command, self._effects_for, until=Action.SETTLE) is Action.SETTLE

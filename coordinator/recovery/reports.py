@@ -1,4 +1,13 @@
-"""The report of a recovery, and the measurement of the time and steps that the node's death has cost."""
+"""The report of a recovery, and the measurement of the time and steps that the node's death has cost.
+
+    snapshot's pause --(1)--> death --(2)--> restored job runs --(3)--> its first step
+
+Span 1 is the work that is *redone*. Span 2 is `death_to_running_seconds`, and 2 and 3 together are
+`death_to_first_step_seconds`. Nobody sees the death itself, so its time is an estimate.
+
+A job with `--same-step` skips most steps of span 1 in a *replay* (same_step.py). If that is given up, the
+recovery makes another *try* with a new report, which keeps the first try's time of death.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +61,7 @@ class RecoverReport:
         self.lost_nodes = list(dict.fromkeys([*earlier.lost_nodes, *self.lost_nodes]))
         self.proofs = earlier.proofs | self.proofs
         self.notes = earlier.notes + self.notes
+        # `unfinished` only says that an earlier restore did not finish on a node, so it hides no real cause.
         self.causes = earlier.causes | {node: why for node, why in self.causes.items() if why != "unfinished"}
         for tree, earlier_tree in zip(self.trees, earlier.trees, strict=False):
             tree["from"] = earlier_tree["from"]
@@ -82,6 +92,7 @@ class RecoveryTimer:
         self._worked_until = 0.0
         """When a surviving tree is known to have made a step, which may be long after the death."""
         self._last_output: float | None = None
+        """When the survivor that logs the steps last wrote anything to its log."""
         self._is_retry = False
 
     def keep_death(self, earlier: RecoverReport) -> None:
@@ -153,6 +164,7 @@ class RecoveryTimer:
             # The job did no work between the snapshot and its last restore from it.
             redone_from = datetime.fromisoformat(job.started).timestamp()
         redone_until = max(self._died_at, self._worked_until)
+        # If these estimates leave no lost work at all, the survivor's last output is used.
         if redone_until <= redone_from and self._last_output:
             redone_until = self._last_output
         self.report.since_snapshot_seconds = round(max(0.0, redone_until - redone_from), 1)
@@ -173,6 +185,7 @@ class RecoveryTimer:
         report.death_to_first_step_seconds = round(installed_at - self._died_at, 3)
 
     def await_first_step(self, restored: RestoreReport) -> None:
+        """Wait for the first step in the restored job's log, and report its time and the steps redone."""
         last_step = self._last_step
         if last_step is None:
             return

@@ -2,7 +2,10 @@
 
 A rescue saves the surviving ranks' state before they are killed. Its files are `journal-RANK`, a rank's own
 journal of its steps; `mirror-RANK`, another node's copy of that journal; and `tensors-GROUP`, the state of a
-group of ranks. A donor is a node that sends a file, or a share of it.
+group of ranks that are replicas of each other. The plan's `groups` has an entry for each rank.
+
+A *holder* is a node on which the rescue has saved a file. A *donor* is a holder that is chosen to send that
+file, or a part of it. See docs/internals/same-step.md.
 """
 
 from __future__ import annotations
@@ -57,7 +60,8 @@ class RescueHolders:
     def sources(self, node: str, plan: ReplayPlan, ranks: Sequence[int]) -> dict[str, list[str]]:
         """Return the files that a node lacks for these ranks, each with the nodes that send it."""
         donors_by_file = {name: self._donors(node, name, 1) for name in map(self._journal, ranks)}
-        # Tensors from the mirror are sent whole, with their version stamp, so one donor sends them.
+        # In a `mirrored` plan, the tensors are the copies that `--mirror` made while the job ran. Such a file
+        # is sent whole, with the header that names its step, so it has one donor.
         max_donors = 1 if plan.get("mirrored") else MOST_DONORS
         donors_by_file |= {name: self._donors(node, name, max_donors) for name in tensor_files(plan, ranks)}
         return {name: donors for name, donors in donors_by_file.items() if (node, name) not in self._present}

@@ -1,6 +1,8 @@
 """The part of `recover` that brings a job to the step of the death (docs/internals/same-step.md).
 
-Invariant: whatever fails here, the job is left with the rollback that it would have had without this.
+A plain recovery is a *rollback*: the job computes all steps since the snapshot again. With `--same-step`, our
+*hook* runs in each rank, and records the results of each step in a *journal*. Restored ranks can then skip
+those steps. Whatever fails here, the job is left with the rollback that it would have had anyway.
 
 1. `rescue` saves the surviving ranks' tensors, and the journals of their steps, and makes a plan from them.
 2. `begin_copy` sends those files to the job's next nodes, while the caller restores the snapshot.
@@ -8,8 +10,12 @@ Invariant: whatever fails here, the job is left with the rollback that it would 
    replay: they skip the steps up to the plan's target, and install the rescued state.
 4. `await_proof` waits until the ranks have verified the replay.
 
-The plan is first made from one digest for each rank and step. Only if that fails do the nodes send each
-parameter's fingerprint. Three nodes keep the whole plan. The others get an excerpt with their own ranks.
+A dead rank's tensors come from a surviving replica, which is recognized by equal fingerprints of its
+parameters. Or they come from the *mirror*, which keeps *versions* of each rank's state, each from one step,
+on a second node (docs/internals/mirror.md).
+
+Nodes store the plan (`kept` in the messages), so that a later `recover` can use the same rescue. Three nodes
+keep the whole plan. The others get an *excerpt* with their own ranks, unless their agents are too old.
 """
 
 from __future__ import annotations
@@ -101,7 +107,10 @@ def restore_bytes_of(commit: Commit) -> int:
 
 
 class SameStepRecovery:
-    """One try to bring a job back to the step at which it lost a node."""
+    """One try to bring a job back to the step at which it lost a node.
+
+    :param awake: the nodes that answer.
+    """
 
     def __init__(self, job: str, cluster: Cluster, awake: Sequence[str]) -> None:
         self._job = job
@@ -111,13 +120,16 @@ class SameStepRecovery:
         self.installed_at: float | None = None
         """When all ranks had the rescued state."""
         self._stored_plan: StoredReplayPlan | None = None
+        """The plan. None before the rescue and after :meth:`give_up`: nothing is copied or replayed then."""
         self._holders = RescueHolders()
         self._excerpt_readers: set[str] = set()
         """The nodes whose agents need no whole plan."""
         self._ranks: dict[str, list[int]] = defaultdict(list)
         """The ranks of each node after the restore. A node may have several containers of the job."""
         self._ports: dict[str, int] = {}
+        """The port at which each node offers its rescued files."""
         self._key = runtime.token_hex(32)
+        """The secret with which nodes fetch those files from each other."""
         self._early_copy: Future[None] | None = None
         self._refusal = ""
         """Why the replay that this rollback follows was refused."""
@@ -166,6 +178,7 @@ class SameStepRecovery:
             rescue_answers = {
                 node: answer for node, answer in answers.items() if not isinstance(answer, CwError)
             }
+            # An older agent omits the key `excerpts`.
             self._excerpt_readers = {node for node, answer in rescue_answers.items() if "excerpts" in answer}
             for node, answer in rescue_answers.items():
                 for rescue in _stored_rescues(answer):
@@ -177,6 +190,7 @@ class SameStepRecovery:
             try:
                 self._holders.require_all(stored["plan"])
             except RollbackNeededError as error:
+                # If `_save` has noted a node's failure, that explains the missing file best.
                 raise RollbackNeededError(self.report.reason or str(error)) from error
             self.report.reason = ""
         except (RollbackNeededError, CwError) as error:
@@ -202,13 +216,14 @@ class SameStepRecovery:
             new_plan = _new_plan(rescue_answers, number, snapshot)
             if not any(answer["reports"] for answer in rescue_answers):  # no rank has survived
                 break
+            # A plan with `sources` takes single parameters from other ranks, which needs their fingerprints.
             digests_suffice = not isinstance(new_plan, Exception) and not new_plan["plan"]["sources"]
             if digests_suffice:
                 break
         return answers, new_plan
 
     def _save(self, rescue_answers: Mapping[str, RescueAnswer], trees: Mapping[str, list[int]]) -> None:
-        """Have the donors write their tensors, or the nodes link the mirror's slots."""
+        """Have the nodes save the tensors that the plan needs, from surviving ranks or from the mirror."""
         ranks = {}
         for node, answer in rescue_answers.items():
             surviving_ranks = [report["own"]["rank"] for report in answer["reports"]]
@@ -220,7 +235,7 @@ class SameStepRecovery:
             for node, plan in plans.items()
         }
         for node, saved in self._ask(messages.SAVE, questions, _COPY_LIMIT).items():
-            if isinstance(saved, CwError):  # another donor may do
+            if isinstance(saved, CwError):  # not fatal: another node may have the same tensors
                 self.report.reason = f"{node}: {saved.message}"
             else:
                 self._holders.note_offered(node, saved["files"])
@@ -355,6 +370,9 @@ class SameStepRecovery:
     def _is_proven(self, states: Sequence[HookAnswer]) -> bool:
         """Return whether the replay is over and right, and note when the rescued state was installed.
 
+        A rank's phase is `proving` once it has installed that state, and `proven` once the steps after it
+        have verified the replay. It is `computed` if the rank has ended its replay without skipping.
+
         :raises ReplayBrokenError: the job does not go on.
         """
         for state in states:
@@ -419,11 +437,12 @@ class SameStepRecovery:
             )
 
     def _note_outcome(self, stored: StoredReplayPlan, states: Sequence[HookAnswer]) -> None:
+        """Report how many steps the replay has skipped, computed and lost, and why it did not skip more."""
         plan = stored["plan"]
         report = self.report
         report.step = plan["target"]
         first_skipped = max(state["first_skipped"] for state in states)
-        if first_skipped:
+        if first_skipped:  # 0 if no step was skipped
             report.skipped_steps = plan["target"] - first_skipped + 1
             if plan["start"] > self._snapshot_step:
                 report.reason = f"step {plan['start']} can't be skipped: {plan['why_start']}"
@@ -441,7 +460,8 @@ class SameStepRecovery:
             report.reason = f"the job had reached step {plan['target']} before it could skip any step"
 
         steps_after_target = max(0, stored["newest_step"] - plan["target"])
-        # The mirror promises no more than its newest whole version. The job computes the later steps again.
+        # Survivors may have been ahead of the plan's target. With the mirror that is expected, since its
+        # versions lag behind the job, so those steps count as computed again. Otherwise they count as lost.
         steps_after_version = steps_after_target if plan.get("mirrored") else 0
         report.steps_lost = steps_after_target - steps_after_version
         report.computed_steps = (

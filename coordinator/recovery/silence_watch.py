@@ -1,5 +1,9 @@
 """Keeps asking the nodes that a container has counted as dead without proof.
 
+A standby may start or restore its job although a node that may run the job is silent. It records those nodes
+with :func:`assuming_dead`. A thread of its agent, :func:`start_watch`, then keeps telling them to end their
+copy of the job.
+
 Invariant: if such a node was only cut off, its older copy of the job ends within seconds once the node
 answers again. The nodes to ask are in the state directory, so that this outlasts the agent.
 
@@ -61,6 +65,7 @@ class AssumedDeaths:
     starter: list[int] = field(default_factory=list)
     """The pid and start time of the process that starts the job, until the job runs."""
     boot: str = ""
+    """The kernel's boot id, without which `starter` would not identify a process."""
 
     @property
     def is_starting(self) -> bool:

@@ -2,6 +2,9 @@
 
 The restored job repeats that work, and may fail at a checkpoint that exists already. The coordinator tells
 the nodes from when to when the job ran on, and reports the files that they find from that time.
+
+With `--files set-aside`, the nodes move such checkpoints away. Another job may have written them, so the
+nodes first need the folders of the owner's other jobs (docs/internals/job-files.md).
 """
 
 from __future__ import annotations
@@ -38,7 +41,11 @@ _MAX_NAMES_SHOWN = 8
 def lost_time(
     request: RestoreRequest, commit: Commit, store: JobRecords, *, in_cluster: bool
 ) -> TimeSinceSnapshot:
-    """Return from when to when the job has run after a snapshot. Call it before the job's record changes."""
+    """Return from when to when the job has run after a snapshot. Call it before the job's record changes.
+
+    `since` and `until` are Unix times. `seconds` is the work that the restore loses, which is less than that
+    span if the job was down for a part of it.
+    """
     take = summary_of(commit).get("take", {})
     paused_at = take.get("paused_at") or commit.created.timestamp()
     since = paused_at + (take.get("pause_seconds") or 0)
@@ -83,9 +90,12 @@ class PostSnapshotFilesReview:
         self._find_folders_of_others = partial(folders_of_others, commit, lost["since"], store, repository)
         self._checkpoints: list[str] = []
         self.entries: list[str] = []
+        """The paths of all files and folders from after the snapshot, checkpoints first."""
         self.notes: list[str] = []
 
     def read_plans(self, plans: Mapping[str, RestorePlanResult]) -> None:
+        """Fill :attr:`entries` and :attr:`notes` from each participant's result of the phase PLAN."""
+        # `later` is the result of a tree's search. An older agent does not search, and omits the key.
         results = [plan["later"] for plan in plans.values() if "later" in plan]
         self._checkpoints = list(dict.fromkeys(path for later in results for path in later["checkpoints"]))
         others = (path for later in results for path in later["others"])
@@ -114,6 +124,7 @@ class PostSnapshotFilesReview:
         message: PostSnapshotInput = {"later_entries": first_names(self.entries, _MAX_NAMES_SHOWN)}
         if not (self._sets_aside and self._checkpoints):
             return message
+        # If this fails, the message lacks `other_jobs`, and the nodes then move nothing.
         try:
             search = runtime.in_background(self._find_folders_of_others)
             message["other_jobs"] = search.result(deadlines.GIVE_UP.total_seconds())

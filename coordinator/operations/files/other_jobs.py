@@ -45,7 +45,8 @@ def folders_of_others(
     # The repository also knows jobs of which the store has no record.
     newest_snapshots = {ref.job: ref for ref in repository.list_snapshots() if ref.job != commit.job}
     for job, ref in newest_snapshots.items():
-        # A snapshot from after the end that we know of is from another machine.
+        # A snapshot from before the job's recorded end says nothing new. A later one shows that the job has
+        # run again, on another machine.
         is_recent = snapshot_time(ref.snapshot).timestamp() > max(
             since - _RUNS_ON_SECONDS, end_by_job.get(job, 0)
         )
@@ -60,7 +61,7 @@ def folders_of_others(
 
 
 def _records(store: JobRecords) -> Iterator[tuple[JobRecord | ClusterJob, float | None]]:
-    """Yield each job's record, with a time by which the job had ended."""
+    """Yield each job's record, with a time by which the job had ended, or None if no end is known."""
     for view in store.all():
         yield view.record, ended_at(view)
     for job in filter(None, read_records(store.cluster.names(), store.cluster.find)):

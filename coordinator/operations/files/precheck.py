@@ -1,4 +1,13 @@
-"""Asks nodes whether a snapshot fits their files, while the job's surviving trees still run."""
+"""Asks nodes whether a snapshot fits their files, before a recovery kills the job's surviving trees.
+
+For that check a node needs its tree's metadata from the snapshot. There are two questions:
+
+1. CHECK_STORED_FILES, only for a large job, tells each node where to read the metadata itself.
+2. CHECK_FILES carries the metadata. It is asked for all trees of a small job, and for those whose nodes could
+   not read the metadata or are too old for the first question.
+
+The fields that both questions have are a tree's *terms*.
+"""
 
 from __future__ import annotations
 
@@ -112,7 +121,8 @@ def _stored_question(
     ref = commit.nodes[terms["tree"]].ref
     caches = None
     if isinstance(repository, CachedRepository):
-        # The other trees of its group hold only pages for this tree, and the check reads no pages.
+        # `peers` are the trees with which this one was deduplicated. They hold only pages for it, and the
+        # check reads no pages.
         without_peers = replace(ref, peers=())
         caches = repository.cache_locations(commit.snapshot, without_peers, knows_shares=True).to_json()
     return {

@@ -1,5 +1,8 @@
 """Starting, stopping and inspecting a job that runs on the nodes of a cluster. Importing this module loads
 gRPC, which is slow.
+
+`JobHandle` in handle.py describes the methods that have no docstring here. The job's record is in the cluster
+store if the records are `shared`, and otherwise in this machine's state directory.
 """
 
 from __future__ import annotations
@@ -181,11 +184,13 @@ class ClusterJobHandle(JobHandle):
         except ClusterStoreUnreachableError as error:
             outage = error
 
-        # Later commands will trust `stopped`, so the targets of an undecided migration must answer too.
+        # Later commands trust a record that says `stopped`. So all nodes that may run the job must answer,
+        # including the destinations of a migration whose outcome is not known.
         required_nodes = partial(jobs.nodes_that_may_run, self._records, record)
         recorded_nodes = record.nodes if record else []
         trees = jobs.end(self.id, recorded_nodes, self._cluster, grace, assume_dead, epoch, required_nodes)
         if record is not None:
+            # Free the copies of the ranks' state that the nodes keep for a job with `--mirror`.
             mirrors.close(record, {*recorded_nodes} - {*assume_dead}, self._cluster, for_good=True)
         if record is not None and not outage:
             try:
@@ -210,6 +215,7 @@ class ClusterJobHandle(JobHandle):
     def _fence(self, record: ClusterJob) -> int:
         """Make the nodes reject commands that have lost their hold on the job, and return our epoch.
 
+        An epoch is a number that grows with each new holder, and nodes refuse orders with a lower one.
         Return 0 if another command holds the job: that must not keep the job from being stopped.
         """
         if self._records.shared:
@@ -266,6 +272,7 @@ class ClusterJobHandle(JobHandle):
         with ExitStack() as stack:
             client_of = cache(lambda node: stack.enter_context(cluster.connect([node]))[node])
 
+            # A tree may migrate while its log is followed, so its node is looked up again.
             def nodes_now() -> list[str]:
                 latest_record = current_record(self._records, job, cluster)
                 if latest_record.incarnation == job.incarnation:

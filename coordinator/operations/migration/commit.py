@@ -3,6 +3,9 @@
 The commit itself is one durable write on one chosen destination, so that it does not depend on this command:
 see `PreparedState.commit` in coordinator/node/phases/migration/commit.py. If this command dies, the next one
 finishes the migration (coordinator/cluster/interrupted_migration.py).
+
+The outcome, or `verdict`, is WENT (committed) or ENDED (aborted). To *settle* a migration is to find its
+outcome and have all nodes apply it. Until then the migration is *open* in the store of the job's record.
 """
 
 from __future__ import annotations
@@ -69,7 +72,15 @@ class MigratedRanksUnknownError(CwError):
 
 
 class TwoPhaseCommit:
-    """Keeps the job's record in step with one migration's commit. The caller holds the job's lock."""
+    """Keeps the job's record in step with one migration's commit. The caller holds the job's lock.
+
+    The calls come in this order:
+
+    1. :meth:`announce`, before the pause, and only with a cluster store.
+    2. :meth:`prepare`, in the pause.
+    3. :meth:`record_commit`, after the commit.
+    4. :meth:`conclude`, always, even if a failure has skipped the others.
+    """
 
     def __init__(self, jobs: ClusterJobStore, cluster: Cluster) -> None:
         self._jobs = jobs
@@ -124,7 +135,10 @@ class TwoPhaseCommit:
             self._jobs.record_outcome(self._open, MigrationOutcome.WENT)
 
     def job_after(self, settled: SettledMigration | None) -> ClusterJob | None:
-        """Return the job's record after a commit that the store has not taken; else None."""
+        """Return the job's new record if the migration is committed but the store lacks that; else None.
+
+        :param settled: the result of :meth:`conclude`. After :meth:`prepare`, None means that all went well.
+        """
         if not self._prepared or not self.unrecorded:
             return None
         is_committed = settled is None or settled.verdict is MigrationOutcome.WENT

@@ -1,5 +1,11 @@
 """The coordinator's part in migrating a job that runs in containers: choose the waiting standbys, pair the
 containers' networks, and keep the job's records with it. See docs/internals/migration.md.
+
+Each migrating tree moves into a new container, which has been started already and whose standby waits for it.
+
+A job of a single container is called `alone`. Only its node has its record. The record of a job of several
+containers is in the cluster store, or without one on the node of tree 0. A record that is on a node must move
+with tree 0.
 """
 
 from __future__ import annotations
@@ -76,6 +82,7 @@ class JobRecordStaleError(CwError):
 
 
 def _ask(job: ClusterJob, cluster: Cluster, *, alone: bool) -> dict[int, ContainerAnswer | CwError]:
+    """Ask each tree's node whether the tree runs behind a standby, and for its addresses and job record."""
     with cluster.connect(job.nodes) as clients:
         questions = {
             tree: (clients[node], ContainerQuestion(job=job.id, tree=None if alone else tree))
@@ -91,10 +98,12 @@ def job_to_migrate(request: MigrationRequest, executor: ClusterExecutor) -> tupl
     """
     record = executor.store.cluster.find(request.job)
     if record is None or record.in_containers:  # the id may have been that of several containers before
+        # Ask the first source node as if the job had one container there. An older agent answers
+        # `unknown-topic`.
         assumed_job = ClusterJob(request.job, 0, list(request.sources[:1]), [], "")
         answer = _ask(assumed_job, executor.cluster, alone=True)[0]
         if not isinstance(answer, CwError):
-            if answer["job"] is None:
+            if answer["job"] is None:  # a container that no cw-standby tends has no such record
                 raise ContainerMigrationError(job=request.job)
             return ClusterJob(**answer["job"]), True
         if record is None and answer.code not in ("job-not-found", "unknown-topic"):
@@ -155,6 +164,7 @@ class ContainerMoves:
         """The standby that receives each migrating tree."""
 
     def _choose(self, request: MigrationRequest) -> dict[int, Standby]:
+        """Return a waiting standby for each tree on a source node: on its node of `--to`, or else on any."""
         job = self._job
         named_destinations = dict(zip(request.sources, request.destinations, strict=False))
         standbys = waiting_standbys(job.id, self._executor.cluster, request.destinations or None)
@@ -191,7 +201,10 @@ class ContainerMoves:
         return chosen
 
     def _in_service(self, waiting: list[Standby]) -> list[Standby]:
-        """Leave out the standbys on drained nodes, and on nodes without the verdict that a GPU job needs."""
+        """Leave out the standbys on drained nodes, and on nodes without the verdict that a GPU job needs.
+
+        A verdict is a node's stored result of `cw-snapshot gpu-check`.
+        """
         settings = self._executor.settings
         states = Membership.of(settings).states(sorted({standby.node for standby in waiting}))
         nodes = [node for node, state in states.items() if not (state.draining or state.off)]
@@ -228,6 +241,7 @@ class ContainerMoves:
         :raises UsageError: trees would begin or cease to share a network.
         """
         job = self._job
+        # `network_of` adds each container's own network to both of these tables.
         interfaces = dict[str, Interfaces](self._executor.interfaces)
         network_names: dict[tuple[str, ...], str] = {}
 
@@ -263,6 +277,8 @@ class ContainerMoves:
                 raise UsageError(
                     what=f"the trees in the network of {old_networks[tree]} can only move together"
                 )
+        # `Rerouting` gets networks in place of nodes. The nodes on which the trees were started mean nothing
+        # to it once any container has its own network.
         first_nodes = [] if network_names else job.first_nodes
         return Rerouting(replace(job, nodes=old_networks, first_nodes=first_nodes), moves, interfaces)
 
@@ -297,6 +313,7 @@ class ContainerMoves:
         return after
 
     def destination_part(self, tree: int) -> ContainerMigrationInfo:
+        """Return the input for a tree's destination, which names the standby that is to receive the tree."""
         key = self.into[tree].target.key
         return {"alone": self.alone, "standby": key, "incarnation": self._job.incarnation}
 
@@ -333,7 +350,13 @@ class ContainerMoves:
             )
 
     def _change_hosts(self, without: Iterable[str], fields: Mapping[str, Any]) -> None:
-        """Change `pods/JOB.json`, which coordinator/standby/pod_hosts.py describes."""
+        """On Kubernetes, add the destinations to the job's hosts: the nodes on which its pods may run.
+
+        They are listed in `pods/JOB.json`, which coordinator/standby/pod_hosts.py describes.
+
+        :param without: the nodes to remove from that list.
+        :param fields: other fields to set in the document.
+        """
         store = open_store(self._executor.settings)
         if isinstance(store, KubernetesStore):
             new_nodes = {standby.node for standby in self.into.values()}

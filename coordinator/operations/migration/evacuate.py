@@ -1,5 +1,9 @@
 """Moves a job off nodes that are still alive: migrates it to spares, or else takes it, stops it and restores
 it on them.
+
+The second way is called a *restart*. It is used only with `--or-restart`, after the live migration has been
+refused. A job in containers can't be restarted from here, and needs no spares: it migrates into containers
+that wait already, or into new pods.
 """
 
 from __future__ import annotations
@@ -70,7 +74,9 @@ class EvacuationOptions:
 
     or_restart: bool
     gpu: bool
+    """The job uses GPUs. They migrate live only if the request's own `gpu` is set too."""
     drain: str | None
+    """The reason with which the source nodes are drained; None to leave them in service."""
     plan_only: bool = False
     if_idle: bool = False
     """Refuse named nodes that run another job."""
@@ -95,7 +101,7 @@ def evacuate(
 
     if job.in_containers:
         try:
-            if namespace_of(job.owner):
+            if namespace_of(job.owner):  # a Kubernetes namespace owns the job, so it runs in pods
                 return migrate_pods(
                     request, job, executor, progress, drain=options.drain, plan_only=options.plan_only
                 )
@@ -203,6 +209,7 @@ def _destinations(
         plan_only=options.plan_only,
         if_idle=options.if_idle,
     )
+    # A hold on a spare can expire. The migration calls this check, which raises if that has happened.
     executor.check_holds = replacement.check_holds
     with ExitStack() as holds:
         if named_nodes and only_migrates:

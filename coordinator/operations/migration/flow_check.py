@@ -3,8 +3,9 @@
 A migrated connection goes on between a new pair of addresses, for which no firewall has seen a handshake. One
 that stops such flows, as Calico's eBPF mode does, would end the job after the commit.
 
-It tests up to three paths for each tree, and waits 10 s. Its flows are tracked, unlike translated flows, so a
-rule on `ct state` may treat them differently.
+The check tests up to three paths for each tree, and waits 10 s. The kernel's connection tracking sees the
+test's flows, but not those whose addresses a migration translates. So a firewall rule on `ct state` may treat
+the two differently.
 """
 
 from __future__ import annotations
@@ -88,7 +89,11 @@ def check_container_flows(
 def _probe(
     job: str, clients: Mapping[str, AgentClient], sender: FlowEnd, receiver: FlowEnd, ports: Sequence[int]
 ) -> ContainerFlowAnswer:
-    """Have the receiver open its end of a flow, and then have the sender send on it."""
+    """Have the receiver open its end of a flow, and then have the sender send on it.
+
+    In the answer, `problem` says why the test could not be made, and `stopped` why the network counts as
+    having blocked the flow. Both are empty if the flow has passed.
+    """
     sender_port, receiver_port = ports
     ends = {sender: (sender.address, sender_port), receiver: (receiver.address, receiver_port)}
     started_at = runtime.monotonic()

@@ -9,6 +9,10 @@ A migrating tree has two participants, its source and its destination. Every oth
 - SWITCH, GO and COMPLETE reroute the connections, resume the job, and kill the old trees.
 
 With GPUs, the pause begins earlier, in CUT, and ends when UP has brought NCCL's communicators back.
+
+`_Migration` sends the requests when it is created. `run` then drives the phases, and `_before_phase` has the
+coordinator's work between them. If the phases break off after YIELD, the migration is *settled*: its outcome
+is found, and all nodes are told to apply it (commit.py).
 """
 
 from __future__ import annotations
@@ -208,12 +212,14 @@ class _Migration:
 
         self._containers = containers
         self._alone = bool(containers and containers.alone)
+        """Whether the job has a single container. Its record is then on its node, and not in our store."""
         moves = {} if containers else dict(zip(request.sources, request.destinations, strict=True))
         self._destinations = {tree: moves[node] for tree, node in enumerate(job.nodes) if node in moves}
         """The destination node of each migrating tree."""
         if containers:
             self._destinations = {tree: standby.node for tree, standby in containers.into.items()}
         self._nodes = [*job.nodes, *self._destinations.values()]
+        """The node of each participant: first those of all trees, then the destinations."""
         self._participants_before = participant_names(job.nodes)
         """By tree number: the name of the participant that acts for the tree on the node where it runs before
         the migration.
@@ -225,6 +231,7 @@ class _Migration:
             names_after[tree] if tree in self._destinations else name
             for tree, name in enumerate(self._participants_before)
         ]
+        """As `_participants_before`, but with the destination's participant for each migrating tree."""
         self._decider = self._destinations[min(self._destinations)]
         self._commit = TwoPhaseCommit(executor.store.cluster, executor.cluster)
 
@@ -239,6 +246,8 @@ class _Migration:
         self._rerouting = (
             containers.rerouting(facts) if containers else Rerouting(job, moves, executor.interfaces)
         )
+        # A tree that stays may once have run on a destination, and the job may still dial it at that node's
+        # address. Its listening ports stay redirected to it.
         for tree in self._rerouting.known_at_destinations:
             for listeners in executor.listeners(job.id, [job.nodes[tree]], tree).values():
                 self._rerouting.keep_ports(tree, listeners)
@@ -247,6 +256,7 @@ class _Migration:
             self._rerouting.kept_ports({}),
             [node for node in self._destinations.values() if node not in job.nodes],
         )
+        """A message for each such port on which another program listens at the destination."""
 
         report.operation = executor.op.id if executor.op else None
         participants = [
@@ -254,6 +264,7 @@ class _Migration:
             *(self._participants_after[tree] for tree in self._destinations),
         ]
         self._paths: dict[int, dict[str, str]] = {}
+        """By tree: its paths for pages after the first (see `_link_paths`). `_node_requests` fills this."""
         node_requests = self._node_requests(facts)
         self._requests = node_requests
         self._transport = executor.open_named_transport(participants, self._nodes, node_requests)
@@ -269,8 +280,10 @@ class _Migration:
         rounds = QuiesceRounds(search, step_wait)
         self._driver = PhaseDriver(barrier, self._transport, limits, executor.bytes_done, rounds)
         self._done = self._driver.result
+        """The participants' results and errors so far. The driver fills this object as the phases run."""
         self._findings: list[Finding] = []
         self._unchecked: list[str] = []
+        """Notes on the network paths that could not be tested."""
 
     def _node_requests(self, facts: Mapping[str, wire.NodeFacts]) -> list[NodeMigrationRequest]:
         """Return a request for each tree where it runs now, followed by one for each destination."""
@@ -285,6 +298,8 @@ class _Migration:
             nccl=self._executor.settings.nccl_timeout if self._request.gpu else None,
             containers=bool(self._containers),
         )
+        # The table of the job's addresses from before its restores may be large. A staying tree gets its
+        # digest, and answers `lacks_former` if its node has another table.
         former = self._job.former_addresses
         digest = former_changes.digest_of(former) if former else ""
         node_requests = [
@@ -335,6 +350,7 @@ class _Migration:
         gpu = self._request.gpu
         all_applied = False
         try:
+            # `settled` is None if nothing had to be settled: all phases were done, or no node had prepared.
             settled = self._commit.conclude(
                 self._done.barrier,
                 committed=self._is_committed,
@@ -346,7 +362,8 @@ class _Migration:
         except OSError as error:
             raise MigrationUnrecordedError(job=self._job.id, why=error) from error
         finally:
-            # Prepared participants wait for the outcome, and may outlast us.
+            # A prepared participant does not end before it has the outcome, which may be long after this
+            # command. So we wait only briefly, unless all have the outcome and are resuming their GPUs.
             ranks_are_coming_up = gpu and all_applied
             hurry = self._commit.is_open and not ranks_are_coming_up
             self._done.silent = self._driver.wait_for_participants(
@@ -371,6 +388,7 @@ class _Migration:
             self._report.findings += self._too_slow()
             return
 
+        # With `--mirror`, nodes keep copies of each other's training state. That moves to the new nodes.
         self._report.notes += mirrors.try_to_set_up(job, self._executor.cluster)
         mirrors.close(job, {*self._job.nodes} - {*job.nodes}, self._executor.cluster, for_good=False)
         if gpu:
@@ -397,6 +415,7 @@ class _Migration:
         raise abort_error from self._done.raised
 
     def _await_ranks(self, job: ClusterJob, trees: Collection[int]) -> UnconfirmedRanks:
+        """Ask these trees' agents until their NCCL communicators are up. Return the unconfirmed trees."""
         cut = self._done.results(migration_messages.CUT)
         plans = self._of_sources(migration_messages.PLAN)
         ranks = {tree: cut.get(self._participants_before[tree], {}).get("ranks", 0) for tree in trees}
@@ -565,6 +584,7 @@ class _Migration:
         inputs: dict[str, RebuildInput] = {}
         for tree, name in enumerate(self._participants_after):
             routes = self._rerouting.routes(tree, sockets, has_former=tree in having_former)
+            # `unheld` has the connection ends that criu could not dump, and whose peer may be this tree.
             inputs[name] = {"routes": routes, "unheld": [end for end in ends if end.remote in routes["here"]]}
 
         source_inputs: dict[str, SourceInput] = {}

@@ -3,8 +3,12 @@
 The source nodes are tainted, and each migrating pod is released from its Kubernetes Job, which then makes a
 new pod on another node. The taints and the released pods are marked with the job's id.
 
-The command holds the job's restart lock from before its first change in Kubernetes until after its last. So
-whoever gets that lock may finish or undo what is marked there.
+Once the new pods' standbys wait, an ordinary migration moves the trees into them. Whatever its outcome,
+:func:`settle_pods` then removes the taints, and deletes each released pod or returns it to its Job.
+
+The restart lock keeps other recoveries and restarts of the job out, but not its takes. The command holds it
+from before its first change in Kubernetes until after its last. So whoever gets that lock may finish or undo
+what is marked there.
 """
 
 from __future__ import annotations
@@ -112,15 +116,16 @@ class _PodMigration:
         self._jobs = executor.store.cluster
         self._namespace = namespace_of(job.owner)
         self.old_pods: dict[int, str] = {}
-        """The name of each migrating tree's pod."""
+        """The name of each migrating tree's pod. :meth:`_checked_pods` fills this."""
 
     def report(self, pods: Iterable[str], reason: EventReason, text: str) -> None:
+        """Post a Kubernetes Event on each of these pods."""
         for pod in pods:
             post_event(self._api, self._namespace, pod, reason, text)
 
     def plan(self) -> MigrationReport:
         self._require_rights()
-        self._checked_pods()
+        self._checked_pods()  # raises the refusals, and fills `old_pods`
         pods = nodes_text(self.old_pods.values())
         note = f"Kubernetes would replace {pods}. Without the new pods, the job itself is not checked"
         return MigrationReport(self._job.id, notes=[note])
@@ -129,6 +134,7 @@ class _PodMigration:
         job = self._job
         executor = self._executor
         self._require_rights()
+        # An earlier migration may have died and left its marks.
         settle_pods(self._api, self._jobs, job.id, executor.cluster)
         pods = self._checked_pods()
         try:

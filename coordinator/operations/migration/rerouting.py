@@ -8,6 +8,12 @@ Terms (docs/internals/routes.md):
 - A *redirect* leads new connections from one port of an old address to the address that has that port now.
 - An *alias* makes a migrated UDP port appear at the address that it had before its first migration.
 - A tree's *first node* is the one on which it was started. The job knows the tree by that node's addresses.
+- A former address is *retired* if a destination has it: the arriving tree must be reachable there.
+- A tree is *displaced* if it stays where it is, while another tree migrates to its first node.
+
+For example, tree 0 was started on node A and restored on B, so A's address is a former address that leads to
+B. Now tree 1 migrates to A. That retires the address and displaces tree 0. Only the ports on which tree 0
+listens are *kept*: each gets a redirect from A to B.
 
 The peer addresses in the input have earlier translations undone already
 (snapshot/network/translation/real_addresses.py), so each identifies one node.
@@ -64,6 +70,9 @@ class Rerouting:
     """Computes how a job's IP addresses change in one migration, and how each tree must translate them to
     keep its connections.
 
+    Call :meth:`keep_ports` first. :meth:`findings` then checks the sockets that the preflight has seen. In
+    the pause, :meth:`refuse_lost`, :meth:`routes` and :meth:`job_after` use those that criu has dumped.
+
     :param moves: the destination of each source node.
     :param interfaces: by node, the network interfaces and addresses of the job's nodes and the destinations.
     """
@@ -103,6 +112,7 @@ class Rerouting:
                 self._former_of.setdefault(to, []).append(address)
         self._cached_inputs: _RoutingInputs | None = None
         self._listeners: dict[int, Sequence[str]] = {}
+        """By tree: ADDRESS:PORT of the listeners given to :meth:`keep_ports`. Older agents report none."""
 
     def _addresses_of(self, nodes: Iterable[str]) -> set[str]:
         return {address for node in nodes for address in self._addresses[node]}
@@ -123,7 +133,7 @@ class Rerouting:
             tree = tree_at.get(job.former_addresses[address])
             if tree is None:
                 continue
-            # If an older release has moved the job, any earlier node may be the first.
+            # Older releases did not record `first_nodes`. Without them, any earlier node may be the first.
             if not job.first_nodes or address in self._addresses.get(job.first_nodes[tree], ()):
                 displaced[address] = tree
         return displaced
@@ -402,7 +412,14 @@ class Rerouting:
         return self._addresses_of(nodes_returned_to)
 
     def _redirects(self, ports: Sequence[_Port]) -> Iterator[Redirect]:
-        """Yield the job's redirects of single ports after the migration, oldest first."""
+        """Yield the job's redirects of single ports after the migration, oldest first.
+
+        They are the old redirects that stay as they are, then the old ones that follow a migrating listener,
+        and last the new ones. The order matters: of two redirects of one address and port, the first wins.
+
+        :param ports: the ports of the migrating trees, at their addresses before the migration.
+        """
+        # The redirects of port 0, which stands for all other ports, are left to `_other_ports`.
         old_redirects = [redirect for redirect in map(Redirect._make, self._job.redirects) if redirect.port]
         yield from (redirect for redirect in old_redirects if self._stays_unchanged(redirect))
 
@@ -413,6 +430,7 @@ class Rerouting:
             if kind == "udp":
                 new_redirects += [Redirect(kind, former, port, address) for former in former_addresses]
                 continue
+            # The addresses that this listener has left in earlier migrations, oldest first.
             earlier_addresses = [
                 redirect.address
                 for redirect in old_redirects

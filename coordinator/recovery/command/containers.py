@@ -1,5 +1,12 @@
 """How `cw-snapshot recover` brings back a job in containers: it kills the survivors, and waits until the
 standbys have restored the job. They choose the snapshot as at any start, and tree 0's node gets the record.
+
+That return of all trees to a snapshot is a *rollback*, and recovery/container_rollback.py has its calls. The
+command's options reach the standbys in a `RollbackOrder`, which is stored with each surviving tree.
+
+The driver calls the steps in the order in which they stand here. Two are only for a job with the same-step
+hook (docs/internals/same-step.md): `rescue` saves the survivors' newest state, and in `replay` the restored
+job skips forward to that state.
 """
 
 from __future__ import annotations
@@ -33,6 +40,7 @@ class ContainerEffects(Effects):
         silent = {*command.cluster.nodes, *command.latest.loss.suspects} - set(command.latest.survey.awake)
         order = RollbackOrder(dead=sorted(silent), broken=[*request.broken], spares=[*request.spares])
         self._file_choices = [FilePolicy.KEEP, FilePolicy.REWIND]
+        """The values of `--files` that the standbys' restore may have, for the early check of the files."""
         # `rewind` is what policies say by default. It leaves the standbys their own choice.
         if request.files and request.files is not FilePolicy.REWIND:
             self._file_choices = [request.files]
@@ -43,9 +51,12 @@ class ContainerEffects(Effects):
             job.id, owner_of(job), len(job.nodes), command.settings, command.jobs, command.cluster, order
         )
         self._first_survey = self._rollback.survey(without=order["dead"])
+        """What the nodes said of the job's containers before this command changed anything."""
         self._latest_survey = self._first_survey
         self._why_no_replay = ""
+        """Why the rescue has failed; empty if it has not."""
         self._trees: list[TreeRecord] = []
+        """The trees of the restored job."""
 
     def choose_replacements(self, knowledge: Knowledge) -> Knowledge:
         command = self._command
@@ -56,7 +67,9 @@ class ContainerEffects(Effects):
             replacements = self._rollback.plan(self._first_survey)
         except CwError:
             if not request.plan_only:
-                command.confirm(knowledge)  # the containers may just have restored the job by themselves
+                # The containers may just have restored the job by themselves. This call then raises
+                # JobChangedError in place of the refusal, and the recovery starts over.
+                command.confirm(knowledge)
             raise
         named_spares = {standby.node for standby in replacements.values()} & set(request.spares)
         if request.if_idle and named_spares:
@@ -65,6 +78,7 @@ class ContainerEffects(Effects):
         survivors = self._first_survey.loss.survivors
         nodes = [(replacements.get(tree) or survivors[tree]).node for tree in range(len(self._job.nodes))]
         standby_pids = {tree: standby.target.placeholder.pid for tree, standby in replacements.items()}
+        # A surviving tree has no replacement standby, and gets the pid 0.
         places = [(node, standby_pids.get(tree, 0)) for tree, node in enumerate(nodes)]
         command.check_files(partial(command.refused_files, places, self._file_choices))
         command.note_trees(nodes, nodes)

@@ -1,4 +1,17 @@
-"""The steps of `cw-snapshot recover` that are the same for every kind of job, and its report."""
+"""The steps of `cw-snapshot recover` that are the same for every kind of job, and its report.
+
+A *party* is whoever leads a recovery: this command, or a standby. recovery/driver.py calls its steps, and
+passes the `Knowledge` from one to the next. A step that returns None has learnt nothing new. The order is:
+
+1. `survey` asks all nodes about the job. Those that answer are `awake`, and their trees are `seen`.
+2. `ask_again` repeats that until each *suspect*, a silent node that may run the job, is proven dead.
+3. `settle` ends the job's other operations.
+4. `choose_snapshot` fills `commits`.
+5. `confirm` asks the nodes once more, just before the surviving trees are killed.
+
+The other steps are in processes.py and containers.py, which use this object's state and helpers. One pass
+through all steps is a *try*. The command makes another if the job changes meanwhile.
+"""
 
 from __future__ import annotations
 
@@ -86,9 +99,10 @@ class RecoverCommand(Party):
         self.store = JobRecords.of(settings)
         self.jobs = self.store.cluster
         self.first_record = self.jobs.find(self.job)
+        """The job's record as it was when the command began."""
         self.timer = RecoveryTimer(RecoverReport(self.job), cluster, request.step_pattern)
         self.held = ExitStack()
-        """The caches and spares of one try."""
+        """Keeps the caches open and the spares reserved, until one try ends."""
         self.recording = ExitStack()
         """Keeps the operation's record open over all tries."""
         self.refusals: list[str] = []
@@ -130,6 +144,7 @@ class RecoverCommand(Party):
         raise self._detector.refusal(self.latest)
 
     def record_stop(self, knowledge: Knowledge) -> Knowledge:
+        """Record the job as stopped: `take --stop` has killed it, and could not record that itself."""
         if not self.request.plan_only:
             self.jobs.mark_stop_requested(self.latest.job)
         self.timer.report = RecoverReport(self.job)
@@ -138,15 +153,19 @@ class RecoverCommand(Party):
     def settle(self, knowledge: Knowledge) -> Knowledge | None:
         """Abort the job's takes and migrations, and complete or undo a migration that was interrupted.
 
+        :returns: a new survey, or None if the last one still holds.
         :raises BusyError: the job is being started or restored.
         """
         latest = self.latest
-        # A restore that has got its lease since the survey may run on the silent nodes.
+        # A record with `awaits_lease` counts as proof that no tree runs on the silent nodes. Its restore may
+        # have got the lease since the survey, so in that case we compare with the record that the survey saw.
         record_before = latest.job if latest.job.awaits_lease else self.jobs.find(self.job)
         self.abort_operations()
         with self.jobs.lock(self.job):
             migration = self.jobs.open_migration(self.job)
             is_undecided = migration is not None and not migration.verdict
+            # A node that is `dead_by_lease` may still run until its lease has ended, so it can't be assumed
+            # dead yet.
             can_settle = is_undecided and not knowledge.loss.dead_by_lease
             if migration and can_settle:
                 awake = self.cluster.only(latest.survey.awake)
@@ -185,6 +204,7 @@ class RecoverCommand(Party):
             newest.snapshot != job.restored_from and newest.incarnation == job.incarnation
         )
         stopping = is_of_this_incarnation and not job.leaving and summary_of(newest).get("stops_job", False)
+        # With the same-step hook, the survivors' newest state is saved (rescued) before they are killed.
         hook = has_hook(newest) if job.in_containers else wants_same_step(job.labels)
         return replace(knowledge, stopping=stopping, has_hook=hook, needs_rescue=hook)
 
@@ -284,6 +304,7 @@ class RecoverCommand(Party):
             self._operation.phase(name)
 
     def level_of(self, snapshot: str | None) -> str:
+        """Return whether a snapshot is durable or only in the caches, as the report's `level` says it."""
         levels = (offer.level for offer in self.offered.snapshots if offer.commit.snapshot == snapshot)
         return next(levels, "durable")
 
@@ -311,6 +332,7 @@ class RecoverCommand(Party):
         self.report.notes[:] = other_notes + self._placement_notes
 
     def _end_proof(self) -> None:
+        """Report the time spent waiting for proof of death, and the `--broken` nodes that the job lacks."""
         if not self.request.plan_only:
             self.timer.lap("proof")
         foreign_nodes = [node for node in self.request.broken if node not in self.latest.job.nodes]
@@ -321,10 +343,11 @@ class RecoverCommand(Party):
         report = self.report
         self._end_proof()
         report.causes = latest.causes
+        # An `unfinished` node is healthy: only an earlier restore or migration did not finish there.
         report.lost_nodes = [node for node, cause in latest.causes.items() if cause != "unfinished"]
         report.proofs = latest.reported_proofs
         witnesses = WitnessHealth.of(witnesses_of(latest.job, self.cluster), latest.survey.awake)
-        if latest.job.lease and witnesses.margin < 0:
+        if latest.job.lease and witnesses.margin < 0:  # no majority of the witnesses is left
             report.notes.append(
                 f"the job's lease was not renewed, which also kills the ranks on healthy nodes: {witnesses}"
             )

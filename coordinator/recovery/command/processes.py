@@ -1,5 +1,9 @@
 """How `cw-snapshot recover` brings back a job that runs in no containers: it restores the job itself, with
 spares in place of the lost nodes.
+
+recovery/driver.py calls the public methods in the order in which they stand here. `rescue` and `replay` are
+only for a job with the same-step hook (docs/internals/same-step.md). The steps share the state of the
+`command` (party.py): its `latest` survey of the nodes, the `commits` to try, newest first, and the report.
 """
 
 from __future__ import annotations
@@ -60,7 +64,9 @@ class ProcessEffects(Effects):
         job = command.latest.job
         self._job = job
         self._nodes = job.nodes
-        # A replay skips a save only if its files are still there.
+        """Each tree's node. :meth:`choose_replacements` puts the spares in place of the lost nodes."""
+        # A same-step replay can skip a step that saved a checkpoint only if those files are still there. So
+        # such a job's checkpoints are not set aside.
         default = FilePolicy.REWIND if wants_same_step(job.labels) else FilePolicy.SET_ASIDE
         self._files = command.request.files or default
         self._replay = SameStepRecovery(job.id, command.cluster, list(self._loss_report.survey.awake))
@@ -77,6 +83,7 @@ class ProcessEffects(Effects):
         """The restore, if the job's first step is still to be awaited."""
 
     def choose_replacements(self, knowledge: Knowledge) -> None:
+        """Reserve a spare for each lost node, and check that a snapshot fits the new nodes."""
         command = self._command
         request = command.request
         survey = self._loss_report.survey
@@ -87,7 +94,9 @@ class ProcessEffects(Effects):
             )
         except (NoSpareError, NoSparesError):
             if not request.plan_only:
-                command.confirm(knowledge)  # another machine may have put this very job on the spare
+                # Another machine may have put this very job on the spare. This call then raises
+                # JobChangedError in place of the refusal, and the recovery starts over.
+                command.confirm(knowledge)
             raise
         command.timer.lap("spares")
         self._nodes = [spares.get(node, node) for node in self._job.nodes]
@@ -104,6 +113,7 @@ class ProcessEffects(Effects):
         """Return the files that refuse a snapshot; none if either placement that the restore tries fits."""
         lines: list[str] = []
         for nodes in dict.fromkeys([tuple(self._preferred_nodes(commit)), tuple(self._nodes)]):
+            # The 0 stands for the pid of a container's standby, which this job does not have.
             lines = self._command.refused_files([(node, 0) for node in nodes], [self._files], commit)
             if not lines:
                 break
@@ -120,10 +130,12 @@ class ProcessEffects(Effects):
         gpu_targets.require_nvlink_domains(domains, command.cluster, self._nodes, command.settings)
 
     def prepare(self, knowledge: Knowledge) -> None:
+        """Raise if the spares are no longer ours, and otherwise record that the recovery has begun."""
         self._replacement.check_holds()
         self._command.begin_operation()
 
     def rescue(self, knowledge: Knowledge) -> None:
+        """Save the survivors' newest training state, and begin to copy it to the new nodes."""
         commit = self._command.commits[0]
         current = [tree for tree in self._command.running if tree.incarnation >= self._job.incarnation]
         survivors = [(tree.node, tree.tree) for tree in current]
@@ -132,6 +144,11 @@ class ProcessEffects(Effects):
         self._command.timer.lap("rescue")
 
     def fence(self, knowledge: Knowledge) -> Knowledge:
+        """Have the witnesses stop renewing the job's lease.
+
+        If the lease is the only proof of a node's death, the result says when it ends for each tree. The
+        driver then waits for that before the restore.
+        """
         job = self._job
         # If we fail and the lost nodes return, the job must still be recovered.
         self._command.jobs.mark_leaving(
@@ -177,6 +194,7 @@ class ProcessEffects(Effects):
         command.held.close()  # a replay may take long, and needs neither the caches nor the old nodes
 
     def replay(self, knowledge: Knowledge) -> None:
+        """Have the restored job skip forward to the rescued state, and wait until it has verified that."""
         command = self._command
         replay = self._replay
         command.phase("first-step")
@@ -186,7 +204,7 @@ class ProcessEffects(Effects):
             replay.await_proof(job, self._has_loss)
         if replay.report.skipped_steps:
             command.timer.time_replay(replay.report, replay.installed_at or runtime.time())
-            self.restored = None
+            self.restored = None  # the replay has timed the first step, so nobody need wait for it
 
     def _clear_old_stop(self) -> None:
         """If this machine's record of the job says that a user stopped it, replace it with the record of the

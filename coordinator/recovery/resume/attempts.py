@@ -209,6 +209,7 @@ def newest_good(repository: Repository, job: str, owner: str | None = None) -> l
     if not owner:
         owner = owners[0] if len(owners) == 1 else ROOT
     only_others_have_snapshots = owners and owner not in owners
+    # An id with the owner's own prefix is theirs, so other owners' snapshots under it don't block the start.
     if only_others_have_snapshots and not is_named_for(job, owner):
         raise OtherOwnersSnapshotsError(job=job, others=", ".join(owners), owner=owner)
     return [snapshot.ref for snapshot in reversed(snapshots) if snapshot.good and snapshot.owner == owner]

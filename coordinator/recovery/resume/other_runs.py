@@ -1,6 +1,11 @@
 """Recognizes the snapshots of another run under the same job id, such as an earlier step of a batch script.
 
-Another command alone proves nothing: a restart may name other nodes, or a spare may have its own.
+A different command line alone proves nothing: a restart may name other nodes, or a spare may have its own
+command. So a snapshot is of another run only if its command differs, and one of these holds too:
+
+- It is from another step of the same Slurm job.
+- The last run under the id has finished with status 0.
+- The last run had the new command already.
 """
 
 from __future__ import annotations
@@ -29,11 +34,14 @@ class NewRun:
     last_command: Sequence[str] = ()
     last_has_finished: bool = False
     nodes: Sequence[str] = ()
+    """The names of this host and of the allocation's nodes, which are ignored when commands are compared."""
 
     @classmethod
     def of(
         cls, job: str, command: Sequence[str], environment: Mapping[str, str], records: JobRecords
     ) -> NewRun:
+        # The last run may be recorded as a job of this machine, as tree 0 of a job on nodes, or in the
+        # cluster's records.
         runs = []
         for store in (records, tree_store(records.state_dir, 0)):
             runs += [
