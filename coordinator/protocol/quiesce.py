@@ -196,7 +196,7 @@ class QuiesceSearch:
         """A random 32-bit number other than 0 that identifies this take; see `keeping.arm_arguments`."""
         self._targets: CallCounts = {}
         self._layout = _JobLayout({})
-        self._last: dict[str, BriefStatuses] = {}
+        self._last_briefs: dict[str, BriefStatuses] = {}
         """The reports of this try's last round."""
         self._try_began_at = self._last_progress_at = self._last_nudge_at = 0.0
 
@@ -228,7 +228,7 @@ class QuiesceSearch:
             return dict.fromkeys(layout.trees, FailureReply(step="refuse", why=layout.not_kept))
 
         briefs = {name: reports[name].get("brief") or brief_of(whole_statuses[name]) for name in layout.trees}
-        self._note_round(briefs, now, has_changed=is_new or briefs != self._last)
+        self._note_round(briefs, now, has_changed=is_new or briefs != self._last_briefs)
         all_stand = self._all_stand()
         if not all_stand:
             for name, brief in briefs.items():
@@ -250,20 +250,22 @@ class QuiesceSearch:
         return {**self._prepare_or_arm(reports)}
 
     def _note_round(self, briefs: dict[str, BriefStatuses], now: float, *, has_changed: bool) -> None:
-        if not self._last:
+        if not self._last_briefs:
             self._try_began_at = self._last_progress_at = self._last_nudge_at = now
         elif has_changed and not self._layout.incomplete:  # or our own nudges would count as progress
             self._last_progress_at = now
-        self._last = briefs
+        self._last_briefs = briefs
 
     def _unreached(self, participant: str) -> list[CallCounts]:
-        return self._layout.keys[participant].unreached(self._targets, self._last[participant]["counts"])
+        return self._layout.keys[participant].unreached(
+            self._targets, self._last_briefs[participant]["counts"]
+        )
 
     def _all_stand(self) -> bool:
         """Return whether every process is at its targets, and outside any NCCL call."""
         return all(
             not brief["busy"] and self._layout.keys[name].stands_at(self._targets, brief["counts"])
-            for name, brief in self._last.items()
+            for name, brief in self._last_briefs.items()
         )
 
     def _prepare_or_arm(self, reports: Mapping[str, QuiesceReport]) -> dict[str, RankReply]:
@@ -273,7 +275,9 @@ class QuiesceSearch:
                 name: RankReply(step="arm", values=keeping.arm_arguments(self._take, statuses))
                 for name, statuses in layout.trees.items()
             }
-        replies = layout.recreation.prepare_or_arm(chain(*(brief["fresh"] for brief in self._last.values())))
+        replies = layout.recreation.prepare_or_arm(
+            chain(*(brief["fresh"] for brief in self._last_briefs.values()))
+        )
         for name, reply in replies.items():
             # An older agent needs the ids within each process's arguments.
             if "ids" in reply and not reports[name].get("joins_ids"):
@@ -292,7 +296,7 @@ class QuiesceSearch:
         self._tries += 1
         self._patience *= 2
         self._targets = dict(self._layout.zero_targets)
-        self._last = {}
+        self._last_briefs = {}
         return {
             name: RankReply(step="retry", values=[{}] * len(statuses)) for name, statuses in trees.items()
         }
@@ -300,7 +304,7 @@ class QuiesceSearch:
     def _failure_reasons(self) -> Iterator[str]:
         layout = self._layout
         yield from layout.incomplete.values()
-        for name, brief in self._last.items():
+        for name, brief in self._last_briefs.items():
             for process, unreached in enumerate(self._unreached(name)):
                 who = f"{name} pid {layout.trees[name][process]['pid']}".strip()
                 for key, target in unreached.items():

@@ -69,7 +69,7 @@ class RecreationPlan:
         statuses = list(itertools.chain(*trees.values()))
         per_root = _ranks_per_root(statuses)
         sizes = {comm["id"]: comm["size"] for status in statuses for comm in status["comms"]}
-        self._roots = {name: range(0, size, per_root or size) for name, size in sizes.items()}
+        self._roots = {comm_id: range(0, size, per_root or size) for comm_id, size in sizes.items()}
         # Ranks connect at once, in the phase UP, only if all can. They would wait in vain for a rank with
         # an older library.
         connects: list[bool] = [status.get("connects", False) for status in statuses]
@@ -81,17 +81,20 @@ class RecreationPlan:
             order = sorted((comm["id"] for comm in status["comms"]), key=lambda name: level_of[name])
             return dict.fromkeys([*self._common_arguments, *order], "")
 
-        self._orders = {
-            name: list(map(empty_arguments, tree_statuses)) for name, tree_statuses in trees.items()
+        self._empty_arguments = {
+            participant: list(map(empty_arguments, tree_statuses))
+            for participant, tree_statuses in trees.items()
         }
-        self._argument_names = {name: sorted(set().union(*orders)) for name, orders in self._orders.items()}
+        self._argument_names = {
+            participant: sorted(set().union(*orders)) for participant, orders in self._empty_arguments.items()
+        }
         prepare_arguments = {"ranks_per_root": per_root} if per_root else {}
-        self._preparations = {
-            name: RankReply(
+        self._prepare_replies = {
+            participant: RankReply(
                 step="prepare",
                 values=[prepare_arguments if status["comms"] else {} for status in tree_statuses],
             )
-            for name, tree_statuses in trees.items()
+            for participant, tree_statuses in trees.items()
         }
 
     def prepare_or_arm(self, fresh: Iterable[tuple[str, int, str]]) -> dict[str, RankReply]:
@@ -101,20 +104,20 @@ class RecreationPlan:
 
         :param fresh: the unique ids that the roots have made, as in `BriefStatuses`.
         """
-        by_root = {(name, rank): unique_id for name, rank, unique_id in fresh}
+        by_root = {(comm_id, rank): unique_id for comm_id, rank, unique_id in fresh}
         ids = dict(self._common_arguments)
-        for name, roots in self._roots.items():
-            root_ids = [by_root.get((name, rank), "") for rank in roots]
+        for comm_id, roots in self._roots.items():
+            root_ids = [by_root.get((comm_id, rank), "") for rank in roots]
             if not all(root_ids):  # some root has not made its id yet
-                return self._preparations
-            ids[name] = _ids_argument(root_ids)
+                return self._prepare_replies
+            ids[comm_id] = _ids_argument(root_ids)
         return {
-            name: {
+            participant: {
                 "step": "arm",
                 "values": orders,
-                "ids": {key: ids[key] for key in self._argument_names[name]},
+                "ids": {key: ids[key] for key in self._argument_names[participant]},
             }
-            for name, orders in self._orders.items()
+            for participant, orders in self._empty_arguments.items()
         }
 
 

@@ -300,13 +300,13 @@ class SharedJobDocuments(JobDocuments):
         with dropping(CwError), self._entries.reaching() as store:
             # Read the key's version first. If the job starts after the checks below, the deletion fails.
             key = f"{_INDEX}/{job}.json"
-            index_entry = store.get(key)
+            index_document = store.get(key)
             is_starting = (job, "lock") not in self._tokens and self.is_held(job, "lock")
-            if not index_entry or is_starting:
+            if not index_document or is_starting:
                 return
             # In an outage, `is_over` has only read this machine's copy, which may be out of date.
             if is_over() and not self.outage(job):
-                store.put(key, None, index_entry.version)
+                store.put(key, None, index_document.version)
 
 
 def _hold_key(job: str, kind: str) -> str:

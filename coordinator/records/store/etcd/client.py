@@ -115,7 +115,7 @@ class EtcdClient:
         endpoints = self.config.endpoints
         deadline = loop.time() + DEADLINE_SECONDS
         order = cycle((*endpoints[self._preferred :], *endpoints[: self._preferred]))
-        attempts: dict[asyncio.Task[_M | str], str] = {}
+        open_attempts: dict[asyncio.Task[_M | str], str] = {}
         failures: dict[str, str] = {}
         attempts_sent = 0  # counts only those that may have reached etcd
         attempts_failed = 0
@@ -126,14 +126,16 @@ class EtcdClient:
                     break
                 endpoint = next(order)
                 task = asyncio.create_task(self.attempt(endpoint, method, request, answer, seconds_left))
-                attempts[task] = endpoint
+                open_attempts[task] = endpoint
                 attempts_sent += 1
 
                 done, _ = await asyncio.wait(
-                    attempts, timeout=min(seconds_left, _HEDGE_SECONDS), return_when=asyncio.FIRST_COMPLETED
+                    open_attempts,
+                    timeout=min(seconds_left, _HEDGE_SECONDS),
+                    return_when=asyncio.FIRST_COMPLETED,
                 )
                 for task in done:
-                    endpoint = attempts.pop(task)
+                    endpoint = open_attempts.pop(task)
                     answer_or_reason = task.result()
                     if not isinstance(answer_or_reason, str):
                         self._preferred = endpoints.index(endpoint)
@@ -146,16 +148,16 @@ class EtcdClient:
 
                 # If all members fail, they may be electing a leader. That is not worth waiting for if no
                 # member could be reached, or if the last call has already waited in vain.
-                all_have_failed = len(failures) == len(endpoints) and not attempts
+                all_have_failed = len(failures) == len(endpoints) and not open_attempts
                 waiting_is_useless = self._last_call_failed or not attempts_sent
                 if all_have_failed and waiting_is_useless:
                     break
                 if done and attempts_failed % len(endpoints) == 0:
                     await asyncio.sleep(_PAUSE_SECONDS)
-            for endpoint in attempts.values():
+            for endpoint in open_attempts.values():
                 self._disconnect(endpoint)
         finally:
-            for task in attempts:
+            for task in open_attempts:
                 if not task.cancel():
                     task.exception()  # asyncio logs an exception that nobody has retrieved
         self._last_call_failed = True

@@ -90,24 +90,24 @@ class KubernetesHolds:
             old_lease, holder = self._examine(name)
             if holder is not None:
                 raise busy_error(key, holder)
-            write = secrets.token_hex(8)
-            session = self._join(write)
+            write_id = secrets.token_hex(8)
+            session = self._join(write_id)
             version = None
-            may_exist = True
+            lease_may_exist = True
             try:
                 try:
-                    version = self._take(key, who, old_lease, session, write)
+                    version = self._take(key, who, old_lease, session, write_id)
                 except StoreConflictError as error:  # another process was faster: look again
                     log_dropped(error)
-                    may_exist = False
+                    lease_may_exist = False
                     continue
                 yield _LeaseHold(key, session)
                 return
             finally:
                 # A write without an answer may have created the Lease too, but we lack its version.
                 if version is not None and self._release(name, version):
-                    may_exist = False
-                self._leave(session, write, unreleased=name if may_exist else None)
+                    lease_may_exist = False
+                self._leave(session, write_id, unreleased=name if lease_may_exist else None)
 
     def _take(
         self, key: str, who: str, old: KubernetesObject | None, session: _LeaseSession, write: str
