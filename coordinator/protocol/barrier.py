@@ -8,11 +8,15 @@ timeouts. Messages may be lost, late, duplicated or reordered, and every party m
     restore    PLAN   FETCH     SKELETON  PAGES   | GO  COMPLETE
     migration  PLAN   AHEAD  OPEN  STOP  SKELETON  REBUILD  YIELD  | WENT  SWITCH  GO  COMPLETE
 
-A take of a job that may use GPUs begins with PLAN LOCK HOLD: no GPU is released before all are locked, and
-nothing is stopped before the memory of all is in host memory. After GO comes RELEASE: no rank resumes before
-the memory of all is back. In a restore COMPLETE does that. For NCCL, CUT and DOWN come before LOCK, and UP
-after RELEASE: no communicator is destroyed before all ranks know how to make it again. A migration with GPUs
-has CUT DOWN LOCK HOLD before OPEN, and UP after GO.
+`Phase` says what each phase does. A node answers each with a *vote*: yes if it has succeeded there. Every
+message has the operation's *epoch*, a number that is higher for each later operation on the job.
+
+GPUs add phases, since all nodes must finish each of these steps before any begins the next:
+
+    take       PLAN  CUT  DOWN  LOCK  HOLD  OPEN ... GO  RELEASE  UP  PAGES
+    migration  PLAN  AHEAD  CUT  DOWN  LOCK  HOLD  OPEN ... GO  UP  COMPLETE
+
+A take that leaves NCCL alone has no CUT, DOWN or UP. In a restore, COMPLETE does the work of RELEASE.
 
 The next phase is sent when every node has said yes to the last one. Any "no", a node that is lost, or a
 deadline ends the operation: every node gets ABORT.
@@ -47,29 +51,49 @@ class Phase(StrEnum):
     """A step that all participants of an operation do together. docs/internals/agents.md describes each."""
 
     OPEN = "open"
+    """Get ready for the pause: run the preflight checks, and start criu."""
     STOP = "stop"
+    """Stop the tree's processes."""
     SKELETON = "skeleton"
+    """criu dumps the skeleton; in a restore, it rebuilds the tree from it."""
     SHADOW = "shadow"
+    """Fork the shadows."""
     GO = "go"
+    """Let the processes run. In a take with GPUs, also copy their memory back."""
     PAGES = "pages"
+    """Store the tree's memory; in a restore, write it into the processes."""
     UPLOAD = "upload"
     """Copy a take from the nodes' caches to the repository. Only takes that stored their pages in the caches
     have this phase.
     """
     PLAN = "plan"
+    """Check whether the operation can succeed."""
     FETCH = "fetch"
+    """Get criu's images and the job's files for a restore."""
     COMPLETE = "complete"
+    """Keep the restored tree for good; in a migration, kill the source's copy."""
     LOCK = "lock"
+    """Block the tree's CUDA calls."""
     HOLD = "hold"
+    """Copy GPU memory to the host."""
     RELEASE = "release"
+    """Unblock the CUDA calls, now that all nodes have their GPU memory back."""
     CUT = "cut"
+    """Bring all ranks to a quiesce point, and tell them how to recreate their NCCL communicators."""
     DOWN = "down"
+    """Destroy the NCCL communicators, unless the job keeps them."""
     UP = "up"
+    """Make the NCCL communicators work again."""
     AHEAD = "ahead"
+    """Pre-copy a migrating tree's memory."""
     REBUILD = "rebuild"
+    """Restore a migrating tree on its destination, where it stays stopped."""
     YIELD = "yield"
+    """Prepare: record all that is needed to either commit or abort the migration."""
     WENT = "went"
+    """Commit: the deciding node records that the trees now live on their destinations."""
     SWITCH = "switch"
+    """Switch the job's connections over to the migrated trees."""
     SETTLE = "settle"
     """Sent instead of ABORT when a migration may be committed: learn its outcome and apply it."""
     ABORT = "abort"
@@ -238,6 +262,7 @@ class BarrierParticipant:
         self._next_index = 0
         self._busy = False
         self._ending = RunPhase(Phase.ABORT)
+        """The cleanup to run if the operation ends early: ABORT, unless `_end` changes it to SETTLE."""
 
     @property
     def done_phases(self) -> tuple[Phase, ...]:
@@ -289,7 +314,10 @@ class BarrierParticipant:
         return self._end(why)
 
     def _end(self, why: str, *, aborted: bool = False) -> RunPhase | None:
-        """End the operation here, and return the cleanup to run. During a phase, `done` returns it later."""
+        """End the operation here, and return the cleanup to run. During a phase, `done` returns it later.
+
+        :param aborted: the coordinator has sent ABORT, which proves that no migration was committed.
+        """
         if self.over:
             return None
         self.over = True

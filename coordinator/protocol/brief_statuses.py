@@ -1,8 +1,10 @@
 """Shortens a node's reports during the search for a quiesce point, where all ranks have made the same NCCL
 calls. The coordinator reads the reports of all nodes while the job is paused, so their size matters.
 
-A brief report has only the fields that change often. If any other field has changed, the node sends its
-ranks' whole statuses again.
+A *status* describes one process: its communicators (`comms`), its numbers of NCCL calls (`counts`), whether
+it is inside a call (`busy`), its training `steps`, and the ids that it has made for recreating communicators
+(`fresh`). A *brief* report has only the last four, which change often. If anything else has changed, the node
+sends the whole statuses again. messages/quiesce.py declares both forms.
 
 Invariant: a brief report and the node's last whole statuses together say all that whole statuses would.
 """
@@ -39,10 +41,14 @@ class StatusReporter:
         self._reported_stable_fields = None if known is None else _stable_fields(known)
 
     def report(self, statuses: list[RankStatus]) -> QuiesceReport:
+        """Return a brief report if that says it all, and otherwise the whole statuses. In both, `joins_ids`
+        only tells the coordinator that this release understands `RankReply.ids`.
+        """
         stable_fields = _stable_fields(statuses)
         if stable_fields == self._reported_stable_fields:
             return {"brief": brief_of(statuses), "joins_ids": True}
-        if self._reported_stable_fields is not None:
+        coordinator_keeps_statuses = self._reported_stable_fields is not None
+        if coordinator_keeps_statuses:
             self._reported_stable_fields = stable_fields
         return {"statuses": statuses, "joins_ids": True}
 

@@ -3,6 +3,10 @@ Define new ones here, not where they are used.
 
 Deadlines don't end work that advances. A node reports its progress once a second, and new progress restarts
 the limit of a phase that moves pages outside a pause. Each answer keeps its phase open for another second.
+
+`Phase` in barrier.py explains the phases. A constant with the name of a phase is its limit, except for `HOLD`
+and where a function below says otherwise. In the functions, `max_pause` is the user's limit on the pause, and
+`stop` means `take --stop`, which ends the job and so may pause it for longer.
 """
 
 from __future__ import annotations
@@ -35,11 +39,11 @@ of a dump may harm the job.
 GO = 10 * _SECOND
 """Time for a tree to resume."""
 LATE_AGENT = 15 * _SECOND
-"""How long a recovery asks a silent agent again while the witnesses hear from its tree, at most."""
+"""The longest that a recovery keeps asking a silent agent, if its tree still renews its lease."""
 NIC_USE = 30 * _SECOND
 """Time for an agent to ask all net plugins of its node, which may be stopped, whether they use a NIC."""
 NIC_MARKS = 2 * _SECOND
-"""How often an agent gives the marks of disabled NICs to containers with a network of their own."""
+"""How often an agent tells containers with a network of their own which NICs are disabled."""
 STOP_GRACE = 10 * _SECOND
 """Time between the SIGTERM and the SIGKILL of `cw-snapshot stop`."""
 NETWORK = _SECOND
@@ -84,11 +88,15 @@ QUIESCE_RETRY = 0.3 * _SECOND
 DIAL = 10 * _SECOND
 """Time for a migration's destination to connect to its source."""
 FLOW_ACK = 10 * _SECOND
-"""Time for a container's kernel to acknowledge a test flow. A lost packet is sent again after 3 and 9 s."""
+"""Time for a container's kernel to acknowledge a byte on a *test flow*: a connection that begins without a
+SYN, as a migrated one does. A lost packet is sent again after 3 and 9 s.
+"""
 FLOW_HELD = 60 * _SECOND
 """How long the receiving end of that flow stays open, unless the sender resets it."""
 CLAIMS_DIAL = 3 * _SECOND
-"""Time for each step in which a tree connects to the first tree of its group. It begins before the pause."""
+"""Time for each step in which a tree connects to the first tree of its deduplication group. A tree *claims*
+each new chunk there, so that only one of the group stores it. Connecting begins before the pause.
+"""
 CLAIMS_ANSWER = 30 * _SECOND
 """How long a tree waits for the answer to its claims. After that it stores its chunks without asking."""
 PROGRESS = _SECOND
@@ -100,7 +108,9 @@ DISCARD = 120 * _SECOND
 SPARE_POLL = _SECOND
 """How often a spare, which may wait for months, checks whether it has got a tree. This delays no tree."""
 SURVEY_KEPT = 300 * _SECOND
-"""How long an agent keeps the summary of a survey after the last turn has ended."""
+"""How long an agent keeps the summary of a survey after the last turn has ended. In a *survey*, the one
+standby that has the *turn* asks all nodes about its job, for the other standbys too (messages/surveys.py).
+"""
 STANDBY = 10 * _SECOND
 """How long the agent waits for a container's cw-standby to send or accept one message."""
 POLL = _SECOND / 20
@@ -366,15 +376,17 @@ def arbiter_round(trees: int) -> timedelta:
 
 
 def rescue_begin_seconds(nodes: int) -> float:
-    """Return how long `recover` waits for a standby to begin a same-step rescue, before it does that itself.
-    It is well below the time for which the surviving ranks wait.
+    """Return how long `recover` waits for a standby to begin saving the surviving ranks' state (the *rescue*
+    of a same-step recovery), before it does that itself. Those ranks wait much longer.
     """
-    # One pause until the next survey, and one until the standby that rescues is told.
+    # Allow for two sleeps of the standbys: one until the next survey, and one until the rescuer reads it.
     return GIVE_UP.total_seconds() + 2 * loss_poll_seconds(0, nodes)
 
 
 def adoption_poll_seconds(waited: float) -> float:
-    """Return how long to sleep before asking again for the trees of a wrapped job. Some may never come."""
+    """Return how long to sleep before asking again whether all trees of a job have started under our wrapper,
+    so that they can be recorded as one job (adopted). Some may never start.
+    """
     return min(max(waited / 10, 0.5), 60.0)
 
 

@@ -1,6 +1,9 @@
 """Decide whether a take or migration keeps the job's NCCL communicators, or destroys and recreates them
 (docs/internals/keeping-communicators.md). This module does no I/O.
 
+The input is each process's `RankStatus`. It has the field `keep` only if the process was started with
+`--keep-communicators`. Its `obstacle` is then empty, or says why the process can't keep them after all.
+
 Invariant: all ranks of the job do the same. A rank that destroys a communicator waits for its other ranks.
 """
 
@@ -35,14 +38,17 @@ def obstacles(participants: Sequence[str], statuses: Sequence[RankStatus]) -> li
 
 
 def need_keeping(statuses: Iterable[RankStatus]) -> bool:
-    """Return whether some rank's communicators must not be destroyed, because it uses CUDA graphs. Any
-    refusal in a status means that: for every other kind, the node has already refused the operation.
+    """Return whether some rank's communicators must not be destroyed, because it uses CUDA graphs.
+
+    A status's `refusals` are the features in use that can't be recreated. Only CUDA graphs can be among them
+    here: for any other such feature, the node has already refused the operation.
     """
     return any(status.get("refusals") for status in statuses)
 
 
 def arm_arguments(take: int, statuses: Iterable[RankStatus]) -> list[dict[str, int]]:
-    """Return each process's arguments for the step `arm`.
+    """Return each process's arguments for the step `arm`, which tells it at the quiesce point to keep its
+    communicators.
 
     :param take: a number for this take, not 0. The ranks tell older addresses from newer ones by it.
     """

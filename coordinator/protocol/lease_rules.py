@@ -3,24 +3,30 @@
 A tree's *lease guard* lets it run only while a majority of *witnesses*, which are agents, renews its lease.
 Times are seconds on the clock of the machine that applies the rule.
 
+A renewal lasts for the lease's *term*. A witness *admits* a lease when it accepts it as the job's newest,
+*grants* each renewal that a guard asks for, and *fences* a lease when it promises never to renew it again.
+
 Invariant: once a majority of a lease's witnesses has stopped renewing it, none of its guarded trees lives
 longer than the largest :meth:`LeaseState.seconds_left` that they report.
 
-A guard's deadline is one term after it *sent* a request that a majority granted. Two majorities share a
-witness. That one counts from when it *received* the request, or from its own restart; both are later.
+The reason: a guard kills its tree one term after it *sent* the last request that a majority granted. That
+majority shares a witness with the majority that has stopped renewing. This witness counts the term from when
+it *received* the request, or from its own restart. Both are later, so it never reports too little time.
 
 A witness renews only a job's newest lease, and admits a newer one only when each guard that it has ever
 renewed has run out or is known to be gone. So the trees of two leases never run at the same time.
 
-A witness that has missed a lease need not wait for the guards of earlier ones, once a majority of the same
-witnesses has admitted the new lease and has fenced all before it. Such a guard needs a grant from a member of
-that majority. That member has seen its earlier grants end before it admitted, and gives no further one.
+There is one shortcut, for a witness that has missed the admission of a new lease. It need not wait for the
+guards of earlier leases if a majority of the same witnesses has admitted the new one and fenced all before
+it. An earlier guard would need a grant from a member of that majority. But each member has seen its earlier
+grants end before it admitted the new lease, and gives no further one.
 
 Each guard asks all witnesses ten times a term, and at least every second. A witness adds 1 % for clock rates
 and 0.25 s for the kill. Both sides use CLOCK_BOOTTIME; no clocks are compared.
 
-A restarted witness counts silence from its start. That lengthens the wait for a proof, and dates no death. If
-no witness that answers has seen the last renewal, the outage is reported with "at least".
+A restarted witness does not know when it last renewed a guard, and counts from its own start. That lengthens
+the wait for a proof, and does not tell when the tree died. If no witness that answers has seen the last
+renewal, the job's outage is reported with "at least".
 """
 
 from __future__ import annotations
@@ -64,6 +70,7 @@ class Lease:
     witnesses: dict[str, str]
     """The HOST:PORT of each witness's agent, by node. Fixed for the life of the lease."""
     key: str = field(repr=False)
+    """The secret that signs this lease's renewals. It also identifies the lease."""
     complete: bool = False
     """True once every tree of the job has a lease guard."""
 
@@ -106,12 +113,14 @@ class LeaseState:
     leases: tuple[Lease, ...] = ()
     """The job's latest leases, oldest first."""
     holders: Mapping[str, LeaseHolder] = field(default_factory=dict)
+    """The guards that the witness has renewed since it last admitted a lease, by their ids."""
     fenced: int = 0
     """The witness renews none of the job's leases whose serial number is this or lower."""
     void: bool = False
     """True if the job has since begun again without a lease, so that these leases prove nothing about it."""
 
     def seconds_left(self, silence: Mapping[str, float]) -> dict[str, float]:
+        """Return, for each guard, how long its tree may still live on this witness's grants."""
         return {guard: remaining(holder.term, silence[guard]) for guard, holder in self.holders.items()}
 
     def by_tree(self, lease: Lease, silence: Mapping[str, float]) -> dict[int, float]:
@@ -132,9 +141,10 @@ class LeaseState:
         return self.renews(lease) and self.fenced == lease.serial - 1
 
     def guards_before(self, lease: Lease) -> list[str]:
-        """Return the guards that have ended if a majority :meth:`renews_only` `lease`.
+        """Return the guards of earlier leases that are certain to have ended, provided that
+        :meth:`renews_only` is true of `lease` at a majority of its witnesses.
 
-        A lease with other witnesses may have a majority that shares no witness with that one.
+        Only leases with the same witnesses count. Any other may be renewed by a wholly different majority.
         """
         earlier_serials = {
             other.serial

@@ -10,6 +10,15 @@ all at once.
 
 If a connection takes more than 6 s, the ring tries the NICs that `CWSNAP_NET_IFNAME` names, or else
 `NCCL_SOCKET_IFNAME`. For this take, the ranks use the first NIC that works on all nodes.
+
+`QuiesceRounds` leads this choice, and the two searches that follow it. In each round, every participant sends
+a report and waits for a reply. A field of the reports shows the stage:
+
+    field      the participants have         the reply
+    sites      listed their rank groups      `probe`: test the NIC that NCCL has chosen
+    reached    tested connections            `bind` to a NIC that works, `probe` the others, or `refuse`
+    seeking    reported training steps       from the search for the end of a step (step_end.py)
+    (other)    reported NCCL call counts     from the search for a quiesce point (quiesce.py)
 """
 
 from __future__ import annotations
@@ -48,8 +57,11 @@ class _RankGroup:
     participant: str
     report: RankGroupJson
     targets: ProbeTargets = field(default_factory=dict)
+    """By NIC, the next group's listener, to which this group is to connect in the current round."""
     reached: Sequence[str] = ()
+    """The NICs over which that has succeeded."""
     nic: str = DEFAULT_NIC
+    """The NIC that was chosen."""
 
 
 @dataclass(slots=True)
@@ -192,17 +204,21 @@ class QuiesceRounds:
             return self._replies(
                 reports, {participant: FailureReply(step="refuse", why=why) for participant in self._groups}
             )
-        if any(ring.nics for ring in self._rings):
+        some_ring_is_undecided = any(ring.nics for ring in self._rings)
+        if some_ring_is_undecided:
             return self._probe(reports)
         return self._replies(reports, self._bindings())
 
     def _seek(self, reports: Mapping[str, QuiesceReport], now: float) -> dict[str, QuiesceReply]:
-        # The ranks all still run in the first round, so the search's preparation adds nothing to the pause.
+        """Answer one round of the search for the end of a training step."""
+        # Give the later search for a quiesce point the ranks' statuses now. In this first round the ranks
+        # still run, so that costly work adds nothing to the pause.
         if not self._has_sought:
             self._has_sought = True
             seeking = {name: report["seeking"] for name, report in reports.items() if "seeking" in report}
             self._search.learn({name: step_report["ranks"] for name, step_report in seeking.items()})
         replies = self._step_end(reports, now)
+        # `sought` ends this search. Since we have kept the statuses, nodes may then report only what changes.
         for reply in replies.values():
             if reply["step"] == "sought":
                 reply["takes_brief"] = True
@@ -226,7 +242,7 @@ class QuiesceRounds:
         for name, report in sorted(reports.items()):
             if "sites" in report:
                 self._groups[name] = [_RankGroup(name, group) for group in report["sites"]]
-            else:
+            else:  # this agent is too old to test NICs
                 unchecked[name] = [comm["id"] for status in report["statuses"] for comm in status["comms"]]
         self._rings = _rings(self._groups, unchecked)
 
@@ -243,7 +259,10 @@ class QuiesceRounds:
     def _replies(
         reports: Mapping[str, QuiesceReport], replies: Mapping[str, QuiesceReply]
     ) -> dict[str, QuiesceReply]:
-        """Complete `replies`: a participant without one gets empty targets, which make it report again."""
+        """Return `replies` with one added for each participant whose agent is too old for this stage. Such an
+        agent is already searching for the quiesce point. It gets no call counts to reach, so it just reports
+        again.
+        """
         return {
             participant: replies.get(participant)
             or RankReply(step="target", values=[{} for _ in report["statuses"]])

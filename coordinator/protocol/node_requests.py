@@ -97,14 +97,16 @@ class NodeTakeRequest:
 
 @dataclass(frozen=True, slots=True)
 class AddressTables:
-    """Tables from a job's old IP addresses to its new ones; `BeginRestore` in wire/agent.proto
-    explains each.
-    """
+    """Tables from a job's old IP addresses to its new ones."""
 
     own: Mapping[str, str]
+    """For the addresses of this tree's old node."""
     peers: Mapping[str, str]
+    """For the addresses of all the job's old nodes."""
     endpoints: Mapping[str, str]
+    """By old ADDRESS:PORT, where several trees shared an address."""
     former: Mapping[str, str]
+    """For all earlier addresses that no node of the job has now. It redirects later connections."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,7 +162,9 @@ class NodeMigrationRequest:
     decider: DecidingNode = field(repr=False)
     plan_only: bool = False
     decides: bool = False
+    """Whether this participant is the one on the `decider` that records the migration's outcome."""
     link_host: str = ""
+    """The source's address for the connection that carries the pages, which `link_key` encrypts."""
     link_key: bytes = field(default=b"", repr=False)
     trust: bool = False
     addresses: AddressTables | None = None
@@ -172,6 +176,7 @@ class NodeMigrationRequest:
     containers: bool = field(default=False, compare=False)
     """Whether the coordinator is ready to migrate containers. On the wire, its protocol version says so."""
     former_digest: str = ""
+    """For a tree that stays: a digest of the job's former addresses, of which it is sent only the changes."""
 
     @property
     def gpu(self) -> bool:

@@ -1,18 +1,27 @@
 """Find a quiesce point: a point where all ranks have made the same NCCL calls. On the wire, this is phase
 CUT.
 
-Calls are counted by *key*: a communicator `ID` for collectives, `ID:FROM:TO` for sends and receives. A frozen
-rank may begin another call only while it is behind a target *on any key*. The targets are the largest counts
-reported so far.
+Calls are counted by *key*: a communicator `ID` for collectives, `ID:FROM:TO` for sends and receives. A key's
+*target* is the largest count that any rank has reported for it. During the search the ranks are *frozen*: one
+may begin another NCCL call only while it is behind a target *on any key*.
+
+The search goes in rounds. Each participant reports its processes' *whole* statuses, or only the *brief* part
+that changes, such as the counts (brief_statuses.py). `QuiesceSearch` replies with the first step that fits:
+
+    refuse     the communicators can be neither kept through the take nor destroyed
+    retry      this try is stuck or overdue: let the ranks run freely, then try again (at last, `fail`)
+    target     some rank is behind, missing or inside a call: run up to these targets
+    prepare    the point is reached: make the ids with which the communicators will be recreated
+    arm        the search is over: here are those ids, or the order to keep the communicators
 
 Invariant: when every rank has reported exactly its targets, no rank can proceed, and every call that was
 begun has been begun by all its peers. NCCL demands one global order of calls, so such a point lies ahead.
-Ranks may still fail to reach it, if they wait for each other by other means; then all are thawed, and nothing
-has been destroyed. This module does no I/O, and its tests search all interleavings.
+Ranks may still fail to reach it, if they wait for each other by other means; then all run freely again, and
+nothing has been destroyed. This module does no I/O, and its tests search all interleavings.
 
-Waiting at each communicator's own largest count would hang. If rank 0 calls B and then A, and rank 1 has
-begun A, rank 0 must pass B although nobody is ahead there. A pipeline pulls that point to its flush, so a
-take may wait for one step.
+Why "on any key"? Suppose that rank 0 calls communicator B and then A, and rank 1 has begun A. To catch up on
+A, rank 0 must first call B, although it is not behind there. That raises B's target for others. With pipeline
+parallelism this goes on until the pipeline is flushed, so a take may wait for one training step.
 """
 
 from __future__ import annotations
@@ -112,6 +121,7 @@ class _TreeKeys:
     def __init__(self, statuses: Sequence[RankStatus], relevant: Iterable[Iterable[str]]) -> None:
         # Keys are interned, so that a lookup in the pause compares no text.
         self._keys: list[str] = []
+        """The key of each count in the flat list."""
         self._positions: list[dict[str, int]] = []
         """For each process and relevant key, the position of its count; -1 before its first such call."""
         for status, keys in zip(statuses, relevant, strict=True):
@@ -165,8 +175,11 @@ class _JobLayout:
         statuses = list(chain(*self.trees.values()))
         self.incomplete = incomplete_communicators(statuses)
         self.not_kept = keeping.obstacles(names, statuses)[:_MAX_REASONS]
+        """Why the communicators can't be kept, although the job has asked for that."""
         self.needs_keeping = keeping.need_keeping(statuses)
+        """Whether the communicators must not be destroyed."""
         self.recreation = None if keeping.all_can_keep(statuses) else RecreationPlan(self.trees)
+        """How to recreate the communicators; None if they are kept."""
 
         keys = dict.fromkeys(chain(earlier_keys, self.incomplete, *(status["counts"] for status in statuses)))
         self.zero_targets = dict.fromkeys(map(sys.intern, keys), 0)
@@ -196,12 +209,13 @@ class QuiesceSearch:
         """A random 32-bit number other than 0 that identifies this take; see `keeping.arm_arguments`."""
         self._targets: CallCounts = {}
         self._layout = _JobLayout({})
-        self._last_briefs: dict[str, BriefStatuses] = {}
+        self._last: dict[str, BriefStatuses] = {}
         """The reports of this try's last round."""
         self._try_began_at = self._last_progress_at = self._last_nudge_at = 0.0
 
     def learn(self, trees: Mapping[str, list[RankStatus]]) -> bool:
-        """Keep these participants' whole statuses for their brief ones, and return whether any is new.
+        """Remember these participants' whole statuses, which are needed to read their later brief ones.
+        Return whether any status has changed.
 
         This is most of the search's work, so call it before the pause too.
         """
@@ -228,7 +242,7 @@ class QuiesceSearch:
             return dict.fromkeys(layout.trees, FailureReply(step="refuse", why=layout.not_kept))
 
         briefs = {name: reports[name].get("brief") or brief_of(whole_statuses[name]) for name in layout.trees}
-        self._note_round(briefs, now, has_changed=is_new or briefs != self._last_briefs)
+        self._note_round(briefs, now, has_changed=is_new or briefs != self._last)
         all_stand = self._all_stand()
         if not all_stand:
             for name, brief in briefs.items():
@@ -250,22 +264,21 @@ class QuiesceSearch:
         return {**self._prepare_or_arm(reports)}
 
     def _note_round(self, briefs: dict[str, BriefStatuses], now: float, *, has_changed: bool) -> None:
-        if not self._last_briefs:
+        is_first_round_of_try = not self._last
+        if is_first_round_of_try:
             self._try_began_at = self._last_progress_at = self._last_nudge_at = now
         elif has_changed and not self._layout.incomplete:  # or our own nudges would count as progress
             self._last_progress_at = now
-        self._last_briefs = briefs
+        self._last = briefs
 
     def _unreached(self, participant: str) -> list[CallCounts]:
-        return self._layout.keys[participant].unreached(
-            self._targets, self._last_briefs[participant]["counts"]
-        )
+        return self._layout.keys[participant].unreached(self._targets, self._last[participant]["counts"])
 
     def _all_stand(self) -> bool:
         """Return whether every process is at its targets, and outside any NCCL call."""
         return all(
             not brief["busy"] and self._layout.keys[name].stands_at(self._targets, brief["counts"])
-            for name, brief in self._last_briefs.items()
+            for name, brief in self._last.items()
         )
 
     def _prepare_or_arm(self, reports: Mapping[str, QuiesceReport]) -> dict[str, RankReply]:
@@ -275,9 +288,7 @@ class QuiesceSearch:
                 name: RankReply(step="arm", values=keeping.arm_arguments(self._take, statuses))
                 for name, statuses in layout.trees.items()
             }
-        replies = layout.recreation.prepare_or_arm(
-            chain(*(brief["fresh"] for brief in self._last_briefs.values()))
-        )
+        replies = layout.recreation.prepare_or_arm(chain(*(brief["fresh"] for brief in self._last.values())))
         for name, reply in replies.items():
             # An older agent needs the ids within each process's arguments.
             if "ids" in reply and not reports[name].get("joins_ids"):
@@ -296,7 +307,7 @@ class QuiesceSearch:
         self._tries += 1
         self._patience *= 2
         self._targets = dict(self._layout.zero_targets)
-        self._last_briefs = {}
+        self._last = {}
         return {
             name: RankReply(step="retry", values=[{}] * len(statuses)) for name, statuses in trees.items()
         }
@@ -304,7 +315,7 @@ class QuiesceSearch:
     def _failure_reasons(self) -> Iterator[str]:
         layout = self._layout
         yield from layout.incomplete.values()
-        for name, brief in self._last_briefs.items():
+        for name, brief in self._last.items():
             for process, unreached in enumerate(self._unreached(name)):
                 who = f"{name} pid {layout.trees[name][process]['pid']}".strip()
                 for key, target in unreached.items():

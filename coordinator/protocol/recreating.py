@@ -5,8 +5,11 @@ A communicator's *roots* are the ranks that make the unique ids (ncclUniqueId) w
 
 Invariant: all ranks follow one order, because destroying and creating are collective.
 
-The ids come in levels of communicators that share no process. So with a mesh, as many inits follow each other
-as one rank has communicators.
+For that order, the communicators are sorted into *levels*. Those of one level share no process, so they are
+recreated at the same time. Each process goes through its communicators by level.
+
+At the quiesce point the coordinator sends two steps. `prepare` has the roots make their ids. `arm` then gives
+each process the ids of its communicators, in the order in which it is to recreate them.
 """
 
 from __future__ import annotations
@@ -22,9 +25,10 @@ def levels(statuses: Sequence[RankStatus]) -> dict[str, int]:
     """Return a level for each communicator. Those of one level share no process, so they are made at the same
     time, and the pause has one init for each level.
 
-    Each gets the lowest level that is free in all its processes. That needs no more levels than a rank has
-    communicators if the groups of one kind of parallelism come together. Those have the same size, and the
-    same place in the order in which each rank has made its communicators.
+    Each communicator gets the lowest level that is free in all its processes. This greedy choice needs no
+    more levels than a rank has communicators, provided that those of one kind of parallelism (say, all
+    tensor-parallel groups) are handled one after the other. They have the same size, and the same *place* in
+    the order in which each rank has made its communicators. So we sort by size and place.
     """
     processes: dict[str, set[int]] = defaultdict(set)
     places: dict[str, int] = {}
@@ -45,7 +49,9 @@ def levels(statuses: Sequence[RankStatus]) -> dict[str, int]:
 
 
 def _ranks_per_root(statuses: Sequence[RankStatus]) -> int:
-    """Return how many ranks share a root; 0 for all, if some process's NCCL, library or agent is too old."""
+    """Return how many ranks share a root. Return 0, which means one root for each communicator, if some
+    process's NCCL, library or agent is too old for several.
+    """
     limits = [status.get("ranks_per_root", 0) for status in statuses if status["comms"]]
     return max(limits) if min(limits, default=0) > 0 else 0
 
@@ -70,8 +76,8 @@ class RecreationPlan:
         per_root = _ranks_per_root(statuses)
         sizes = {comm["id"]: comm["size"] for status in statuses for comm in status["comms"]}
         self._roots = {comm_id: range(0, size, per_root or size) for comm_id, size in sizes.items()}
-        # Ranks connect at once, in the phase UP, only if all can. They would wait in vain for a rank with
-        # an older library.
+        # With the argument `connect`, ranks connect as soon as a communicator is recreated, and not at its
+        # first use. All must support that: they would wait in vain for a rank with an older library.
         connects: list[bool] = [status.get("connects", False) for status in statuses]
         self._common_arguments: dict[str, int | str] = {"connect": 1} if all(connects) else {}
         level_of = levels(statuses)
@@ -81,15 +87,15 @@ class RecreationPlan:
             order = sorted((comm["id"] for comm in status["comms"]), key=lambda name: level_of[name])
             return dict.fromkeys([*self._common_arguments, *order], "")
 
-        self._empty_arguments = {
+        self._orders = {
             participant: list(map(empty_arguments, tree_statuses))
             for participant, tree_statuses in trees.items()
         }
         self._argument_names = {
-            participant: sorted(set().union(*orders)) for participant, orders in self._empty_arguments.items()
+            participant: sorted(set().union(*orders)) for participant, orders in self._orders.items()
         }
         prepare_arguments = {"ranks_per_root": per_root} if per_root else {}
-        self._prepare_replies = {
+        self._preparations = {
             participant: RankReply(
                 step="prepare",
                 values=[prepare_arguments if status["comms"] else {} for status in tree_statuses],
@@ -100,16 +106,18 @@ class RecreationPlan:
     def prepare_or_arm(self, fresh: Iterable[tuple[str, int, str]]) -> dict[str, RankReply]:
         """Return each participant's next step, once all ranks stand at the quiesce point.
 
-        An `arm` names each unique id once, since those of the largest communicator grow with the job.
+        That is `prepare` until every root has made its id, and then `arm`. To keep an `arm` small, its
+        `values` have only the names of each process's arguments, and `ids` has each value once. The node puts
+        them together with `arguments_with_ids`.
 
-        :param fresh: the unique ids that the roots have made, as in `BriefStatuses`.
+        :param fresh: for each id that a root has made: the communicator, the root's rank, and the id.
         """
         by_root = {(comm_id, rank): unique_id for comm_id, rank, unique_id in fresh}
         ids = dict(self._common_arguments)
         for comm_id, roots in self._roots.items():
             root_ids = [by_root.get((comm_id, rank), "") for rank in roots]
             if not all(root_ids):  # some root has not made its id yet
-                return self._prepare_replies
+                return self._preparations
             ids[comm_id] = _ids_argument(root_ids)
         return {
             participant: {
@@ -117,7 +125,7 @@ class RecreationPlan:
                 "values": orders,
                 "ids": {key: ids[key] for key in self._argument_names[participant]},
             }
-            for participant, orders in self._empty_arguments.items()
+            for participant, orders in self._orders.items()
         }
 
 

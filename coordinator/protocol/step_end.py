@@ -1,13 +1,17 @@
 """Find the end of a training step at which all ranks stand (docs/internals/between-steps.md). No I/O.
 
-Each rank stops at the next end of a step, and its NCCL calls stay free. A rank that stands while another
-has already begun the following step is told to go on to the next end.
+Each rank stops at the next end of a training step, and then *stands* there. Its NCCL calls are not held back.
+But another rank may already have begun the following step, and would wait for it forever. So a standing rank
+is told to go on to the next end of a step in two cases:
 
-NCCL's call counts decide who is behind, not the ranks' numbers of steps: those differ for good once a rank
-has stepped an optimizer alone. So when all stand, they stand at a quiesce point (quiesce.py).
+1. It has made fewer NCCL calls than a peer. So when all stand and none is behind, they are also at a quiesce
+   point (quiesce.py).
+2. It has made fewer steps than another rank, which may be waiting for it outside NCCL. This applies only to a
+   rank that was not sent on before: the numbers of steps differ for good once a rank has stepped an optimizer
+   alone.
 
-A rank that stands has made all calls that the others need for that step. The numbers of steps only send a
-rank on once, for ranks that wait for each other outside NCCL.
+The reply `seek` carries these orders. The reply `sought` ends the search. If that has reasons, the search has
+failed, and the job is paused in mid-step instead.
 """
 
 from __future__ import annotations
@@ -111,10 +115,9 @@ class StepEndSearch:
         ]
 
     def _orders(self, ranks: Sequence[RankStatus], behind: Sequence[bool]) -> list[dict[str, int]]:
-        """Return for each rank the step at whose end it must not stand, if any.
+        """Return each rank's order: `{"pass": N}` to go on from the end of step N, or `{}` for no change.
 
-        Ranks may also wait for each other without NCCL. So a rank with fewer steps than another goes on too,
-        but only once, in case the numbers differ for good.
+        :param behind: for each rank, whether it has made fewer NCCL calls than a peer.
         """
         furthest = max(_step_to_stand_at(rank) for rank in ranks)
         orders = []

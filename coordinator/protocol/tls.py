@@ -1,4 +1,9 @@
-"""Mutual TLS between the coordinator and the agents. The files may be replaced while they are in use."""
+"""Mutual TLS between the coordinator and the agents. The files may be replaced while they are in use.
+
+A `TlsIdentity` has the paths of three files, and a `TlsFiles` their checked content at one time.
+`TlsIdentity.current` reloads changed files into a table for the whole process, `_in_use`. If the new files
+are bad, the last good content stays there, so that a half-finished renewal breaks no connection.
+"""
 
 from __future__ import annotations
 
@@ -136,7 +141,7 @@ class TlsIdentity:
         if len(other_forms) == 1 and not _covers(names, node):
             node = other_forms[0]
         identity = replace(self, node=node)
-        identity.check()
+        identity.check()  # raises unless the certificate is valid for that name
         return identity
 
     def server(self) -> grpc.ServerCredentials:

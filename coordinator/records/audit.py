@@ -140,9 +140,12 @@ def _append(path: str, line: bytes, *, denial: bool, users: bool) -> None:
     `chattr +a`.
 
     Any user can cause any number of lines, and must not be able to fill the disk. Part of the disk is
-    reserved for job and operation records. So a line about a denied request is refused once the file is
-    larger than half of the free space beyond that reserve. A line about an ordinary user's action is refused
-    once half of the reserve is used.
+    reserved for job and operation records, and two kinds of line are refused to protect that reserve.
+
+    :param denial: the line is about a denied request. It is refused once the file is larger than half of the
+        free space beyond the reserve.
+    :param users: the line is about an ordinary user's request. It is refused once half of the reserve is
+        used.
     """
     flags = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
     with open_path(Path(path).parent, make=0o700) as folder:

@@ -241,8 +241,11 @@ def check_lock_path(lock: Path) -> Path:
 
 
 def _wait_for_check(lock: Path) -> None:
-    """Wait until a check of the job has given way, which it does as soon as it sees the job's lock held
-    (docs/internals/job-checks.md). A check that hangs does not keep the caller from going on.
+    """Wait until no check of the job is under way. The caller has just taken the job's `lock`.
+
+    A check examines a running job for what would make a take fail (docs/internals/job-checks.md). It has a
+    lock file of its own, and gives up as soon as it sees the job's lock held. If the check hangs, this
+    function returns after about two seconds anyway.
     """
     for _ in range(_LOCK_TRIES):
         try:

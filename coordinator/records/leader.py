@@ -1,7 +1,8 @@
 """Which policy runner leads a cluster, and the check that keeps a former leader from changing anything.
 
-The hold only elects the leader, who may be stopped and wake up after it has expired. So each new leader also
-writes a new term into a document, and the leader's writes and commands check that it is still there.
+The runner that has the hold `HOLD` in the cluster store leads. But it may be suspended, and wake up after
+its hold has expired. So each new leader also writes a new *term*, a text that identifies its time as leader,
+into the document `KEY`. The leader's writes and commands check that their term is still there.
 """
 
 from __future__ import annotations
@@ -45,7 +46,8 @@ def check_term(store: ClusterStore, term: str) -> None:
 def require_term(store: ClusterStore) -> None:
     """In a command that a leader has started, raise NotLeaderError if that runner no longer leads.
 
-    Call it right after getting a hold on the job. From then on, the job's epoch stops an outdated command.
+    Call it right after getting a hold on the job. No later check is needed: if another command takes that
+    hold over, the store and the nodes refuse this one (docs/internals/job-records.md).
     """
     term = os.environ.get(TERM)
     if term and store.shared:

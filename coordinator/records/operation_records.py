@@ -1,5 +1,9 @@
 """Reading operation records: lookup and status.
 
+Each operation has a folder `operations/ID` in its coordinator's state directory. An id is TIME-KIND-RANDOM,
+so ids sort by age. A participant records its own side in `operations/ID.TREE` on its node (a *node part*).
+In JSON, the status that `status_of` computes has the key `standing`.
+
 Format: docs/internals/operations.md.
 """
 
@@ -286,11 +290,13 @@ def status_of(record: Mapping[str, Any]) -> str:
     command = record.get("command")
     if command and process_alive(**command):
         return RUNNING
+    # We can't see the command. It has died, unless it was started where we could not see it anyway.
     # The boot id identifies this machine better than a host name: the nodes of a lab have their own names.
     if command and command["boot"] == boot_id():
         pid_namespace = command.get("space")
         if pid_namespace:
             return DIED if is_our_pid_namespace(pid_namespace) else ELSEWHERE
+    # The record is from another boot, or too old to name a pid namespace. Only the host name can tell.
     command_host = record.get("who", {}).get("host")
     return ELSEWHERE if command_host and command_host != host() else DIED
 
@@ -361,7 +367,8 @@ def outage_seconds(result: Mapping[str, Any], waited: float | None) -> float | N
     :param waited: for how many seconds a policy had seen the job down when the recovery began.
     """
     outage: float | None = result.get("death_to_first_step_seconds") or result.get("death_to_running_seconds")
-    # Without a lease, the time of death may be too late: surviving ranks may have kept writing to the log.
+    # A lease dates the death by its last renewal. Without one, the date comes from the job's log, and may be
+    # too late: surviving ranks may have kept writing. The policy's wait plus the recovery is a lower bound.
     if waited and result.get("death_timed_by") != "lease":
         phases = result["phase_seconds"]
         outage = max(outage or 0, round(waited + phases["stop"] + phases["restore"], 3))

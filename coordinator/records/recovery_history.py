@@ -21,7 +21,11 @@ KEPT = 1000
 
 @dataclass(frozen=True, slots=True)
 class SameStepCosts:
-    """What the recovery of a job with the same-step hook took, part by part."""
+    """The costs of recovering a job that was started with `--same-step` (docs/internals/same-step.md).
+
+    Such a recovery saves the surviving ranks' state (the *rescue*), restores a snapshot, and skips forward to
+    the step of the failure (the *replay*). If it could only restore the snapshot, it has *rolled back*.
+    """
 
     rolled_back: bool
     skipped_steps: int
@@ -50,7 +54,7 @@ class PastRecovery:
     lost_seconds: float
     """The time for which the job was down, plus the work that it had to do again."""
     same_step: SameStepCosts | None = field(default=None, compare=False)
-    """None for a job without the hook, and once an older release has rewritten the list."""
+    """None for a job without `--same-step`, and once an older release has rewritten the list."""
 
 
 def read_recoveries(store: ClusterStore) -> list[PastRecovery]:

@@ -1,4 +1,9 @@
-"""The results and inputs of a migration's phases."""
+"""The results and inputs of a migration's phases.
+
+A *result* is what a participant reports after a phase, and an *input* what the coordinator sends it with one.
+A migrating tree has two participants, its *source* and its *destination*. Every other tree has one, which is
+*staying*. The `PhaseKey`s at the end tie each result to its phase. See docs/internals/migration.md.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +58,9 @@ class SourcePlanResult(TypedDict):
 
 class StayingPlanResult(TypedDict):
     lacks_former: NotRequired[bool]
-    """Whether the node's table of former addresses differs from the one whose digest it was sent."""
+    """Whether the node needs the whole table of the addresses that the job had on earlier nodes. It was sent
+    only a digest of that table, which its own copy does not match.
+    """
 
 
 class SourceDumpResult(DumpResult):
@@ -64,6 +71,8 @@ class SourceDumpResult(DumpResult):
 
 
 class CutResult(TypedDict):
+    """What a participant reports once its ranks stand at the quiesce point (phase CUT)."""
+
     ranks: NotRequired[int]
     """How many processes of the tree have NCCL communicators."""
     communicators: NotRequired[str | None]

@@ -81,7 +81,7 @@ class HolderQuestion(JobQuestion):
 
 class CloseMirrorQuestion(JobQuestion):
     for_good: bool
-    """The job was stopped, so the slots that a rescue has taken are deleted too."""
+    """The job was stopped, so the slots that a recovery has set aside for its use are deleted too."""
 
 
 class MirrorStateQuestion(TreeQuestion):
@@ -100,8 +100,11 @@ class TreeMirrorJson(TypedDict):
     used_bytes: int
     """The size of all the job's slots on the node."""
     every: int
+    """The number of training steps between two versions."""
     most_again: int
+    """The most steps that a recovery would have to compute again."""
     stall_s: float
+    """The longest that making a recent version has held up a rank, in seconds."""
 
 
 OPEN_MIRROR = Topic[OpenMirrorQuestion, OpenMirrorAnswer]("mirror-open")

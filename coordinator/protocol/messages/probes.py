@@ -1,5 +1,13 @@
 """The questions of `network probe` and `network audit` (docs/internals/probes.md); topics.py
 explains topics.
+
+A *probe* is a numbered UDP datagram. A *flow* is the probes from one source port of a NIC to another NIC,
+which all take one route. A *run* is a set of flows across the cluster. Nothing is echoed, so a node reports
+on what it sends in each flow, and on what it receives in the *opposite* flow.
+
+The command lists each node's NICs (`NIC_FACTS`), opens ports on them (`PROBE_OPEN`), and hands out the flows
+(`PROBE_START`). For a verdict it asks `PROBE_READ` twice: what was sent before the first question and has not
+arrived by the second is lost.
 """
 
 from __future__ import annotations

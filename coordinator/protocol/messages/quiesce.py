@@ -1,5 +1,16 @@
 """The messages that the nodes and the coordinator exchange, round after round, to bring a job's ranks to a
 quiesce point (the take's phase CUT).
+
+In a round, each node sends a `QuiesceReport` and gets a `QuiesceReply`, whose `step` says what to do next.
+(That is no training step.) There are three stages, each led by a module of coordinator/protocol/:
+
+    stage                              module       the report has      the reply's step
+    choose NICs for NCCL               nic_choice   sites, reached      probe, bind, refuse
+    find the end of a training step    step_end     seeking             seek, sought
+    find the quiesce point             quiesce      statuses or brief   a `RankStep`, refuse, fail
+
+A take destroys and recreates the NCCL communicators, unless the job *keeps* them. A communicator's *roots*
+are the ranks that make the ids with which it is recreated.
 """
 
 from __future__ import annotations
@@ -81,6 +92,7 @@ class RankStatus(TypedDict):
     """The process is inside an NCCL call or group, or a CUDA graph's capture."""
     comms: list[CommunicatorStatus]
     counts: dict[str, int]
+    """The numbers of NCCL calls: by communicator `ID` for collectives, by `ID:FROM:TO` for the others."""
     connects: NotRequired[bool]
     """True if our preloaded NCCL wrapper (libcwnccl.so) in this process can connect the ranks of a recreated
     communicator at once. Older releases leave that to the first NCCL call that needs a connection.
@@ -217,7 +229,9 @@ class FailureReply(TypedDict):
 class StepEndOrders(TypedDict):
     step: Literal["seek"]
     values: Sequence[Mapping[str, int]]
-    """Each process is to stop at the next end of a step. With `pass`, it first leaves that step's end."""
+    """For each process, `{}` to stop at the next end of a training step, or `{"pass": N}` to go on from the
+    end of step N and stop at the next.
+    """
 
 
 class StepEndOutcome(TypedDict):

@@ -2,7 +2,20 @@
 
 Such a recovery brings a job back to the training step at which it failed. A *hook* in each rank records the
 steps. The *rescue* saves the surviving ranks' tensors. After the restore of a snapshot, the *replay* skips
-ahead and installs those tensors. See docs/internals/same-step.md.
+ahead and installs those tensors. If that is impossible, the job just goes on from the snapshot: a *rollback*.
+See docs/internals/same-step.md.
+
+    STATUS         is the tree ready for such a recovery, or how far is its replay?
+    RESCUE         the survivors report what they have; the coordinator makes a *plan* of that
+    SAVE           the nodes store the plan, and the tensors that it needs
+    OFFER, FETCH   the nodes copy those files to where they are needed
+    REPLAY         the restored ranks get the plan
+    OUTCOME        how has a replay ended that a standby has led?
+    DROP           the nodes delete the rescue
+
+Ranks whose tensors have equal *fingerprints* are replicas, and form a *group*. A *donor* is a survivor that
+supplies its group's tensors. Without replicas, tensors come from the *mirror*, which keeps *versions* of each
+rank's state on a second node (mirror.py). A question's field `kept` is the plan as nodes store it.
 """
 
 from __future__ import annotations
@@ -42,7 +55,9 @@ class RankGroup(TypedDict):
 
     rank: int
     mirrors: int
+    """The rank whose records of steps this rank has a copy of."""
     group: str
+    """A digest of the rank's fingerprints."""
 
 
 class GroupFingerprints(TypedDict):
@@ -70,7 +85,7 @@ class HookAnswer(TypedDict):
     doubt: NotRequired[str]
     """Why some deaths would be rollbacks, although there is no obstacle."""
     tolerant: NotRequired[bool]
-    """Whether the job was seen not to be deterministic, so that its proof has a tolerance."""
+    """Whether the job was seen not to be deterministic, so that the check of a replay allows for rounding."""
     why_last_stop: NotRequired[str]
     journal_from: NotRequired[int]
     """The oldest step of which all its ranks have a record."""
@@ -97,7 +112,7 @@ class RankPlan(TypedDict):
     sources: list[int]
     """The group that supplies each parameter; empty if its own group supplies all."""
     token: NotRequired[int]
-    """The token of its version, in a plan from the mirror."""
+    """In a plan from the mirror, the random number that identifies the version to install."""
 
 
 class StoredReplayPlan(TypedDict):
@@ -128,7 +143,7 @@ class RescueAnswer(TypedDict):
     must be sent whole plans.
     """
     versions: NotRequired[list[tuple[int, int, int]]]
-    """The rank, step and token of each whole slot of the job's mirror on this node."""
+    """The rank, step and token of each complete version in the job's mirror on this node."""
 
 
 class SaveQuestion(JobQuestion):

@@ -28,6 +28,7 @@ class TurnQuestion(JobQuestion):
     seconds: float
     """How long its turn lasts, unless it asks again."""
     report: NotRequired[SurveyReport]
+    """The result of the survey that this standby has just made, for the others."""
 
 
 class TurnAnswer(TypedDict):
@@ -42,7 +43,9 @@ SURVEY_TURN = Topic[TurnQuestion, TurnAnswer]("survey-turn")
 
 
 class LossSummary(TypedDict):
-    """What standbys with `--stay` are told. It names standbys as NODE/PID-STARTTIME."""
+    """The summary for standbys with `--stay`, which keep their containers alive after a failure so that the
+    job can be restored in them (a *rollback*). It names standbys as NODE/PID-STARTTIME.
+    """
 
     why_over: str
     """Why the job must not be rolled back any more; empty if it may."""
@@ -62,6 +65,7 @@ class PresenceSummary(TypedDict):
     """What spares are told."""
 
     awake: list[str]
+    """The nodes that have answered."""
     running: list[str]
     """The nodes that run a tree."""
     first_nodes: list[str]

@@ -1,5 +1,9 @@
 """The JSON types of what participants report, and what the coordinator sends them, in the phases of
 a take.
+
+A participant reports a *result* after a phase, and may be sent an *input* with one. The `PhaseKey`s at the
+end tie each result to its phase; barrier.py explains the phases. docs/internals/repository.md explains the
+stored objects that the results name.
 """
 
 from __future__ import annotations
@@ -118,7 +122,9 @@ class PagesInput(TypedDict):
     """Sent to all trees with the phase PAGES, if all have sent a digest of their connections."""
 
     unbalanced: list[int]
-    """See `snapshot/network/tcp/digests.py`."""
+    """The counters that are not zero in the sum of those digests. The two ends of a connection within the job
+    cancel out, so these point to connections that leave it (`snapshot/network/tcp/digests.py`).
+    """
 
 
 class SocketGroup(TypedDict):
@@ -154,7 +160,7 @@ class PreviousTree(TypedDict, total=False):
     folders: list[str] | None
     """Older coordinators send neither this field nor the next."""
     group_number: int | None
-    """See `TreeHistory`. Without a previous tree, the groups are of consecutive trees anyway."""
+    """The number of the group of trees within which this tree was deduplicated; see `TreeHistory`."""
 
 
 class PacksChecked(TypedDict):
@@ -174,7 +180,9 @@ class StoredPages(PacksChecked):
     """
 
     share: NotRequired[dict[str, int]]
-    """The tree's share in the node's cache (`cache/shares.py`), if its locations name all its packs."""
+    """Describes the tree's part of the snapshot in the node's cache (`cache/shares.py`). Present only if the
+    tree's `locations` object names all its packs.
+    """
     uncached: NotRequired[str]
     """Why some of the data could not be put into the node's cache."""
     manifest: str
@@ -191,7 +199,9 @@ class StoredPages(PacksChecked):
     ordinary one, and may rely on a pack in any folder. So it must not learn of folders to commit.
     """
     sample: NotRequired[str]
-    """A `ChunkSample` of the chunks that the tree has claimed in its group."""
+    """A `ChunkSample` of the chunks that the tree has offered to store for its deduplication group. The next
+    take forms its groups from these samples.
+    """
     outline: NotRequired[TreeOutline]
     """Only in answer to a `PagesInput`."""
     locations: NotRequired[str | None]

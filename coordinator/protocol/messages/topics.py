@@ -1,6 +1,8 @@
 """The kinds of question (topics) that the coordinator can put to an agent by the gRPC method `Ask`, each with
 the types of its question and its answer.
 
+Each section below declares the types of one subject, and ends with the topics that pair them.
+
 To add one, declare it here as `Topic[Question, Answer](name)`, and give it a row in
 coordinator/node/topics.py. An older agent answers it with the error `unknown-topic`.
 """
@@ -107,11 +109,14 @@ class TreesAnswer(TypedDict):
 
 
 class RollbackOrder(TypedDict, total=False):
-    """What was declared when a tree in a container was marked for a rollback."""
+    """The options of a *rollback*, in which a job's containers stay alive while their trees are ended and
+    restored from a snapshot. A node stores them with each tree that is to be rolled back.
+    """
 
     dead: list[str]
     """The silent nodes that need no further proof of death."""
     broken: list[str]
+    """The nodes that answer, but were declared unfit to run the job, as with a failed GPU."""
     spares: list[str]
     """The only nodes whose spares may be used; all if empty."""
     files: str
@@ -119,7 +124,7 @@ class RollbackOrder(TypedDict, total=False):
     sets_aside: bool
     """Use `--files set-aside`. It has its own field, since older agents would fail at that in `files`."""
     no_replay: str
-    """Why a job with the same-step hook is only rolled back."""
+    """Why a job with `--same-step` goes on from its snapshot, and not from the step at which it failed."""
 
 
 class ContainerTreeJson(TypedDict):
@@ -154,7 +159,8 @@ class ContainerTreesAnswer(TypedDict):
     unused: int
     """An incarnation number above those of all the job's records here."""
     rescuing: NotRequired[bool]
-    """A standby here is rescuing the job's survivors, and will then end them."""
+    """A standby here is saving the surviving ranks' state for a same-step recovery, and will then end them.
+    """
     stopped: NotRequired[list[int]]
     """The trees here that `stop` has reached."""
     gpu_abilities: NotRequired[dict[str, dict[str, list[str]]]]
@@ -245,6 +251,7 @@ class LeaseChange(TypedDict, total=False):
 
 
 ANY_LEASE = 1
+"""As the value of `LeaseChange.void`: it applies whatever serial number the witness's newest lease has."""
 
 
 class LeaseQuestion(JobQuestion, LeaseChange):
@@ -290,6 +297,9 @@ LEASE = Topic[LeaseQuestion, LeaseAnswer]("lease")
 RENEWALS = Topic[RenewalsQuestion, RenewalsAnswer]("lease-renewals")
 
 # -- the cache ----------------------------------------------------------------------------
+# An agent's cache has one *entry* (on the wire, a `shelf`) for each take. A *pin* describes the entry's
+# snapshot, and protects the entry from eviction. It names the data by *shares*: a share is one tree's
+# manifest and packs. All questions use one topic, and `step` tells them apart. See docs/internals/cache.md.
 
 
 class CacheLook(TypedDict):

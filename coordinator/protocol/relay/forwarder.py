@@ -1,5 +1,10 @@
 """The relay: an agent makes a coordinator's calls to other agents, and returns their answers in batches.
 
+The coordinator has one gRPC stream to the relay, `Forward`, and gives each call in it a *number*. A call is
+either unary, or an `Operate` stream, which carries one participant's whole operation. On that stream a node
+sends its *vote* (yes or no) after each phase, progress, and questions. `_Forwarder` makes the calls, and
+`_AnswerBatcher` collects what comes back. See docs/internals/relays.md.
+
 Invariants: a relay decides nothing, and changes no message. It keeps the order within each stream. When it
 loses its coordinator, it cancels all calls, so that the nodes act as if they had lost it themselves.
 """
@@ -41,6 +46,7 @@ def forward(settings: Settings, batches: Iterator[ToRelay]) -> Iterator[FromRela
     cluster_file = ClusterFile.load(settings.cluster)
     identity = TlsIdentity(cluster_file.authority, cluster_file.certificate, cluster_file.key)
     answers: runtime.Queue[FromRelay | None] = runtime.new_queue()
+    # The first batch only challenges us to prove that we have a coordinator's key.
     answers.put(proof.prove(identity.current(), first_batch.challenge))
     forwarder = _Forwarder(identity.client(), _AnswerBatcher(answers.put))
 
@@ -55,6 +61,7 @@ def forward(settings: Settings, batches: Iterator[ToRelay]) -> Iterator[FromRela
 
     runtime.start_thread(read_batches, name="relay")
     for answer in iter(answers.get, None):
+        # The coordinator needs our time, since it gives the deadline `begin_by` on our clock.
         answer.clock = runtime.boottime()
         yield answer
 
@@ -73,6 +80,7 @@ class _AnswerBatcher:
         """For each call that owes an answer, all calls of its round that still do."""
 
     def begin_round(self, numbers: set[int]) -> None:
+        # All calls of the round share this one set, from which `_note_answer` removes each in turn.
         self._round_of.update(dict.fromkeys(numbers, numbers))
 
     def add_message(self, number: int, message: wire.FromNode) -> None:
@@ -129,6 +137,7 @@ class _Forwarder:
         self._channels: dict[tuple[str, str], grpc.aio.Channel] = {}
         self._tasks: dict[int, asyncio.Task[RelayedEnd]] = {}
         self._outboxes: dict[int, asyncio.Queue[wire.ToNode | None]] = {}
+        """For each `Operate` stream, the messages yet to be sent to its node. None ends the stream."""
 
     def handle(self, batch: ToRelay) -> None:
         """Carry out a batch from the coordinator: new calls, messages, ends of streams and cancellations."""

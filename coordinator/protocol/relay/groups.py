@@ -1,9 +1,11 @@
 """Which agent relays for which nodes. Use it on the event loop.
 
-A process keeps its groups, so that all its rounds of calls use the same connections.
+A *relay* is an agent that makes the coordinator's calls to a group of nodes, so that the coordinator need not
+call thousands itself (docs/internals/relays.md). A *link* is the coordinator's connection to a relay.
 
-The nodes are divided into groups of the square root of their number, and the first of those that are called
-relays. The groups and their connections end when a minute has passed without a call.
+N nodes are divided into groups of about the square root of N. A group's relay is the first of its members
+that are being called. A process keeps its groups, so that all its rounds of calls use the same links. A link
+closes when a minute has passed without a call.
 """
 
 from __future__ import annotations
@@ -33,7 +35,9 @@ class RelayGroup:
     links: list[RelayLink] = field(default_factory=list)
     failures: int = 0
     avoided_until: float = -math.inf
+    """After a relay has failed, the monotonic time until which the whole group is called directly."""
     direct_until: dict[str, float] = field(default_factory=dict)
+    """The same for single nodes that the relay has not reached."""
 
     def avoid_for(self, node: str) -> None:
         """Have a node called directly for a while, since the relay has not reached it."""
@@ -47,6 +51,7 @@ class RelayRoutes:
     """The relays for one round of calls. Make it outside the event loop, since it reads files.
 
     :param nodes: the address of each node that may be called through a relay.
+    :param who: the user for whom we call, as JSON for gRPC's metadata.
     """
 
     def __init__(self, nodes: Mapping[str, str], identity: TlsIdentity, who: str) -> None:
@@ -60,6 +65,7 @@ class RelayRoutes:
 
         :param calls: the node of each call, by a key of the caller's choice.
         """
+        # This table lasts as long as the process. Nodes that it lacks are added to it here.
         groups = _groups_by_node(asyncio.get_running_loop(), self._identity)
         # Groups of the square root of all nodes, rounded up, minimize the coordinator's plus a relay's work.
         group_size = math.isqrt(len(self._nodes) - 1) + 1
@@ -100,7 +106,7 @@ class RelayRoutes:
         if any(link.failure for link in group.links):
             group.failures += 1
             group.avoided_until = runtime.monotonic() + _AVOID.total_seconds()
-        # After a renewal of our certificates, an old connection closes once it is idle.
+        # Forget closed links, and those from before a renewal of our certificates, which close once idle.
         group.links = [link for link in group.links if not link.is_closed and link.ours is self._tls_files]
         if runtime.monotonic() < group.avoided_until:
             return None

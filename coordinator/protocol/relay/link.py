@@ -1,5 +1,11 @@
 """The coordinator's connection to one relay. Use it on the event loop.
 
+A *relay* is an agent that calls other agents for us (docs/internals/relays.md). The link is one gRPC stream,
+`Forward`, with batches in both directions. It carries many calls, each under a *number*: unary ones
+(`call_all`), and `Operate` streams, each of which is one participant's whole operation (`operate`).
+
+The link opens once the relay has proven that it has a coordinator's key. It closes when it fails or is idle.
+
 Invariant: each call ends exactly once, by the relay's report or by the loss of the relay.
 """
 
@@ -32,7 +38,12 @@ OnMessage = Callable[[Sequence[str], wire.FromNode], None]
 
 
 class RelayLink:
-    """One call of `Forward`. What is added in one turn of the event loop travels in one batch."""
+    """One `Forward` stream, which the constructor starts in a task. What is added in one turn of the event
+    loop travels in one batch.
+
+    :param ours: this coordinator's certificate, key and trusted authorities.
+    :param who: the user for whom we call, as JSON for gRPC's metadata.
+    """
 
     def __init__(self, node: str, address: str, ours: TlsFiles, who: str) -> None:
         self.node = node
@@ -46,7 +57,9 @@ class RelayLink:
         self._opened = asyncio.Event()
         self._numbers = count()
         self._on_end: dict[int, Callable[[RelayedEnd], None]] = {}
+        """The calls that are still open, by number, each with the callback for its end."""
         self._on_message: dict[int, tuple[OnMessage, str]] = {}
+        """The callback and the name of each open `Operate` stream, by number."""
         self._unsent: deque[ToRelay] = deque()
         # The size of the last unsent batch, and the part of their first message that its calls share.
         self._last_size = 0
@@ -89,7 +102,9 @@ class RelayLink:
     ) -> RelayedStream:
         """Begin a call of `Operate`.
 
-        :param shared: a serialized `ToNode` that completes the first message, and is sent once a batch.
+        :param shared: the part of the first message that many nodes have in common, as a serialized `ToNode`.
+            It is sent once in a batch, and the relay adds it to each call's request.
+        :param name: the name under which `on_message` is told of this stream.
         """
         number = self._begin(call, on_end, shared)
         self._on_message[number] = (on_message, name)
@@ -114,6 +129,7 @@ class RelayLink:
         """Add a call to the next batch, and return the number that identifies it on this link."""
         call.number = next(self._numbers)
         self._on_end[call.number] = on_end
+        # A batch has only one shared part, so a call with another needs a new batch.
         if shared != self._last_shared:
             self._last_shared = shared
             self._begin_batch()

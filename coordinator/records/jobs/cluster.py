@@ -1,4 +1,13 @@
-"""Records of jobs that run on several nodes, in the cluster's store.
+"""Records of jobs that run on several nodes.
+
+- `ClusterJob` is a job's record, and `OpenMigration` the record of its unfinished migration, if any.
+- `ClusterJobStore` reads and changes both, and locks jobs. It works on a *shared store* (etcd or Kubernetes)
+  if the cluster has one, and otherwise on this machine's state directory.
+- `JobRecords` combines these jobs with those that run on this machine alone.
+
+In a shared store, a job's lock is a hold, which expires if its process is suspended or cut off. So whoever
+locks a job there also raises the job's *epoch*, a number by which the nodes refuse an earlier holder's
+requests. The store is *away* while it can't be reached. See docs/internals/job-records.md.
 
 This module must be quick to import: every command about a job uses it to check whether the job is on several
 nodes.
@@ -47,6 +56,13 @@ _MAX_JOBS_IN_WARNING = 5
 @dataclass(frozen=True, slots=True)
 class ClusterJob:
     """The record of a job on several nodes, which describes its newest incarnation.
+
+    Four fields describe the job's end:
+
+        stopping      `take --stop` is about to kill the trees
+        stop_asked    a user wants the job to end, but trees may still run
+        stopped       `stop` has ended the trees on all nodes
+        should_run    False after `stop_asked` or `stopped`, and also if the job has ended by itself
 
     Older releases ignore the fields that they don't know, and drop them when they rewrite the record. So each
     default must mean what such a release means.
@@ -136,8 +152,8 @@ class ClusterJob:
         return parse_record({**required, "started": "", **recorded}, cls, commit.snapshot)
 
     def to_migration_json(self) -> Document:
-        """Return the record as a migration sends and stores it. The newer fields are left out, because the
-        migration code of older releases fails at a field that it doesn't know.
+        """Return the record as a migration sends and stores it. The fields that older releases don't know
+        (`LATER_FIELDS`) are left out, because their migration code fails at an unknown field.
         """
         return {name: value for name, value in _document_of(self).items() if name not in LATER_FIELDS}
 
@@ -262,7 +278,9 @@ class ClusterJobStore:
 
     @property
     def _documents(self) -> JobDocuments:
-        """The storage of the records: the state directory, until the opener returns a shared store."""
+        """The storage of the records. Each access calls the opener, and so may raise its errors, until that
+        returns a shared store. From then on this object uses that store in place of the state directory.
+        """
         if self._opener and not self._open_documents.shared:
             store = self._opener()
             if store.shared:
@@ -283,7 +301,9 @@ class ClusterJobStore:
         return True
 
     def _refuse_replacing(self, record: ClusterJob) -> None:
-        """Raise if the user of this object may not give a job's id to another job."""
+        """Raise if the user of this object may not overwrite this record. Only the subclass for ordinary
+        users (`user_view`) ever does.
+        """
 
     def _find_any(self, job: str) -> ClusterJob | None:
         """Return a job's record, even if the user of this object may not see it."""
@@ -376,6 +396,7 @@ class ClusterJobStore:
         """Record that a job is about to be restored without these nodes. It should run from now on, even if
         its trees have failed.
         """
+        # None marks the record of an older release, and is kept; see `ClusterJob.should_run`.
         should_run = None if job.should_run is None else True
         self.update(job, leaving=nodes, should_run=should_run, exit_code=None, stopping=False)
 
@@ -477,7 +498,9 @@ class ClusterJobStore:
     # -- locks --------------------------------------------------------------------------
 
     def _documents_to_hold(self, job: str) -> JobDocuments:
-        """Return the place of the records, if the user of this object may lock the job."""
+        """Return the storage in which to lock a job. Raise if the id is invalid or, in the subclass for
+        ordinary users, if the job is another owner's.
+        """
         _checked_id(job)
         return self._documents
 
@@ -498,6 +521,7 @@ class ClusterJobStore:
 
         :raises BusyError: another command is already recovering or restarting the job.
         """
+        # "returning" is the name under which the restart lock is stored.
         return self._documents_to_hold(job).hold(job, "returning")
 
     def is_locked(self, job: str) -> bool:
@@ -546,7 +570,7 @@ class ClusterJobStore:
 
     def require_store(self, job: str) -> None:
         """Raise ClusterStoreUnreachableError unless a job's record can be read from the store itself."""
-        self.find(job)
+        self.find(job)  # this read sets or clears the error that `outage` returns
         error = self.outage(job)
         if error:
             raise error
@@ -562,8 +586,8 @@ class ClusterJobStore:
         self._documents.update(_checked_id(migration.job), "migration", lambda _: document)
 
     def revise_migration(self, migration: OpenMigration) -> None:
-        """Save a migration during its job's pause. A shared store is not waited for, and must have an earlier
-        form of it already.
+        """Update a migration's record while its job is paused. A shared store is written in the background,
+        and only if :meth:`save_migration` has stored this migration there before.
         """
         self._documents.revise_migration(_checked_id(migration.job), _migration_document(migration))
 
@@ -611,8 +635,11 @@ class ClusterJobStore:
         self.save_migration(replace(migration, verdict=outcome))
 
     def record_outcome_or_defer(self, migration: OpenMigration, outcome: str) -> Callable[[], None]:
-        """As :meth:`record_outcome`, while the job may be paused. A shared store is not waited for: call the
-        result once the nodes know the outcome.
+        """As :meth:`record_outcome`, while the job may be paused. Return a function that the caller must call
+        once the nodes know the outcome.
+
+        The state directory is written now, and that function does nothing. A shared store could keep the job
+        waiting, so it is written only by that function.
         """
         return self._documents.write_or_defer(partial(self.record_outcome, migration, outcome))
 

@@ -1,4 +1,14 @@
-"""The jobs of this node: their records, how they were started, whether they still run."""
+"""The jobs of this node: their records, how they were started, whether they still run.
+
+In the state directory:
+
+    jobs/JOB/job.json        the record of the job's newest incarnation (`JobRecord`)
+    jobs/JOB/lock            locked by the command that works on the job
+    jobs/JOB/INCARNATION/    an incarnation's exit status and marker files
+    trees/N/jobs/JOB/        the same, for tree number N of a multi-node job
+
+A record does not say whether its job runs. `view_of` finds that out from the job's cw-init and exit status.
+"""
 
 from __future__ import annotations
 

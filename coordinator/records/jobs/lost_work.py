@@ -1,7 +1,9 @@
 """Tells whether a restored tree has failed while it was repeating the work since its snapshot.
 
-The job had done that work once without failing. So the likely cause is a file that it had made or deleted
-then, which no restore undoes.
+That *lost work* is what the job had done between the snapshot and its end. It had succeeded the first time.
+So the likely cause of a failure now is a file that the job had made or deleted then, which no restore undoes.
+
+A restore calls `note`. After the tree has ended, `findings` compares the time of its end with that note.
 """
 
 from __future__ import annotations

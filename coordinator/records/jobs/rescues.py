@@ -1,5 +1,7 @@
 """Where a node keeps what same-step recoveries have rescued of a job: in the state directory, and in memory.
 
+A same-step recovery brings a job back to the training step at which it failed. Its *rescue* is the state that
+it has saved from the surviving ranks (docs/internals/same-step.md).
 A rescue has one folder in the state directory and one in a tmpfs. The first has a symbolic link to each file
 in the second. The second has a link back to the first. If that link dangles, the rescue was deleted, and its
 memory can be freed.

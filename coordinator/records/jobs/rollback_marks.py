@@ -3,6 +3,15 @@ the tree's exit status.
 
 In a rollback, a container stays alive while its tree is ended and restored from a snapshot. See "Rollbacks"
 in docs/internals/standby.md.
+
+    rollback.json    the tree is ended for a rollback; has that rollback's options (the *order*)
+    stayed           the tree has ended, and its standby waits for a restore
+    left             the tree has ended here because of a migration or an eviction
+    stopped          a user has stopped the job
+
+A rollback may be followed by a *same-step replay*, which brings the restored job forward to the training step
+at which it failed (docs/internals/same-step.md). Its report is in `replay.json`, in the job's folder for
+tree 0.
 """
 
 from __future__ import annotations

@@ -1,5 +1,9 @@
 """The findings of the checks of a running tree (docs/internals/job-checks.md): keeping them beside its exit
 status, and sending them to other machines.
+
+A running tree is checked repeatedly for what would make a take fail. `findings.json` has the findings to show
+to users (`shown`) and those of the last check (`last`). `agent-findings.json` has what the agent has noticed
+outside those checks. The findings from the job's start (`at_start`) are in the job's record instead.
 """
 
 from __future__ import annotations

@@ -1,5 +1,11 @@
 """A node's records of the containers whose standby waits for a job to be started or restored in them. See
 docs/internals/standby.md.
+
+There are two kinds of record. The module's functions keep marker files about a *tree* in its incarnation's
+folder: it was saved by `take --stop`, was replaced on another node, or has come here by a migration.
+`StandbyRegistry` keeps files about the *standbys* themselves.
+
+A `key` is always the text PID-STARTTIME of a standby's process; see `process_key`.
 """
 
 from __future__ import annotations
@@ -49,7 +55,8 @@ def mark_saved(record: JobRecord) -> None:
     if record.standby:
         with dropping(OSError):  # a full disk only costs the exit status
             Path(record.status).with_name(SAVED).touch()
-        # In an unchanged job, the record's `standby` is the process that wraps the task.
+        # A job that we protect without changes to its script has no cw-standby. Its `record.standby` names
+        # our wrapper around the task instead, which reads the mark from its own memfd.
         wrapper = pid_of(record.standby) if UNCHANGED_LABEL in record.labels else None
         if wrapper:
             local_tasks.leave_mark(wrapper, local_tasks.SAVED)
@@ -78,7 +85,8 @@ def mark_arriving(folder: Path, incarnation: int) -> None:
     """Note, in an incarnation's folder, that a migration is rebuilding the tree and may yet be aborted. Call
     it before the tree's record is saved. Until :func:`mark_arrived`, the standby goes on waiting.
 
-    :param incarnation: the job's. The folder has a higher number if the tree has been on this node before.
+    :param incarnation: the job's incarnation number. The folder is named after a higher number if the tree
+        has been on this node before.
     """
     write_json(folder / ARRIVING, incarnation, durable=False)
 
@@ -124,6 +132,7 @@ class TargetContainer:
     """A container into which one tree is to be restored."""
 
     placeholder: Placeholder
+    """The process that keeps the container alive until the tree is restored into it."""
     owner: str
     interfaces: dict[str, list[str]] | None
     """The container's IP addresses, by network interface name; None if it uses its node's network
@@ -159,17 +168,17 @@ class Standby:
     only if all of the job's agents can set it.
     """
     deciding: bool = True
-    """For a standby of tree 0: whether it is trying to start or restore the job right now. Older agents
-    announce it only then.
+    """For a standby of tree 0: whether it is trying to start or restore the job right now. The default is
+    True because older agents, which lack this field, list such a standby only while it is trying.
     """
     has_seen_job: bool = False
     """For a spare: whether the job has run while it waited, so that a missing tree is lost and not late."""
     same_step: bool | None = None
-    """Whether it was given `--same-step`. None if it can't have the hook: it lacks `--stay`, or its agent is
-    too old.
+    """Whether the standby was given `--same-step`. None if same-step recovery is impossible in its container:
+    the standby lacks `--stay` (which keeps the container alive after a failure), or its agent is too old.
     """
     mirror: int = 0
-    """The bytes that its `--mirror` gives."""
+    """The standby's `--mirror`: how many bytes of a node's memory may hold copies of the ranks' state."""
 
     @property
     def spare(self) -> bool:
@@ -210,6 +219,15 @@ class StandbyRegistry:
     """The files that record which job each container on this node asks for, and which standbys are waiting.
     Each file is named after a process, by pid and start time, and no longer counts once that process has
     exited.
+
+        suffix     named after                        content
+        .job       the container's first process      a symbolic link to the job's id
+        .json      the process that serves a standby  the waiting `Standby`
+        .rescue    the process that serves a standby  the job whose surviving ranks it is saving
+        .answer    the standby                        the decision of tree 0's node
+        .moved     the standby                        the node to which its tree has migrated
+        .stay      the standby                        its `--nnodes`, if it has `--stay`
+        .hosts     the standby                        the nodes on which it last saw its job
     """
 
     def __init__(self, state_dir: Path) -> None:

@@ -1,5 +1,7 @@
 """Stores the records (see `run_record`) of Kubernetes jobs that we protect without changes to their specs.
 
+A *run* is the set of pods that are saved and resumed together. Each start of a run from the beginning is a
+new *generation*, with a job id of its own.
 These documents are in a Kubernetes namespace of their own, apart from the cluster's store. Our CSI driver
 writes them from every node. It must not be able to write the cluster's store, because whoever can do that is
 root on the nodes with an agent.

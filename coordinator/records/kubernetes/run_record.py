@@ -28,7 +28,9 @@ HEARTBEAT_SECONDS = 10
 
 @dataclass(frozen=True, slots=True)
 class PodRun:
-    """The pods that are saved and resumed together, as their owner describes them."""
+    """The pods that are saved and resumed together. Their *owner* here is the Kubernetes object, such as a
+    Job, to which they belong.
+    """
 
     namespace: str
     name: str
@@ -36,6 +38,7 @@ class PodRun:
     title: str
     """KIND/NAME, as its user knows it."""
     owner_path: str = ""
+    """The owner's path in the Kubernetes API."""
     owner_uid: str = ""
     size: int = 1
     selector: str = ""
@@ -74,19 +77,25 @@ class RunGeneration:
 
     number: int = 0
     state: Literal["starting", "adopted", "ended"] = "starting"
-    """`ended`: a rank has finished or failed by itself."""
+    """`starting` until an agent has adopted the pods; `ended` once a rank has finished or failed by itself.
+    """
     since: float = 0
     """When the generation started, or was last restored."""
     has_snapshot: bool = False
     eviction: Literal["", "asked", "saving", "unsaved"] = ""
-    """How far the save at a pod's stop signal has come. A restore resets it."""
+    """The state of the take that saves the run when Kubernetes stops a pod: `asked` until the take begins,
+    `saving` from then on, `unsaved` if it has failed or not begun in time. Empty if no pod is being evicted.
+    A restore resets it.
+    """
     evicted_at: float = 0
     """When that eviction began; once it is over, when it ended."""
     census: PodCensus | None = None
     census_claimed_at: float = 0
+    """When a rank last took on the task of listing the pods for `census`."""
     incomplete_at: float = 0
     """When the run last waited for Kubernetes. That time does not count towards `resume_wait`."""
     restoring_at: float = 0
+    """The last heartbeat of the agent that is restoring the run; 0 if none is."""
     failures: int = 0
     """How many restores have failed for a cause that is not temporary."""
     obstacle: str = ""
@@ -116,6 +125,7 @@ class PodRunRecord:
     ranks that differ in NCCL's variables hang.
     """
     resume_wait: float = 0
+    """How many seconds restarted pods wait for an agent, the cluster store or the repository."""
     generation: RunGeneration = RunGeneration()
     abandoned: dict[str, float] = field(default_factory=dict)
     """When each earlier generation that has snapshots was given up, by its job id."""

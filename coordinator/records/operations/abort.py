@@ -1,5 +1,9 @@
 """Aborting a running operation, or waiting for its end. An abort signals the command that leads the
-operation, and that command resumes the job. One on another machine is asked through the cluster's store.
+operation, and that command resumes the job.
+
+An operation of this machine is given as the folder of its record, and its command is signalled through a
+pidfd. Another machine's is a `RemoteOperation`: we put a request into the cluster's store, which the command
+polls. Such a command shows that it lives by a hold in the store; without it, its `standing` is `died`.
 
 A recovery aborts a job's takes and migrations with SIGRTMIN+1. The first signal acts as SIGTERM does, but
 names the recovery in the error. Later signals, after 0.3, 0.8 and 1.8 s, also interrupt the cleanup, which
@@ -214,8 +218,10 @@ def _read_remote(operation: RemoteOperation) -> ListedOperation:
 
 
 def _wait_remote(operation: RemoteOperation) -> OperationRecord:
-    """Poll the store until another machine's operation has ended. A short outage of the store is waited out,
-    and afterwards the command gets time to hold its key again.
+    """Poll the store until another machine's operation has ended. A short outage of the store is waited out.
+
+    The command's hold may expire in an outage, so that it seems dead. Therefore `died` counts only once the
+    store has been back for `_SILENCE`.
     """
     answered_at = runtime.monotonic()
     believe_death_after = 0.0

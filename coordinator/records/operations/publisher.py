@@ -1,6 +1,14 @@
 """Copies a running operation's record to the cluster's store, and listens there for a request to abort it.
 
-A thread does both, so that the operation never waits for the store, and never fails because of it.
+A thread does both, so that the operation never waits for the store, and never fails because of it. Every
+`POLL_SECONDS`, except early in a phase that pauses the job, the thread:
+
+1. makes sure that it has the operation's hold, by which other machines see that this command lives;
+2. writes the operation's summary, if that has changed;
+3. looks for a request to abort, and if there is one, signals its own process.
+
+At the end it writes the outcome. Until that has succeeded, a marker file in the state directory tells later
+commands to do it (`publish_outcomes`). In a summary, `standing` is the operation's status.
 """
 
 from __future__ import annotations
@@ -75,7 +83,7 @@ def publish_outcomes(shared: SharedOperations, state_dir: Path) -> None:
 
 
 class _Publisher:
-    """The thread of one operation. Its record must exist."""
+    """The thread of one operation, which the constructor starts. The operation's record must exist."""
 
     def __init__(
         self, shared: SharedOperations, settings: Settings, operation: str, phase: Callable[[], str]
@@ -92,6 +100,7 @@ class _Publisher:
         self._last_phase_since = 0.0
         """When the thread first saw `_last_phase`."""
         self._hold_stack = ExitStack()
+        """Closing it releases `_hold`."""
         self._hold: Hold | None = None
         self._saved_document: Document = {}
         self._saved_at = 0.0
@@ -99,6 +108,7 @@ class _Publisher:
         self._aborted = False
         self._ended = runtime.new_event()
         self._signal_lock = runtime.new_lock()
+        """Keeps the thread from sending a signal once `close` has set `_ended`."""
         self._marker = state_dir / _UNPUBLISHED / operation
         with dropping(OSError):
             self._marker.parent.mkdir(mode=0o700, exist_ok=True)
@@ -150,7 +160,8 @@ class _Publisher:
                 self._marker.unlink(missing_ok=True)
             self._hold_stack.close()
             publish_outcomes(self._shared, self._state_dir)
-            # Deleting lists all operations, so only one in 16 does it: an id ends in a random hex digit.
+            # Deleting old operations needs a costly list of all. So only one operation in 16 does it, chosen
+            # by the random hex digit with which its id ends.
             if self._id.endswith("0"):
                 self._shared.delete_old()
 

@@ -2,6 +2,10 @@
 
 A document there is a short copy of the record on the coordinator's machine, which `publisher` keeps up to
 date. Format: docs/internals/operations.md.
+
+    operations/ID.json    that copy, the *summary*. Its `standing` is `running`, `died` or the outcome
+    operations/ID.lock    a hold that the operation's command has while it lives
+    abort/ID.json         a request to abort the operation, for which its command polls
 """
 
 from __future__ import annotations

@@ -44,6 +44,7 @@ class PastTake:
     job: str
     repository: str
     seen_bytes: int
+    """The bytes of memory that the take read, before deduplication and compression."""
     stored_bytes: int
     store_seconds: float
     """The seconds from the end of the pause to the commit."""
@@ -58,7 +59,9 @@ class PastTake:
     had blocked all of the job's CUDA calls, plus from unblocking those until NCCL had reconnected.
     """
     arena_gpus: int = 0
-    """The number of GPUs whose memory went to arenas, all at once."""
+    """The number of GPUs whose memory our worker copied, in parallel, to *arenas*: our own buffers in host
+    memory (docs/internals/gpu.md). 0 if the take used none.
+    """
 
 
 def past_takes(state_dir: Path) -> Iterator[PastTake]:
@@ -108,6 +111,7 @@ def _pause_ratio(result: Mapping[str, Any]) -> float | None:
     # If pages were read during the pause, its length depends on the speed of the store.
     if predicted.get("read_in_pause_bytes"):
         return None
+    # The recorded prediction was already corrected by earlier takes. Undo that correction.
     modelled = predicted["pause_seconds"] / predicted["rates"]["pause_factor"]
     return float(actual / modelled) if modelled else None
 

@@ -4,6 +4,15 @@ An attempt is the time from one start of the batch script to the next requeue. A
 `srun`, or the batch script itself. After a requeue the script runs again from the top, and each step that it
 starts either resumes a saved step from its snapshot, or starts anew.
 
+The job is *unchanged* in that we protect it without changes to its script. A step has a *number*, which Slurm
+gives it anew in each attempt, and an *id*, its cw-snapshot job id, which stays. A *saved* step is an
+unfinished one of an earlier attempt. The record changes in this order:
+
+1. `add_step` records a step that has started anew, and `finish` its success.
+2. After a requeue, `begin_attempt` keeps the unfinished steps as saved ones, or abandons them.
+3. `match` chooses the saved step, if any, that a starting step continues. Its tasks wait meanwhile.
+4. `note_resumed` or `start_anew` records how that wait has ended.
+
 Invariant: a step is resumed only if it has not finished, the last attempt is known to have ended by a
 preemption, a node's failure or our own requeue, and the new step has the same command, working folder
 and number of tasks.
@@ -49,13 +58,16 @@ class RequeueCause(StrEnum):
 
 @dataclass(slots=True)
 class ProtectedStep:
-    """One run of a step, from its start through all its restores. To the engine it is a job."""
+    """One run of a step, from its start through all its restores. The rest of cw-snapshot sees it as a job
+    with this `id`.
+    """
 
     id: str
     step: str
     """Its number in the attempt in which it has last run, or `batch`."""
     attempt: int
     size: int
+    """Its number of tasks."""
     digests: CommandDigests
     adopted: float
     """When it was first recorded, in seconds since 1970."""
@@ -97,17 +109,21 @@ class SlurmJobRecord:
     files: str = "rewind"
     """As `restore --files`."""
     continues: bool = False
+    """Whether the owner wants the job to go on past its time limit (`--snapshot=continue`)."""
     steps: list[ProtectedStep] = field(default_factory=list)
     # The following fields are about the last attempt. The keys of the dictionaries are step numbers.
     cause: RequeueCause = RequeueCause.UNKNOWN
     save: Literal["", "saving", "saved", "failed"] = ""
+    """The state of the take that saves the job before its requeue; empty if none has begun."""
     reasons: dict[str, UnprotectedReason] = field(default_factory=dict)
+    """Why each unprotected step is not protected."""
     starts: dict[str, StepStartDecision] = field(default_factory=dict)
     why_anew: str = ""
+    """Why the saved steps were abandoned when this attempt began; empty if none were."""
     has_begun: bool = True
     """Whether the script is known to have started. After a failed prolog, Slurm requeues it before that."""
     is_over: bool = False
-    """Whether the attempt has ended, and the engine's records of its steps say so."""
+    """Whether the attempt has ended, and cw-snapshot's job records of its steps say so."""
     ended: float = 0
     """When Slurm has confirmed the job's end."""
     version: Literal[1] = 1
@@ -140,7 +156,7 @@ class SlurmJobRecord:
 
     @property
     def protected_numbers(self) -> set[str]:
-        """The steps of this attempt that are taken, or wait for their restore."""
+        """The numbers of this attempt's steps that get snapshots, or wait for their restore."""
         waiting = {number for number, start in self.starts.items() if start.outcome != "anew"}
         return waiting | {step.step for step in self.running}
 
@@ -174,7 +190,10 @@ class SlurmJobRecord:
         self.is_over = False
 
     def match(self, number: str, size: int, digests: CommandDigests, variables: str) -> None:
-        """Choose which saved step, if any, a waiting one continues."""
+        """Choose which saved step, if any, the waiting step `number` continues, and note that in `starts`.
+
+        The other arguments describe the waiting step, as the fields of `ProtectedStep` do.
+        """
         if number in self.starts:
             return
         claimed_ids = {start.id for start in self.starts.values()}

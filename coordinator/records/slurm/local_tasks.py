@@ -1,5 +1,7 @@
 """Reads the state of a cw-task, our wrapper around each Slurm task, and marks it as adopted or saved.
 
+A task is *adopted* once an agent has recorded it as a tree of a job, and *saved* when `take --stop` is about
+to kill it after a snapshot.
 Both go through a memfd of the wrapper (native/slurm/supervisor.c). So a task starts without any agent, and
 learns that it was saved even if the agent has died since. The task's user can write anything to the memfd,
 but that affects only that user's job.

@@ -1,7 +1,10 @@
 """The four verbs that every back end offers: get, put, list and hold.
 
-A hold only keeps order, since its holder may be stopped and wake up after it has expired. Safety comes from
-versions: a write names the version that it replaces.
+The back ends are the state directory, etcd and Kubernetes. Each keeps JSON *documents* and *holds* (locks).
+
+A hold keeps commands out of each other's way, but can't guarantee that: its holder may be suspended, and wake
+up after the hold has expired. The guarantee comes from versions. A write names the version of the document
+that it replaces, and fails if another write came first.
 """
 
 from __future__ import annotations

@@ -1,5 +1,9 @@
 """Builds the index of running jobs from their records: at its first use, after an operator has asked for
 that, and when records were written without it.
+
+The index is *complete* when it lists every job that may run. It then stores a *stamp*, a time in nanoseconds.
+For multi-node jobs, that is the modification time of the folder of records, so that a later write which
+bypasses the index is noticed. See docs/internals/job-index.md.
 """
 
 from __future__ import annotations
@@ -30,6 +34,8 @@ def backfill_index(
     """Scan job records, add the jobs that may still run to the index of running jobs, and mark the index
     complete. If this is interrupted, the next reader of the index scans again.
 
+    :param stamp: the stamp to store after the scan; 0 for the current time.
+    :param is_over: reads a job's record, and returns whether the job has ended.
     :param written: returns the ids of the jobs to examine, each with the time at which its record was
         written.
     :return: the ids of the jobs that may be running, even if they could not be added to the index because the

@@ -1,4 +1,10 @@
-"""Records of jobs on several nodes in the state directory, in the files that every release reads."""
+"""Records of jobs on several nodes in the state directory, in the files that every release reads.
+
+`JobDocuments` describes the methods. An index lists the jobs that may be running, but older releases write
+records without updating it. To notice that, the index keeps a *stamp*: the modification time of the folder of
+records when the index was last known to be right. Our own writes renew the stamp (`_indexed_change`), and
+`candidates` scans the records if the folder has any other time.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +31,9 @@ _SUFFIXES = {"record": "json", "migration": "move"}
 
 
 class DirectoryJobDocuments(JobDocuments):
-    """A job has the files `JOB.json` and `JOB.move`, and a lock file for each kind of hold."""
+    """A job has its record in `JOB.json`, an unfinished migration in `JOB.move`, and the lock files
+    `JOB.lock` and `JOB.returning` (see `HoldKind`).
+    """
 
     def __init__(self, state_dir: Path) -> None:
         self._store = DirectoryStore(state_dir)

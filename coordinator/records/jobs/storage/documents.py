@@ -1,4 +1,12 @@
-"""What `ClusterJobStore` needs from the place where the records of jobs on several nodes are kept."""
+"""What `ClusterJobStore` needs from the place where the records of jobs on several nodes are kept.
+
+That place is the state directory (`directory.py`), or a store that machines share (`shared.py`). A shared
+store differs in two ways:
+
+- It can be *away*, that is, unreachable. Reads are then answered from this machine's copies.
+- Its holds (locks on a job) expire if their process is suspended or cut off. So each new holder raises the
+  job's *epoch*, a number by which the nodes refuse an earlier holder's requests.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +55,9 @@ class JobDocuments(ABC):
         """
 
     def revise_migration(self, job: str, migration: Document) -> None:
-        """Save a migration while its job is paused. In a shared store, an earlier form of it is there."""
+        """Update a migration's document while its job is paused. In a shared store, :meth:`update` must have
+        written that migration before the pause.
+        """
         self.update(job, "migration", lambda _: migration)
 
     def write_or_defer(self, write: Callable[[], None]) -> Callable[[], None]:
@@ -97,6 +107,7 @@ class JobDocuments(ABC):
     def confirm(self, job: str, above: int = 0) -> int:
         """Prove that our holds on a job are still ours, by raising its epoch. Return :meth:`epoch`.
 
+        :param above: the new epoch must be higher than this one, too.
         :raises HoldLostError: they are not.
         """
         return 0

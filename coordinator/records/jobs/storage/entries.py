@@ -32,6 +32,7 @@ _RETRY_SECONDS = 5.0
 take seconds to fail.
 """
 _NOTHING = PackedEntry()
+"""The empty entry, which stands for a job that the store does not have."""
 
 
 class JobEntries:
@@ -43,10 +44,13 @@ class JobEntries:
         self._newest: dict[str, PackedEntry] = {}
         """The last entry seen of each running job, so that its parts are read and decompressed once."""
         self._failure: tuple[float, ClusterStoreUnreachableError] | None = None
+        """The monotonic time and the error of the last call that did not reach the store."""
 
     @contextmanager
     def reaching(self) -> Iterator[ClusterStore]:
-        """Wrap calls to the store; fail at once if one has just failed."""
+        """Yield the store for a block of calls, and remember if they fail to reach it. For `_RETRY_SECONDS`
+        after such a failure, raise that error again without running the block.
+        """
         error = self._recent_failure()
         if error:
             raise copy.copy(error)
@@ -74,7 +78,7 @@ class JobEntries:
             return packed.entry
 
     def last_read(self, job: str) -> JobEntry | None:
-        """Return this machine's copy of a job's entry, or else this process's."""
+        """Return a job's entry without asking the store: the copy on disk, or else the one in memory."""
         packed = self.copies.load(job, self._newest.get(job, _NOTHING)) or self._newest.get(job)
         return packed.entry if packed else None
 
@@ -146,6 +150,7 @@ class JobEntries:
         return str(stored.document["zstd"])
 
     def _remember(self, job: str, packed: PackedEntry) -> None:
+        """Update the copies of a job's entry in memory and on disk. `_NOTHING` deletes them."""
         before = self._newest.get(job)
         if packed.document:
             self._newest[job] = packed

@@ -1,6 +1,9 @@
 """This machine's copies of what it has last read or written of running jobs, for an outage of the store.
 
 They are never written back. No method fails: a full disk must not fail a command whose store works.
+
+`JOB.json` is a copy of the job's *entry*, which is all that the cluster store has about it (see `packing`).
+`JOB.move` is the newest form of a migration that this machine coordinates.
 """
 
 from __future__ import annotations

@@ -3,6 +3,12 @@
 A value in a store is limited to 1 MB, and a large job's field `former_addresses` can grow by half of that
 with each restore. A part never changes. Its name is its digest and a random suffix, so a name that the
 document has dropped is never used again, and the part can be deleted without a lock.
+
+`pack` turns a `JobEntry` into this stored document and its parts, and `unpack` does the reverse:
+
+    {"schema": ..., "epoch": ..., "holders": ..., "changed": ...,
+     "record": {SMALL_FIELD: VALUE}, "migration": {SMALL_FIELD: VALUE},
+     "parts": {"record": {LARGE_FIELD: [PART_NAME, ...]}, "migration": ...}}
 """
 
 from __future__ import annotations
@@ -28,9 +34,12 @@ _PART_BYTES = 512 << 10
 
 @dataclass(frozen=True, slots=True)
 class JobEntry:
-    """All that a shared store knows of a job. It is one value, so that every write can be fenced."""
+    """All that a shared store knows of a job. It is one value, so that a single conditional write both
+    changes the job and proves that the writer is still among the `holders`.
+    """
 
     documents: Mapping[DocumentKind, Document] = field(default_factory=dict)
+    """The job's record and its unfinished migration, as far as they exist, each with all its fields."""
     epoch: int = 0
     """Raised by each process that gets a hold on the job."""
     holders: Mapping[str, str] = field(default_factory=dict)

@@ -1,8 +1,12 @@
 """Records of jobs on several nodes in a store that machines share.
 
-A hold there expires, and its holder may wake up afterwards. So whoever gets a hold first writes a token into
-the job's entry and raises its epoch, and each later write checks that the token is still there. The nodes
-check the epoch (coordinator/cluster/fencing.py).
+`JobDocuments` describes the methods. The store has one value for each job, its *entry* (`JobEntry`). That has
+the job's *documents* (its record and any unfinished migration), its holders' tokens, and its *epoch*, a
+number that rises with each new holder. While the store is *away* (unreachable), reads use local copies.
+
+A hold in the store expires, and its holder may wake up afterwards. So whoever gets a hold first writes a
+random token into the job's entry and raises the epoch, and each later write checks that the token is still
+there. The nodes refuse requests with an earlier epoch (coordinator/cluster/fencing.py).
 
 A job has two holds: `JOB.lock` for a start, take, restore or migration, and `JOB.returning` for a recovery or
 restart. Whoever gets `JOB.lock` also removes the token of a `JOB.returning` that has expired. A restore makes
@@ -49,20 +53,25 @@ REBUILT_MARKS = "rebuilt-jobs"
 _SWEEP = "job-expiry.json"
 _HOLDS: tuple[HoldKind, ...] = ("returning", "lock")
 _entries_of = cache(JobEntries)
+"""Returns this process's one `JobEntries` for a store and a state directory."""
 
 
 class SharedJobDocuments(JobDocuments):
-    """A job is one entry. Writes are fenced by the holds that this object has got."""
+    """The jobs in a shared store. A write fails if another process has taken over a hold of this object."""
 
     shared = True
 
     def __init__(self, store: ClusterStore, state_dir: Path) -> None:
         self._entries = _entries_of(store, state_dir)
         self._tokens: dict[tuple[str, HoldKind], str] = {}
+        """The token of each hold that this object has now, by job and kind of hold."""
         self._epochs: dict[str, int] = {}
+        """The epoch of each job that this object holds."""
         self._outages: dict[str, ClusterStoreUnreachableError] = {}
+        """By job, the store's error if the last read failed. The key "" is for the last listing of jobs."""
 
     def _read(self, job: str) -> JobEntry:
+        """Return a job's entry, or its local copy while the store is away. Note which it was for `outage`."""
         try:
             entry = self._entries.read(job)
         except ClusterStoreUnreachableError as error:
@@ -75,6 +84,8 @@ class SharedJobDocuments(JobDocuments):
         return entry
 
     def _write(self, job: str, change: Callable[[JobEntry], JobEntry | None]) -> None:
+        """Change a job's entry. Raise HoldLostError if one of our tokens is no longer in it."""
+
         def change_if_still_held(entry: JobEntry) -> JobEntry | None:
             for kind in _HOLDS:
                 token = self._tokens.get((job, kind))
@@ -88,7 +99,8 @@ class SharedJobDocuments(JobDocuments):
         document = self._read(job).documents.get(kind)
         if not document:
             return document
-        if kind == "migration" and not document.get("verdict"):
+        has_no_outcome = not document.get("verdict")
+        if kind == "migration" and has_no_outcome:
             # This machine may have a newer form than the store; see `revise_migration`.
             return self._entries.copies.migration(job, document.get("operation")) or document
         return document
@@ -100,7 +112,7 @@ class SharedJobDocuments(JobDocuments):
         """A job is added to the index before its record is written, in case we die, and again afterwards, in
         case a reader has dropped it in between.
         """
-        to_list = set[str]()
+        to_list = set[str]()  # `change_entry` adds the job if its new record says that it may run
 
         def change_entry(entry: JobEntry) -> JobEntry:
             old = entry.documents.get(kind)
@@ -183,7 +195,8 @@ class SharedJobDocuments(JobDocuments):
 
         def add_holder(entry: JobEntry) -> JobEntry:
             holders = {**entry.holders, kind: token}
-            # A recovery that has lost its hold must not go on after another command has had the job.
+            # A recovery whose hold has expired must not go on after we have worked on the job. Without its
+            # token, its next write fails.
             has_foreign_recovery = "returning" in holders and (job, "returning") not in self._tokens
             overtakes_recovery = kind == "lock" and has_foreign_recovery
             if overtakes_recovery and not self.is_held(job, "returning"):
@@ -193,8 +206,9 @@ class SharedJobDocuments(JobDocuments):
         with ExitStack() as stack:
             with self._entries.reaching() as store:
                 stack.enter_context(store.hold(_hold_key(job, kind), ""))
-                # Only a command's first hold checks that its policy runner still leads. After that the job
-                # may be halfway stopped, so the command must finish.
+                # If a policy runner has started this command, `require_term` raises unless that runner still
+                # leads the cluster. Only the first hold checks this: after it the job may be halfway stopped,
+                # so the command must finish.
                 if not self._tokens:
                     require_term(store)
             self._raise_epoch(job, 0, add_holder)
@@ -248,6 +262,7 @@ class SharedJobDocuments(JobDocuments):
         return self.epoch(job)
 
     def _raise_epoch(self, job: str, above: int, change: Callable[[JobEntry], JobEntry]) -> None:
+        """In one write, apply `change` to a job's entry and give it a new epoch, higher than `above`."""
         epoch = 0
 
         def with_next_epoch(entry: JobEntry) -> JobEntry:
@@ -280,6 +295,7 @@ class SharedJobDocuments(JobDocuments):
         index = self._listing(_INDEX)
         if index is None:
             return self._entries.copies.jobs()
+        # Drop the local copies of the jobs that neither may run nor are held by us.
         self._entries.keep_only({*index, *self._epochs})
         return set(index)
 

@@ -80,8 +80,10 @@ class EtcdClient:
         self._channels: dict[str, tuple[grpc.aio.Channel, grpc.ChannelCredentials]] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
         self._preferred = 0
+        """The index, among the endpoints, of the member that answered last."""
         self._last_call_failed = False
         self._pid: int | None = None
+        """The process that has used this client; None before its first use."""
 
     @property
     def inherited(self) -> bool:
@@ -106,9 +108,11 @@ class EtcdClient:
     async def call(self, method: str, request: Message, answer: type[_M]) -> EtcdAnswer[_M]:
         """Call a method such as `KV/Range`, beginning with the member that answered last.
 
-        A silent attempt goes on while the next member is asked: it can't be told whether its member is
-        stopped or only busy.
+        The members are tried in turn until one answers or the deadline passes. The next attempt begins when
+        one fails, or after `_HEDGE_SECONDS` of silence. A silent attempt goes on meanwhile: it can't be told
+        whether its member is stopped or only busy.
 
+        :param answer: the type of the method's response.
         :raises ClusterStoreUnreachableError: no member has answered, or etcd has refused.
         """
         loop = asyncio.get_running_loop()
@@ -154,6 +158,7 @@ class EtcdClient:
                     break
                 if done and attempts_failed % len(endpoints) == 0:
                     await asyncio.sleep(_PAUSE_SECONDS)
+            # These members were silent until the deadline. Their connections may be dead.
             for endpoint in open_attempts.values():
                 self._disconnect(endpoint)
         finally:

@@ -1,4 +1,8 @@
-"""Examining an etcd cluster, for `doctor` and the status page. It needs no more rights than the store has."""
+"""Examining an etcd cluster, for `doctor` and the status page. It needs no more rights than the store has.
+
+`examine` collects `EtcdFacts`: it tries a read at every member, and puts all further questions to one that
+answers. A check that etcd denies us is listed as `unchecked`. `judge` turns the facts into advice.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,9 @@ DEFAULT_QUOTA = 2 << 30
 NEARLY_FULL = 0.8
 FIRST_COMPACTION_BY = 10_000
 LONGEST_HISTORY = 1_000_000
-"""In revisions. etcd does not say whether it compacts, so only its history shows that it does not."""
+"""etcd does not say whether it compacts. We conclude that it does not if it still has its first revision
+after `FIRST_COMPACTION_BY` revisions, or has one that is `LONGEST_HISTORY` revisions old.
+"""
 _GUIDE = "docs/guides/etcd.md"
 _RIGHTS = "authentication"
 _HISTORY = "compaction"
@@ -91,6 +97,7 @@ async def examine(client: EtcdClient) -> EtcdFacts:
         answers = dict(zip(endpoints, await asyncio.gather(*reads), strict=True))
     except ClusterStoreUnreachableError as error:
         return EtcdFacts(endpoints, error)
+    # In place of an answer, a failed attempt returns its reason as a string.
     down = {endpoint: why for endpoint, why in answers.items() if isinstance(why, str)}
     headers = {endpoint: answer.header for endpoint, answer in answers.items() if not isinstance(answer, str)}
     if not headers:

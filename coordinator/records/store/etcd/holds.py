@@ -1,7 +1,11 @@
 """Holds (exclusive claims on a key) in etcd.
 
 A hold is a key that is attached to an etcd lease. All holds of a process share one lease, so etcd deletes
-them when the process stops renewing it.
+them when the process stops renewing it. (This is etcd's own kind of lease, not a job's.)
+
+`EtcdHolds` gets an `EtcdLease` for the first hold, and revokes it with the last. If etcd can't be reached to
+release a hold, that hold is *abandoned*: a background task keeps trying to delete its key, and this process
+may overwrite the key meanwhile.
 """
 
 from __future__ import annotations
@@ -27,7 +31,9 @@ _NO_LEASE = "lease not found"
 
 
 class EtcdLease:
-    """An etcd lease, which is renewed until it is revoked or has expired."""
+    """An etcd lease. The constructor starts the tasks that request it, and renew it until it is revoked or
+    has expired.
+    """
 
     def __init__(self, client: EtcdClient) -> None:
         self._client = client
@@ -38,6 +44,7 @@ class EtcdLease:
         self.asked = time.monotonic()
         """The start time of the last finished attempt to renew, whether or not it got an answer."""
         self.granted = client.start(self._grant())
+        """The task that requests the lease. Await it before attaching a key."""
         self._renewing = client.start(self._keep_alive())
 
     async def renew(self) -> None:
@@ -82,11 +89,15 @@ class EtcdHold:
         self._client = client
         self.key = key
         self.value = json.dumps({"who": who, "write": secrets.token_hex(8)}).encode()
+        """The key's value. Its random part tells this hold from every other on the same key."""
         self.lease: EtcdLease | None = None
         self.changing = asyncio.Lock()
-        """Makes the release wait for an acquisition that a signal has left running."""
+        """Held while acquiring or releasing. A signal can interrupt the caller while `acquire` goes on in the
+        event loop, and `release` must then wait for it.
+        """
 
     def check(self) -> None:
+        """Raise HoldLostError if the hold's lease is known to have ended."""
         assert self.lease is not None
         # No attempt to renew for a whole term means that this process was stopped. Ask etcd now.
         if not self.lease.ended and time.monotonic() - self.lease.asked > TERM_SECONDS:
@@ -127,7 +138,8 @@ class EtcdHolds:
                     # The lease has expired. Try again with a new one.
                     lease.ended = True
                     continue
-                if write.revision is not None:
+                has_succeeded = write.revision is not None
+                if has_succeeded:
                     return
                 entry = write.current_entry
             raise busy_error(hold.key, holder_of(entry))

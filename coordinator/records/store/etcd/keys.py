@@ -34,10 +34,13 @@ class EtcdWrite:
 class EtcdKeys:
     """The keys of one store.
 
+    etcd numbers all writes with one rising *revision*. An entry's `modified` is that of its last write.
+
     A request may wait in a stopped member, and take effect long after another member has answered its
-    repetition. A replacement is safe from that, as it names a revision. A creation only says "does not
-    exist", which is true again after a deletion. So each deletion also writes a *deletion marker*, and a
-    creation requires that this marker is not newer than the request.
+    repetition. A late replacement does no harm, since it names the revision that it replaces. But a creation
+    only requires that the key does not exist, which is true again after a deletion. So each deletion also
+    writes a *deletion marker*: one of the keys `.deleted/N`, chosen by a hash of the deleted key. A creation
+    requires that its marker has not been written since the last revision that we have seen.
     """
 
     def __init__(self, client: EtcdClient) -> None:
@@ -75,12 +78,14 @@ class EtcdKeys:
         """Write a key if its last write has the revision `replaces`, or with 0 if it does not exist.
 
         :param value: must differ from that of every other write, since a write is recognized by it.
+        :param lease: the id of the etcd lease with which the key expires; 0 for none.
         """
         put = api.Step(put=api.Put(key=self.name(key), value=value, lease=lease))
         repeated = False
         while True:
             conditions = [self._modified_at(key, replaces)]
-            if not replaces:
+            is_creation = not replaces
+            if is_creation:
                 conditions.append(self._not_deleted_since(key))
             result, was_repeated = await self._transact(conditions, [put], [self._read_step(key)])
             if result.succeeded:
@@ -88,7 +93,7 @@ class EtcdKeys:
             repeated |= was_repeated
 
             current_entry = next(iter(result.results[0].read.entries), None)
-            if current_entry is None and not replaces:
+            if current_entry is None and is_creation:
                 # Only the deletion marker has stopped this creation. Repeat it with the newer revision.
                 continue
             if repeated:

@@ -1,10 +1,19 @@
 """Holds (exclusive claims on a key), built from Kubernetes' Lease objects.
 
-A hold is a Lease that names its process's *session*, another Lease, and lasts as long as that exists. Only
-the session is renewed, so a thousand holds cost one write in 2 s.
+There are two kinds of Lease. A process that has holds keeps one *session* Lease, and renews it every 2 s.
+Each hold is another Lease, which names that session, and counts for as long as the session exists. So a
+thousand holds need only one renewal. A hold's Lease also has a random *write id*, by which its process tells
+it from an earlier hold of its own on the same key.
 
-Kubernetes lets no Lease expire. Whoever has seen a session unchanged for its term deletes it, by that
-version: a renewal or the deletion wins, never both. No clock decides that a session has ended.
+Kubernetes lets no Lease expire. So a process that meets a hold judges the hold's session itself:
+
+- The session is gone: the hold is free.
+- Its time of renewal is recent (it is *fresh*): the hold counts.
+- Otherwise it is *overdue*, and is watched. If it is renewed, the hold counts. If it stays unchanged for
+  `TERM`, the watcher deletes it.
+
+That deletion names the version that was watched, so either it or a renewal wins, never both. No comparison of
+two machines' clocks ends a session.
 """
 
 from __future__ import annotations
@@ -51,6 +60,7 @@ class _LeaseSession:
 
     lease: KubernetesObject
     renewed: float
+    """The monotonic time at which the last successful renewal was sent."""
     writes: set[str] = field(default_factory=set)
     """The ids of the writes that have made its present holds, or are making them."""
     unreleased: set[str] = field(default_factory=set)
@@ -85,6 +95,7 @@ class KubernetesHolds:
 
     @contextmanager
     def hold(self, key: str, who: str) -> Iterator[Hold]:
+        """Hold a key for the block, or raise BusyError. The loop repeats only after a lost race for it."""
         name = object_name(key)
         while True:
             old_lease, holder = self._examine(name)
@@ -104,7 +115,8 @@ class KubernetesHolds:
                 yield _LeaseHold(key, session)
                 return
             finally:
-                # A write without an answer may have created the Lease too, but we lack its version.
+                # Without a version we can't delete the Lease here. But unless our write was refused, it may
+                # have created one. `_leave` then notes it for `_release_late`.
                 if version is not None and self._release(name, version):
                     lease_may_exist = False
                 self._leave(session, write_id, unreleased=name if lease_may_exist else None)
@@ -167,7 +179,8 @@ class KubernetesHolds:
             if session.writes:
                 return
             session.ended.set()
-        if not unreleased:  # otherwise the server is away, and the session runs out
+        # If the hold could not be released, the server is away. Others will delete the unrenewed session.
+        if not unreleased:
             self._release(session.lease.name)
 
     def _keep_alive(self, session: _LeaseSession) -> None:
@@ -232,7 +245,7 @@ class KubernetesHolds:
                 return True
             if first_reading is None:
                 first_reading = session
-                self._sweep()  # so that the terms of all dead sessions pass at once
+                self._sweep()  # time all overdue sessions now, or each dead one would cost its own TERM
             time.sleep(_WATCH_INTERVAL.total_seconds())
         if first_reading:
             self._sweep()

@@ -1,5 +1,9 @@
 """The objects of one kind in the store's namespace, read and written by version.
 
+A request without an answer is sent again, although the server may have carried it out. The repetition then
+conflicts with our own first try. So each write puts a random id into an annotation, and after such a conflict
+we read the object. If it has our id, the write has succeeded. Otherwise its outcome is *in doubt*.
+
 Source: "Kubernetes API Concepts" in Kubernetes' documentation. No read names a `resourceVersion`, so each
 sees all earlier writes.
 
@@ -208,6 +212,9 @@ class NamespacedObjects:
         take effect twice.
 
         Return the status and the answer for a success, a conflict or a missing object. Raise otherwise.
+
+        :param call: has the deadline. Its `unanswered` is set here if a try may have taken effect unseen.
+        :param name: the object's name; empty to create or list objects.
         """
         path = f"{self._path}/{name}".rstrip("/")
         connection_has_failed = False
