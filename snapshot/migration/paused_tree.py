@@ -247,8 +247,8 @@ class PausedTree:
         """
         if self.sockets:
             self._change_files(partial(file_changes.publish_sockets, self.sockets, self.owner))
-        with self._in_table_namespace() as locked:
-            if locked:
+        with self._in_table_namespace() as has_table:
+            if has_table:
                 lock.release(self.table)
 
     def resume(self) -> None:
@@ -282,8 +282,8 @@ class PausedTree:
         """On the source, after the commit, reset the connections that don't live on at the target."""
         living = self._living_pids()
         if living and self._same_boot():
-            with self._in_table_namespace() as locked:
-                if locked:
+            with self._in_table_namespace() as has_table:
+                if has_table:
                     outside_peers.reset(self.table, living, ends)
 
     def discard(self, limit: timedelta = _EXIT, *, spare_init: bool = False) -> None:
@@ -295,13 +295,13 @@ class PausedTree:
         :raises TreeLingersError: a process has not exited in time; call again later.
         """
         if self._same_boot():
-            with self._in_table_namespace() as locked:
-                if locked:
+            with self._in_table_namespace() as has_table:
+                if has_table:
                     lock.close_silently(self.table, self._living_pids())
                 # cw-init first, or it would record that the job has ended.
                 init = [] if spare_init else [PausedProcess(self.init, self.init_starttime)]
                 _kill([*init, *self.processes], limit)
-                if locked:
+                if has_table:
                     lock.release(self.table)
         self._change_files(self._undo_files)
 

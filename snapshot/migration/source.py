@@ -149,7 +149,7 @@ class MigrationSource:
         self._tmpdirs: list[str] = []
         self._preflight_warnings: list[Finding] = []
         """The warnings about temporary files that preflight has given already."""
-        self._counting = threading.Lock()
+        self._stats_lock = threading.Lock()
         self.times = self._last.times
         self.connections = self._last.drain
         self.unread_terminals = self._last.unread_terminals
@@ -370,11 +370,11 @@ class MigrationSource:
             self._send_message(self._baseline.shares_message(copy_round, BatchKind.LAST_SHARES))
         return copy_round
 
-    def _finish_sending(self, sending_data: Future[None]) -> None:
+    def _finish_sending(self, sending_other_pages: Future[None]) -> None:
         """After the dump, send the pages of code, and then tell the target that all pages have been sent."""
         copy_round = self._changes.result()
         self._send_pages(copy_round.code, "changed_bytes")
-        sending_data.result()
+        sending_other_pages.result()
         self._send_message(copy_round.runs_message())
 
     def _send_message(self, message: ControlMessage) -> None:
@@ -392,7 +392,7 @@ class MigrationSource:
             nonlocal done
             if self._over:
                 raise CancelledError
-            with self._counting:
+            with self._stats_lock:
                 done += read
                 self.stats[stat] += sent
                 progress(done, total)

@@ -274,19 +274,19 @@ class MigrationTarget:
         """
         with self._recording_failure():
             self._raise_if_failed()
-            content = self._decoder.unpack(batch)
-            if isinstance(content, PageBatch):
+            decoded = self._decoder.unpack(batch)
+            if isinstance(decoded, PageBatch):
                 with self._stage() as staging:
-                    if content.pieces:
+                    if decoded.pieces:
                         assert self._restore is not None
-                        self._restore.tuning.write(content.ns_pid, staging.write, content.pieces)
-            elif content is not None:
-                if content.kind in (BatchKind.FIRST_SHARES, BatchKind.LAST_SHARES):
+                        self._restore.tuning.write(decoded.ns_pid, staging.write, decoded.pieces)
+            elif decoded is not None:
+                if decoded.kind in (BatchKind.FIRST_SHARES, BatchKind.LAST_SHARES):
                     with self._stage() as staging:
-                        for (ns_pid, ancestor), runs in zip(content.document, content.parts, strict=True):
+                        for (ns_pid, ancestor), runs in zip(decoded.document, decoded.parts, strict=True):
                             staging.share(ns_pid, ancestor, unpack_runs(runs))
                 with self._changed:
-                    self._messages[content.kind] = content
+                    self._messages[decoded.kind] = decoded
                     self._changed.notify_all()
 
     def fail(self, error: BaseException) -> None:

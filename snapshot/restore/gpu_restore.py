@@ -139,8 +139,8 @@ def _refuse_unfit(
 ) -> None:
     """Check that the GPUs which will get the job's memory are healthy, and have room for it."""
     # If no sizes were recorded, the job may be using any of its GPUs.
-    busy = [gpu for gpu in saved_gpus if gpu.needed] or saved_gpus
-    targets = {pairs.get(gpu.uuid, gpu.uuid) for gpu in busy}
+    used_by_job = [gpu for gpu in saved_gpus if gpu.needed] or saved_gpus
+    targets = {pairs.get(gpu.uuid, gpu.uuid) for gpu in used_by_job}
     evidence = [gpu.describe_failure() for gpu in gpus_here if gpu.failure and gpu.uuid in targets]
     if evidence:
         raise GpusDifferError(evidence=evidence)
@@ -326,18 +326,18 @@ def check_gpus(
         warnings.append(
             Finding("gpus", Severity.WARNING, "the job gets other GPUs than it had at the take", evidence)
         )
-    busy = [
+    used_by_others = [
         f"{device.uuid}: {device.used >> 20} MiB"
         for device in gpus_here
         if device.uuid in target_uuids and device.used >= BUSY
     ]
-    if busy:
+    if used_by_others:
         what = (
             "other processes use GPUs that the job gets; the job will be slower, "
             "and fails if those processes allocate more GPU memory"
         )
         warnings.append(
-            Finding("gpus-in-use", Severity.WARNING, what, ", ".join(busy), "see nvidia-smi there")
+            Finding("gpus-in-use", Severity.WARNING, what, ", ".join(used_by_others), "see nvidia-smi there")
         )
     return pairs, warnings
 

@@ -165,8 +165,8 @@ class RestoredFiles:
         self.place_decisions = self.closed.without_unneeded(places, self.places, self.records)
         self.closed.plan(self.place_decisions)
         self.findings += self.closed.findings
-        opens = {} if only_changes else self._metadata.get(access_modes.KEY, {})
-        refused = [*access.refusals(opens), *recreated_files.refusals(self.places, access)]
+        non_regular_modes = {} if only_changes else self._metadata.get(access_modes.KEY, {})
+        refused = [*access.refusals(non_regular_modes), *recreated_files.refusals(self.places, access)]
         return [*self.decisions, *self.place_decisions, *self.closed.decisions, *refused]
 
     def _with_copies(self, decisions: Sequence[FileDecision]) -> list[FileDecision]:

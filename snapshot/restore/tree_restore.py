@@ -269,10 +269,10 @@ class TreeRestore:
         staging = self._staging = PageStaging(mappings.layout_for_tree(self.images), self._criu)
         self._launch(skeleton.distant_pid).wait_warm(self._limits.skeleton)
         images.load_restore_messages()
-        why = staging.obstacle
-        if why:
+        obstacle = staging.obstacle
+        if obstacle:
             self.notes.append(
-                f"memory is copied in the pause, and forked processes no longer share their pages: {why}"
+                f"memory is copied in the pause, and forked processes no longer share their pages: {obstacle}"
             )
         return staging
 

@@ -60,12 +60,12 @@ def restore_gpu_state(tree: Tree) -> list[int]:
     if pids:
         with suppress(gpu_inventory.NoInventoryError):
             gpu_inventory.wait_for(gpu_owed.needed_by(pids), gpu_inventory.LAG, CudaBackend.inventory)
-        leftovers = gpu_arenas.RecordedArenas(pids)
+        recorded = gpu_arenas.RecordedArenas(pids)
         try:
-            _run_cw_gpu_back(pids, leftovers.arenas)
+            _run_cw_gpu_back(pids, recorded.arenas)
         finally:
-            gpu_arenas.close(leftovers.arenas)
-        leftovers.release()
+            gpu_arenas.close(recorded.arenas)
+        recorded.release()
         gpu_owed.forget(pids)
     return pids
 

@@ -76,7 +76,7 @@ class TakenFiles:
         self._migrates = carry_size is None
         self._inputs: OwnInputs | None = None
         self._input_folders: list[required_paths.RequiredPath] = []
-        self._holding = ExitStack()
+        self._open_descriptors = ExitStack()
         self._temporary: TemporaryFiles | None = None
         self._used_paths: set[str] = set()
         """The paths that preflight has seen open or mapped."""
@@ -181,7 +181,7 @@ class TakenFiles:
             ]
             records = [record for record in records if record.path not in changes]
         self._evidence = file_evidence.capture_in_pause(
-            records, self._root, mapped, time_left, self._large_files, self._holding, self._inputs
+            records, self._root, mapped, time_left, self._large_files, self._open_descriptors, self._inputs
         )
         self.temporary.at_stop(
             {record.path for record in records} | linked_files.written_paths(images), time_left
@@ -193,7 +193,7 @@ class TakenFiles:
         """
         outputs = outputs_of(job.stdio)
         self._add_log(images, job)
-        with self._holding:
+        with self._open_descriptors:
             self._evidence = file_evidence.capture_after_pause(
                 self._evidence,
                 self._root,
@@ -313,7 +313,7 @@ class TakenFiles:
 
     def close(self) -> None:
         """End any background reading of the job's files."""
-        self._holding.close()
+        self._open_descriptors.close()
         self._library_copies.close()
         if self._changes:
             self._changes.close()

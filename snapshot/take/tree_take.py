@@ -345,28 +345,28 @@ class TreeTake:
         # If a clone does not fit, the kernel kills the job: there is no shadow yet to die first.
         fits = self._watch.spare() >= headroom.clone_bytes(self.tree)
         # With an errno here, the plugin forks no shadows, and we copy the pages during the pause.
-        refuse = 0 if fits else errno.ENOMEM
+        refusal_errno = 0 if fits else errno.ENOMEM
         if waiting_init.CODE in self._preflight_codes:
-            refuse = errno.ECANCELED
-        guessed = any(info.guessed for info in self._mapping_info.values())
+            refusal_errno = errno.ECANCELED
+        has_guessed_flags = any(info.guessed for info in self._mapping_info.values())
         pids = [member.ns_pid for member in self.tree.living]
-        journal.request_shadows(pids, self._threads, refuse=refuse, hold=guessed)
+        journal.request_shadows(pids, self._threads, refuse=refusal_errno, hold=has_guessed_flags)
 
         def while_held() -> None:
-            if guessed:
+            if has_guessed_flags:
                 self._check_guesses(journal)
             self._copy_without_shadow(journal)
 
         session.make_shadows(lambda: self._time_left(self._limits.shadow), while_held)
         self.times.mark("shadowed")
-        dirty = [
+        left_changed = [
             f"pid {entry.pid}: {entry.reason}"
             for entry in journal.entries()
             if entry.state is ShadowState.DIRTY
         ]
-        if dirty:
+        if left_changed:
             self._needs_repair = True
-            raise ShadowMakerFailedError(evidence=dirty)
+            raise ShadowMakerFailedError(evidence=left_changed)
 
     def _check_guesses(self, journal: ShadowJournal) -> None:
         """Check that the shadows have the mappings whose flags :meth:`update_inspection` has not read. If a

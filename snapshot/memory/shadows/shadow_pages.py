@@ -117,12 +117,12 @@ class ShadowPages:
         streams = [self._family(family, sources, folder) for family in self.families]
         streams += [TakeStream(f"pages/{pid}", source, f"pages-{pid}") for pid, source in sources.items()]
         for pid, source in sources.items():
-            owner = memory[pid].member.pid
-            if owner in shrinking and isinstance(source, ProcessPages):
+            host_pid = memory[pid].member.pid
+            if host_pid in shrinking and isinstance(source, ProcessPages):
                 self._cost_before[pid] = 0 if stopped else procfs.private_bytes(self._shadow_pids[pid])
                 own_bytes = sum(size for _, size in source.read_from_process())
                 self._unread[pid] = own_bytes, _resident(self._shadow_pids[pid])
-                source.was_read = partial(self._free, self._shadow_pids[pid], owner)
+                source.was_read = partial(self._free, self._shadow_pids[pid], host_pid)
         return streams
 
     def held_bytes(self) -> int | None:

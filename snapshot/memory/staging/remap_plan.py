@@ -136,12 +136,16 @@ def _choose_mappings(pid: int, vmas: list[Any], sources: StagedPages) -> list[tu
     advice = np.array([advice_of(vma) for vma in vmas])
     candidates = list(sources)
     worth = np.zeros((len(candidates), len(vmas)), np.int64)
-    for row, mapping in zip(worth, candidates, strict=True):
-        fits = (mapping.start <= starts) & (ends <= mapping.end) & (flags == mapping.flags)
-        if mapping.advice:  # criu can add advice, but nobody can take it back
-            fits &= advice == mapping.advice
-        weight = 1 if mapping.owner == pid else _SHARED_WEIGHT
-        row[:] = fits * sources[mapping].bytes_in(starts, ends) * weight
+    for row, staging_mapping in zip(worth, candidates, strict=True):
+        fits = (
+            (staging_mapping.start <= starts)
+            & (ends <= staging_mapping.end)
+            & (flags == staging_mapping.flags)
+        )
+        if staging_mapping.advice:  # criu can add advice, but nobody can take it back
+            fits &= advice == staging_mapping.advice
+        weight = 1 if staging_mapping.owner == pid else _SHARED_WEIGHT
+        row[:] = fits * sources[staging_mapping].bytes_in(starts, ends) * weight
     best = worth.argmax(axis=0)
     return [(vmas[index], candidates[best[index]]) for index in np.flatnonzero(worth.any(axis=0))]
 
@@ -156,14 +160,20 @@ def _add_fixup_steps(
     :param chosen: pairs of a mapping of the process and the mapping in criu that it is taken from.
     """
     remapped = []
-    for mapping, own_pages in sources.items():
-        mapped = Ranges.between(*bounds([vma for vma, home in chosen if home is mapping]))
-        table.add_each(RemapStep.DROP, pid, (mapping.written.all() & mapped) - own_pages, 0, mapping.shift)
+    for staging_mapping, own_pages in sources.items():
+        mapped = Ranges.between(*bounds([vma for vma, home in chosen if home is staging_mapping]))
+        table.add_each(
+            RemapStep.DROP,
+            pid,
+            (staging_mapping.written.all() & mapped) - own_pages,
+            0,
+            staging_mapping.shift,
+        )
         for other, pages in sources.items():
-            if other is not mapping:
-                table.add_each(RemapStep.COPY, pid, pages & mapped, other.shift, mapping.shift)
+            if other is not staging_mapping:
+                table.add_each(RemapStep.COPY, pid, pages & mapped, other.shift, staging_mapping.shift)
         # The kernel would follow an outdated rseq_cs pointer as soon as criu registers the area.
-        table.add_each(RemapStep.ZERO, pid, rseq & mapped, 0, mapping.shift)
+        table.add_each(RemapStep.ZERO, pid, rseq & mapped, 0, staging_mapping.shift)
         remapped.append(mapped)
     return Ranges.union(remapped)
 
@@ -176,8 +186,8 @@ def _mark_for_remap(table: RemapTable, pid: int, mm: Any, homes: Mapping[int, St
     """
     entries = []
     for vma in mm.vmas:
-        mapping = homes.get(vma.start)
-        if mapping is None:
+        staging_mapping = homes.get(vma.start)
+        if staging_mapping is None:
             entries.append(vma)
             continue
         size = vma.end - vma.start
@@ -185,7 +195,7 @@ def _mark_for_remap(table: RemapTable, pid: int, mm: Any, homes: Mapping[int, St
         if pad:
             pad_step = table.add(RemapStep.PAD, pid, vma.start, 0, pad)
             entries += _marked_entries(vma, pad, 0, pad_step)
-        move_step = table.add(RemapStep.MOVE, pid, vma.start + mapping.shift, 0, size, pad)
+        move_step = table.add(RemapStep.MOVE, pid, vma.start + staging_mapping.shift, 0, size, pad)
         entries += _marked_entries(vma, size, vma.madv, move_step)
     old_count = len(mm.vmas)
     mm.vmas.extend(entries)
