@@ -115,6 +115,8 @@ def check_volumes(
 
     :param recorded: what the snapshot records about the old container. Older snapshots list some mounts that
         the container runtime adds by itself as volumes; those are skipped.
+    :param held: the paths that the job uses, from :func:`paths_in_use`.
+    :param now, root: the new container, and its root folder.
     """
     mounted = {_resolve_mount_point(volume.destination, root) for volume in now.volumes}
     volumes = {_resolve_mount_point(volume["destination"], root): volume for volume in recorded["volumes"]}

@@ -50,6 +50,10 @@ class ContainerStdio:
 def find_streams(tree: Tree, init: int) -> ContainerStdio:
     """Find the pipes and files that a running tree has open from outside its container, such as its stdout.
     `init` is the container's first process.
+
+    - /dev/null is recorded as such, whoever has it open.
+    - The stdout, stderr and piped stdin of `init` or of the tree's root are the container's streams.
+    - Any other file from outside that the tree has open causes a refusal.
     """
     stdio = ContainerStdio()
     mountinfo = b""
@@ -57,8 +61,9 @@ def find_streams(tree: Tree, init: int) -> ContainerStdio:
         mountinfo = (procfs.PROC / str(tree.root.pid) / "mountinfo").read_bytes()
     mounts = {mount.id for mount in parse_mounts(mountinfo)}
     members = [member.pid for member in tree.living]
-    # Slurm opens a task's output file on the task's own mounts. It still counts as external: others write to
-    # it too, so a restore must never rewind it.
+    # A Slurm task counts as a container, whose `init` is our wrapper process; `task_wrapper` is 0 for any
+    # other container. Slurm opens a task's output file on the task's own mounts. It still counts as external:
+    # others write to it too, so a restore must never rewind it.
     task_wrapper = 0
     with suppress(*_GONE):
         task_wrapper = init if slurm_tasks.of_pid(init) else 0

@@ -114,6 +114,8 @@ class CriuSession:
         self._log = log
         self._rpc = rpc()
         self._death_error = death
+        # `_awaits_answer`: a request of warm_up() is outstanding. `_ended`: criu has sent its final response,
+        # or died.
         self._awaits_answer = self._ended = False
         self.died = False
         """Whether criu exited without a final response or had to be killed."""
@@ -157,6 +159,7 @@ class CriuSession:
         """
         if self._awaits_answer:
             self.finish(limit)
+            # That response has ended only the warm-up. criu now waits for the next request.
             self._awaits_answer = self._ended = False
 
     def _send(self, message: Any) -> None:

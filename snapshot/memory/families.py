@@ -7,6 +7,9 @@ with four workers, 431 MiB before and 2074 MiB after).
 
 The search runs after the pause, in the shadows. Only addresses at which both processes have pages are looked
 at, so a rank's own memory adds nothing. The kernel may move pages meanwhile, so two reads must agree.
+
+A *frame* is the number of a physical page, from /proc/PID/pagemap. A *run* is a range of (start, bytes).
+The caller uses :func:`candidate_runs`, :func:`read_frames` and :func:`find_families`, in that order.
 """
 
 from __future__ import annotations
@@ -34,9 +37,9 @@ _WAITS = (0.0, 0.002, 0.008, 0.03, 0.1)
 do while the kernel migrates them. The kernel thread that does so may have lost its CPU.
 """
 _MOST_MOVING = 4096
-"""The number of pages without a page frame in /proc/PID/pagemap at which we stop rereading it to find shared
-pages, unless that number is falling. So many pages must be in swap, and not just being moved: the kernel
-moves only a huge page's worth at a time (mm/migrate.c, NR_MAX_BATCHED_MIGRATION).
+"""The most pages that can lack a frame just because the kernel is moving them: it moves only a huge page's
+worth at a time (mm/migrate.c, NR_MAX_BATCHED_MIGRATION). If as many lack one, and their number is not
+falling, they are in swap, and we stop rereading.
 """
 
 
@@ -161,6 +164,8 @@ def find_families(pages: Mapping[int, TaskPages], parents: Mapping[int, int]) ->
     :param pages: by pid, the pages of every process whose pages can be shared, parents before children.
     :param parents: the parent of each process.
     """
+    # A child that shares enough pages with its parent joins the parent's family. Each process collects one
+    # mask of shared pages for each such relative.
     shared_masks: dict[int, list[npt.NDArray[np.bool_]]] = {pid: [] for pid in pages}
     root_of = {pid: pid for pid in pages}
     for child in pages:

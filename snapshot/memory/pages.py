@@ -249,7 +249,11 @@ class ProcessSink:
             yield address, memoryview(data)[address - start :]
 
     def destinations(self, data: RunArray) -> list[Destination]:
-        """Return the process's whole address space as a destination, but for the preserved ranges."""
+        """Return where the repository is to write the process's pages: each to its own address, anywhere
+        but in the preserved ranges.
+
+        :param data: the ascending (start, bytes) rows of the pages that will be written.
+        """
         pid = self._memory.pid
         last_start = int(data[-1, 0]) if len(data) else 0
         # No process has such an address, and a run that crosses the limit would be cut short unnoticed.

@@ -77,6 +77,9 @@ class PreCopyBaseline:
     def __init__(self, shadows: Mapping[int, int]) -> None:
         self._shadows = shadows
         self._zeros: dict[int, list[UInt64Array]] = defaultdict(list)
+        """By pid, the addresses of the pages that the pre-copy has left out because they hold only zeros.
+        Each list is handed to a `PageSet`, which fills it while its pages are sent.
+        """
         self._pagemaps: dict[int, Pagemap] = {}
         """The open /proc/PID/pagemap of each shadow, by the pid of the job's process that it copies. They are
         kept open so that we never read another process that has reused a dead shadow's pid.
@@ -132,6 +135,7 @@ class PreCopyBaseline:
         with Pagemap(pid) as pagemap:
             runs = copy_round.runs[ns_pid] = layout.private_pages(pagemap)
             addresses = addresses_of(runs)
+            # The frame is 0 for a page that no other process maps, not even the shadow.
             frames = pagemap.shared_frames(addresses)
         # A write may take a page of hugetlbfs away from the shadow, so none was pre-copied. An impossible
         # frame number makes them all count as changed.
@@ -150,6 +154,8 @@ class PreCopyBaseline:
                 same = self._unchanged(ancestor, addresses, frames)
                 changed = ~_record_share(copy_round, ns_pid, ancestor, addresses, same)
 
+        # Group the changed pages by how they are read: code after the dump, and unshared pages by a faster
+        # call.
         addresses = addresses[changed]
         exclusive = frames[changed] == 0
         code = within(addresses, layout.executable)

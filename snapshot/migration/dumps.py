@@ -1,5 +1,12 @@
 """The two dumps of a migrating tree: the first makes shadows for the pre-copy, and the final one leaves the
 tree paused.
+
+Both subclass `TreeTake` (take/tree_take.py), which defines the phases and most attributes used here.
+source.py drives them. A migration without a pre-copy has only the final dump.
+
+Each dump yields an `ImageBundle` for the target: criu's images, the tree's metadata, and the *carried* files,
+whose content is sent along. `lock` is about the nftables table that drops the packets of the tree's
+connections.
 """
 
 from __future__ import annotations
@@ -90,11 +97,13 @@ class PreCopyDump(_MigrationDump):
     called.
     """
     _drain_for = ""
+    """Empty: this dump is never restored, so new TCP connections need not be held back for it."""
 
     def _read_while_stopped(self) -> None:
         self._read_files()
 
     def _copy_without_shadow(self, journal: ShadowJournal) -> None:
+        """Only note the processes that got no shadow. Their pages are sent in the final pause."""
         self.without_shadow += (
             f"pid {entry.pid}: {entry.reason}"
             for entry in journal.entries()
@@ -137,6 +146,7 @@ class FinalDump(_MigrationDump):
 
     _drain_for = "move"
     _table = ""
+    """The name of the nftables table that :meth:`go` must remove; empty if there is none."""
     _on_frozen: Callable[[], None]
 
     def expected_files(self) -> dict[str, Any]:
@@ -167,10 +177,12 @@ class FinalDump(_MigrationDump):
         self.skeleton()
         self._table = lock.migration_table(self._name)
         self._guard.record_lock_table(self._table)
-        with self._network():  # criu removes its own lock once it is answered
+        # criu stops dropping packets once accept() lets it go on, so our own table must be there first.
+        with self._network():
             lock.lock_for_migration(self._table, self._images)
         self.drain.hand_over()
-        # A refused shadow makes our plugin keep all tasks frozen, which is all that we want of it here.
+        # We want no shadow, but the tasks must stay frozen. Our plugin in criu keeps them so when a shadow
+        # fails. So request one, and tell the plugin to fail it.
         self._journal.request_shadows([self.tree.root.ns_pid], self._threads, refuse=errno.ECANCELED)
         if not self._running_session.accept(self.time_left):
             raise ShadowMakerFailedError(
@@ -225,6 +237,7 @@ class FinalDump(_MigrationDump):
         return PausedTree.of(self.tree, self.time_left(), table=self._table)
 
     def dismiss_guard(self) -> None:
+        """Leave the tree paused and its packets dropped: neither the guard nor an abort will undo that."""
         _, guard = self.claim()
         dismiss_take_guard(guard)
         self._stopped = False

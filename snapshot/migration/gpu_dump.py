@@ -28,9 +28,12 @@ class GpuFinalDump(FinalDump, GpuTreeTake):
         return super()._describe(records) | self._gpu_metadata()
 
     def dismiss_guard(self) -> None:
-        """Also end cw-gpu: if it outlived us, it would resume the source, whatever the outcome."""
+        """Leave the tree paused even if we die. For that, also end cw-gpu, our helper that calls the driver:
+        if it outlived us, it would resume the source, whatever the migration's outcome.
+        """
         gpu = self._gpu
         self._gpu = NoGpu()
+        # Record how much GPU memory the job needs back, in case the migration is aborted later.
         if gpu.pids:
             with suppress(OSError):
                 pending_memory.record(map(int, gpu.pids), self._wanted)

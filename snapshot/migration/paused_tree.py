@@ -3,6 +3,10 @@
 No tracer or guard is attached to the tree. Any process of its node can resume or kill it from the record's
 JSON alone, and doing so twice is harmless.
 
+Before the decision, both the source and the target have a paused copy of the tree. One copy goes on: the
+target's after a commit, the source's after an abort. It gets `unlock`, which lets its packets pass again, and
+`resume`. The other copy gets `discard`.
+
 The processes' CPU clocks show whether the tree has run meanwhile.
 """
 
@@ -190,6 +194,7 @@ class PausedTree:
     @contextmanager
     def _in_table_namespace(self) -> Iterator[bool]:
         """Enter the tree's network namespace, and yield whether it may have :attr:`table`."""
+        # There is nothing to enter if the tree has no table, or has it in our own namespace.
         if not (self.table and self.network):
             yield bool(self.table)
             return

@@ -1,5 +1,12 @@
 """Describing what a running tree needs of a migration's target, and checking that this node has it. Nothing
 is changed.
+
+The source calls :func:`describe_tree`, and the target passes the result to :func:`check_target`.
+requirement_types.py declares its fields. Three of them list files:
+
+    mapped   paths that only have to exist on the target
+    read     files that the job only reads, whose content is compared
+    held     open files that source and target can't both have: exclusively locked ones, and FIFOs
 """
 
 from __future__ import annotations
@@ -67,6 +74,7 @@ def describe_tree(
     :param library_bytes: the most bytes of mapped libraries that the migration will send along; those
         libraries need not exist on the target.
     :param files_below: the tree's root folder, to describe the contents of the files that it reads too.
+    :param tmpdirs: the job's folders for temporary files.
     """
     # Of a connection that is made while we look, we might see one end only. So only older ones count.
     with network_of(tree.root.pid):

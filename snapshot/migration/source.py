@@ -1,5 +1,17 @@
 """The source's side of a live migration: pre-copying, pausing and sending a tree
 (docs/internals/migrating-a-tree.md).
+
+The tree is dumped twice (dumps.py). The dump `_first` makes shadows, from which the pre-copy is sent while
+the job runs. The dump `_last` is made in the pause, and only what has changed since is sent then. A tree in a
+container or with GPUs has no pre-copy: all its pages count as changed.
+
+To keep the pause short, these steps run in background threads, from the moment that criu has frozen the tree:
+
+    _layouts   read each process's mappings
+    _changes   find the pages that differ from the shadows
+    _sending   send them; pages of code only after the dump, during which criu patches code
+
+A page that a process shares with an ancestor after a fork is sent once. The *shares* messages list those.
 """
 
 from __future__ import annotations
@@ -146,13 +158,16 @@ class MigrationSource:
         """With `gpu`: call its `prepare`, `lock` and `hold` between :meth:`pre_copy` and :meth:`open`."""
         self._baseline = PreCopyBaseline({})
         self._over = False
+        """Whether :meth:`end` or :meth:`abort` was called. The background threads then stop sending."""
         self._tmpdirs: list[str] = []
         self._preflight_warnings: list[Finding] = []
         """The warnings about temporary files that preflight has given already."""
         self._stats_lock = threading.Lock()
+        # These three belong to the final dump, which fills them in as it proceeds.
         self.times = self._last.times
         self.connections = self._last.drain
         self.unread_terminals = self._last.unread_terminals
+        # "ahead" means the pre-copy, and "changed" the pause.
         self.stats: dict[str, Any] = {"ahead_bytes": 0, "changed_bytes": 0, "ahead_pause_seconds": 0.0}
 
     @property
@@ -198,6 +213,8 @@ class MigrationSource:
 
         :param plan_only: no pre-copy will follow, which would compare the tree's files.
         """
+        # With a root folder, the files that the job reads are described too. A pre-copy compares them by
+        # itself.
         root = self._last._root_dir if plan_only or not self._pre_copies else None
         tree = self._tree_now()
         container = self._last.container
@@ -290,6 +307,8 @@ class MigrationSource:
         """
         with self._translating_errors():
             self._last.dump(self._start_sending)
+            # dump() has called _start_sending(), which has set `_sending`. The new future waits for that one
+            # too.
             self._sending = in_daemon_thread(partial(self._finish_sending, self._sending))
             first = self._first if self._pre_copies else None
             bundle, sockets = self._last.image_bundle(self._await(self._layouts), first)

@@ -1,5 +1,17 @@
 """The target's side of a live migration: receiving a tree and restoring it
 (docs/internals/migrating-a-tree.md).
+
+The network's threads pass all that arrives to `MigrationTarget.receive`. It writes pages at once, through a
+`PageStaging`, which can hold them until their processes exist. It leaves control messages for the thread that
+runs the phases, which waits for them in this order:
+
+    pre_copy   FIRST_SKELETON   a dump that is never restored: check its files, start criu, accept pages
+               FIRST_SHARES     which pages forked processes share; it ends the pre-copy
+    rebuild    LAST_SKELETON    the dump of the pause: put the files in place, and restore the processes
+               RUNS             which pages each process has in the end; all pages have arrived
+
+The tree then stays paused until the migration commits or aborts (paused_tree.py). `_TargetRestore` does the
+restoring; restore/tree_restore.py defines most of its attributes.
 """
 
 from __future__ import annotations
@@ -69,9 +81,11 @@ class _TargetRestore(TreeRestore):
     """
 
     sockets: tuple[str, ...] = ()
+    """The paths of the unix sockets that the source may still use. criu binds these in a temporary folder."""
     created_paths: tuple[CreatedPath, ...] = ()
     into: Placeholder | None = None
     _record: Callable[[PausedTree], None]
+    """Saves what has to be undone if we die; set by :meth:`prepare_reversibly`."""
 
     def load(self, bundle: ImageBundle, files: TargetFiles, *, running: bool, first: bool) -> None:
         """Write out the criu images that the migration's source has sent, and decide for each of the job's
@@ -88,7 +102,8 @@ class _TargetRestore(TreeRestore):
         raise_if_refused(self._files.complete_decisions(decisions, only_changes=not first))
         created_files = self._files.created_files
         self._require_trust(self._target.plan_needs_trust(self._metadata, created_files, self.owner))
-        if first:  # else prepare() does it
+        # Refuse as early as possible, at the first dump. prepare() checks the images of a later one.
+        if first:
             self._require_trust(self._target.images_need_trust(self.images, self.owner))
             needed = needs.from_images(self.images)
             obstacles = refusals(self._target.findings())
@@ -238,12 +253,16 @@ class MigrationTarget:
         self._decoder = BatchDecoder()
         self._restore: _TargetRestore | None = None
         self._changed = threading.Condition()
+        """Guards the next four attributes, and wakes the threads that wait for them."""
         self._staging: PageStaging | None = None
+        """None until pages can be accepted."""
         self._writers = 0
         self._messages: dict[BatchKind, ControlMessage] = {}
         self._error: BaseException | None = None
         self.metadata: Mapping[str, Any] = {}
         """The tree's metadata from the latest dump, in the same form as in a snapshot."""
+        # The bytes that the processes took over from criu's memory ("adopted"), and those copied into them
+        # ("poured").
         self.stats: dict[str, Any] = {"adopted_bytes": 0, "poured_bytes": 0}
 
     @property
@@ -313,7 +332,7 @@ class MigrationTarget:
         if self._restore is None:
             self._restore = self._create_restore(bundle.metadata)
             self._restore.into = self._into
-            self._restore.image_sinks({})
+            self._restore.image_sinks({})  # only to create the work folder and start the guard
         else:
             self._restore.discard_images(bundle.metadata)
         self._restore.load(bundle, self._files, running=kind is BatchKind.FIRST_SKELETON, first=first)
@@ -344,7 +363,7 @@ class MigrationTarget:
             restore.prepare_reversibly(self._files, record)
             restore.skeleton()
             staging = self._staging or self._accept_pages(restore.write_directly())
-            runs = self._await(BatchKind.RUNS, None)  # the source limits the pause
+            runs = self._await(BatchKind.RUNS, None)  # no timeout: the source limits the pause
             restore.fill(dict(zip(runs.document, map(unpack_runs, runs.parts), strict=True)))
             self._paused = restore.detach_paused(self.gpus)
         self.stats.update(adopted_bytes=staging.adopted_bytes, poured_bytes=staging.poured_bytes)
@@ -396,7 +415,7 @@ class MigrationTarget:
             self._restore.abort()
 
     def _stop_receiving(self) -> None:
-        self.gpus.end()  # first: a held process can't exit
+        self.gpus.end()  # first: a process can't exit while our GPU helper is attached to its threads
         self.fail(TargetStoppedWaitingError(why="the migration is over"))
         with self._changed:
             self._changed.wait_for(lambda: not self._writers, self._limits.go.total_seconds())

@@ -91,6 +91,9 @@ class TargetFiles:
         self._root = root
         self._checked: dict[object, FileDecision] = {}
         self.carried: dict[str, FileContents] = {}
+        """The file contents that the source has sent, which the caller adds. The key is a record's field
+        `carried`, which is empty for a file that was not sent.
+        """
 
     def decide(
         self, records: Sequence[FileRecord], metadata: TreeMetadata, *, running: bool
@@ -138,11 +141,16 @@ class TargetFiles:
         return decision
 
     def _decide_written(self, record: FileRecord, metadata: TreeMetadata, running: bool) -> FileDecision:
-        """Decide about a file that the job has open for writing."""
+        """Decide about a file that the job has open for writing, by the rules in the module's docstring.
+
+        The action APPEND means to use the file as it is now, whatever its size. USE means that it is
+        unchanged, REWRITE replaces it, and REWIND would truncate it.
+        """
         replaceable = False
         with suppress(OSError), open_path(record.path, self._root) as file:
             if stat.S_ISREG(file.stat.st_mode) and not why_wrong_owner(record, file.stat):
-                # Opening makes NFS ask its server (nfs(5), close-to-open); the source's stat(2) has flushed.
+                # Get fresh attributes: opening makes NFS ask its server (nfs(5), close-to-open). The server
+                # has the job's writes, because the source's stat(2) has flushed them.
                 os.close(os.open(file.path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
                 status = os.fstat(file.fd)
                 shared = may_be_shared(metadata["boot"], record.dev, record.ino, status)

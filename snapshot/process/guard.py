@@ -5,6 +5,12 @@ there (docs/internals/guard.md). The guard's stdin is a pipe from us, so it noti
 program repairs a job immediately when criu has died (:func:`repair_job`), or when all our processes have
 (`doctor --fix`).
 
+The guard also *takes over* if we hang or are suspended beyond the pause's time limit. It then undoes the
+operation itself, and we must leave the job alone (:meth:`Guard.took_over`).
+
+The guard files also serve as the node's list of running takes, which keeps two takes off the same processes
+(:func:`claim_tree`).
+
 Root's work folders lie in /dev/shm/cw-snapshot-0. If another user has taken that name, a random suffix is
 added. So work folders are looked for in every `cw-snapshot-0*` that is a private folder of root's, which is
 checked on its open descriptor. Version 0.1.0 made them directly in /dev/shm; those are repaired if root owns
@@ -302,8 +308,9 @@ def check_no_overlap(tree: Tree) -> None:
     afterwards, call it under :func:`registration_lock`.
     """
     related = {member.pid for member in tree.members} | set(procfs.ancestors(tree.root.pid))
-    for folder in work_folders():  # even a dead take: somebody will repair the tree
+    for folder in work_folders():  # a dead take counts too: its repair will still touch the tree
         lines = read_guard_file(folder)
+        # These lines are written by Guard.record_gpus() and, for `went`, Guard.record_resumed().
         holds_gpus = "gpus held" in lines and "gpus back" not in lines
         if "went" in lines and not holds_gpus:  # that operation has let go of its job
             continue

@@ -264,8 +264,9 @@ def start_restorer(
         folder_fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         opened.callback(os.close, folder_fd)
         images_fd = pass_to_criu(folder_fd)
+        # Collect our libraries that are preloaded into criu. The CW_ variables are their parameters.
         preload: Path | str | None = None
-        if ARM:  # native/criu_cow/base/sve.h
+        if ARM:  # this library also has our code for Arm's SVE registers (native/criu_cow/base/sve.h)
             preload = remap_library()
         if steps is not None:
             preload = remap_library()

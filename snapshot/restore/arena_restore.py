@@ -1,7 +1,8 @@
 """The arenas of one restore: GPU memory that a take stored apart from the processes (take/arena_take.py).
 
-One session of cw-gpu allocates and pins the arenas before any task exists, keeps them pinned while they are
-filled, and copies them to the GPUs. Each arena goes to the GPU that replaces the GPU of the take.
+An arena is a file in host memory that holds what one process had on one GPU. One session of cw-gpu, our
+helper that calls the driver, allocates and pins the arenas before any task exists. It keeps them pinned while
+they are filled, and copies each to the GPU that replaces the GPU of the take.
 """
 
 from __future__ import annotations

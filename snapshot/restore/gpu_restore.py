@@ -4,6 +4,18 @@ the GPUs.
 The job's own threads stay blocked until :meth:`GpuTreeRestore.release`, which is called once all trees have
 their GPU memory back: no rank should run if another one can't. The GPUs may be different ones of the same
 model.
+
+The first part of this file checks that the node suits the job; start at :func:`check_gpus`. Throughout,
+`pairs` maps the UUID of each GPU of the take to that of its replacement, and is empty for the same GPUs.
+The checks read these fields of the tree's metadata, of which only the first two are always there:
+
+    gpu.gpus       all GPUs of the old node
+    gpu.bytes      the job's memory on each, by UUID
+    job_gpus       the UUIDs of the GPUs that were the job's; older releases did not record it
+    gpu.arenas     GPU memory that is stored apart from the processes (arena_restore.py)
+    gpu.kept       the old node's layout of GPUs and NICs, if the snapshot has live NCCL communicators
+    rdma_rails     the RDMA ports ("rails") that our NCCL net plugin needs, whatever their names
+    rdma_devices   the RDMA devices that the job used; without that plugin, it needs the same names
 """
 
 from __future__ import annotations
@@ -47,6 +59,7 @@ if TYPE_CHECKING:
     from cw_snapshot.snapshot.tree_metadata import MetadataParts
 
 THREADS_LIMIT = timedelta(seconds=10)
+"""How long cw-gpu, our helper that calls the driver, may take to attach to the job's threads or detach."""
 _POLL_SECONDS = 0.5
 
 
@@ -389,7 +402,8 @@ class GpuTreeRestore(TreeRestore):
         cuda_pids = {int(name.split(":")[0]) for name in names}
         others = tuple(member for member in restored.members if member.pid not in cuda_pids)
         try:
-            # cw-gpu holds the threads of the CUDA processes and continues those itself. We resume the rest.
+            # close() makes cw-gpu keep the job's threads in the CUDA processes from running, and continue
+            # those processes, so that only the driver's thread runs there. We resume the other processes.
             self._gpu.close(THREADS_LIMIT)
             super()._resume(replace(restored, members=others))
             self._gpu.restore(self._copy_limit)
@@ -417,7 +431,7 @@ class GpuTreeRestore(TreeRestore):
         super().end()
 
     def abort(self) -> None:
-        self._gpu.end(done=False)  # first: a held process can't exit
+        self._gpu.end(done=False)  # first: a process can't exit while cw-gpu is attached to its threads
         self._gpu = NoGpu()
         super().abort()
 

@@ -1,4 +1,14 @@
-"""Checking and recreating the files and folders that a tree needs, in each phase of its restore."""
+"""Checking and recreating the files and folders that a tree needs, in each phase of its restore.
+
+    plan          make a *decision* for each path: use it as it is, create or repair it, or refuse
+    prepare       carry out the decisions, and adapt criu's images to them
+    check_paths   just before criu runs: check that the job's owner may open what criu will open
+    reconnect     once criu has made the processes
+    abort, end    clean up
+
+Each kind of path has a helper of its own, and this file only calls them in the right order. The attributes
+in `RestoredFiles.__init__` list the kinds. docs/internals/job-files.md has the rules.
+"""
 
 from __future__ import annotations
 
@@ -57,20 +67,30 @@ class RestoredFiles:
         self._redirect_to: Path | None = None
         self._datagram_peers: dict[int, bytes] = {}
         self._ghosts: list[Path] = []
+        """The temporary names under which criu recreates the job's open but deleted ("ghost") files."""
         self._recreated: recreated_files.RecreatedFiles | None = None
+        """Makes criu create sockets and deleted files as the job's owner."""
         self._stand_ins: list[Path] = []
+        """The empty files that we have created in place of missing files that the job watches."""
         self._changes: RestoredChanges | None = None
+        """The files that the job's old container had written. Its `held` are those open or mapped."""
         records = whole_digests.attach(map(FileRecord.from_json, metadata["files"]), metadata)
         self.records = with_tmpdirs(records, required_paths.tmpdirs_of(metadata))
+        """The regular files that the job has open or mapped."""
         self.closed = RestoredTemporaryFiles(metadata, access)
+        """The job's temporary files that it had closed."""
         self._inputs = None
+        """In a container with files of its own: the snapshot's copies of files that the job only reads."""
         if isinstance(root, ContainerRoot) and not root.is_nodes:
             self._inputs = ContainerInputCopies(metadata, root, access)
         old.add_metadata(metadata, self.records)
         self.places = required_paths.from_metadata(metadata)
+        """The paths of the folders, FIFOs and sockets that the job needs."""
         self._input_folders: list[required_paths.RequiredPath] = []
         self._moved: dict[str, str] = {}
+        """Maps paths of the old container to those in the new one, where they differ."""
         self._libraries: RestoredStandbyLibraries | None = None
+        """In a container: our own libraries, which the job has loaded from the folder of cw-standby."""
         if isinstance(root, ContainerRoot):
             # In a new container, projected volumes and our own libraries may be at other paths.
             paths = [record.path for record in self.records if not record.writable]
@@ -95,6 +115,9 @@ class RestoredFiles:
         """Decide for each file and folder of the job whether the restore uses it as it is, recreates or
         repairs it, and return the decisions. Nothing is changed. Raises `FilesDifferError` if one of them
         prevents the restore.
+
+        :param redirect_to: the folder for the job's copies under `--files redirect`.
+        :param own_log: the path of the job's log on this node.
         """
         self._redirect_to = redirect_to
         records = self.plan_container(policy)
@@ -136,6 +159,7 @@ class RestoredFiles:
         """Plan to restore what the job's container had written, and our libraries in it. Return the records
         of the remaining files, which need a decision each.
         """
+        # The metadata has `KEY` if the snapshot stores what the old container had written.
         if isinstance(self._root, ContainerRoot) and KEY in self._metadata:
             self._changes = RestoredChanges(self._metadata, self._root, policy)
             self.findings = self._changes.plan()
@@ -170,7 +194,9 @@ class RestoredFiles:
         return [*self.decisions, *self.place_decisions, *self.closed.decisions, *refused]
 
     def _with_copies(self, decisions: Sequence[FileDecision]) -> list[FileDecision]:
-        """Return the decisions without the refusals that the snapshot's copies avoid."""
+        """Return the decisions without the refusals that the snapshot's copies avoid. Also set
+        `_input_folders` to the folders that must be created for those copies.
+        """
         decisions, self._input_folders = own_files.with_input_folders(decisions, self._metadata, self._root)
         return self._inputs.substitute(decisions) if self._inputs else self._old.substitute_copies(decisions)
 
@@ -200,11 +226,16 @@ class RestoredFiles:
     ) -> None:
         """Create or repair the job's files as planned, and adapt criu's images to them.
 
+        :param write_file: writes the snapshot's copy of a file to a descriptor.
+        :param tag: goes into the names of the backups of changed files.
         :param tree: the tree's index in the job.
+        :param own: the incarnation's folder in the state directory.
+        :param notes: receives a line for the user about each change.
         """
         root = self._root
         access = self._access
-        # An older snapshot's metadata lists only regular files, so the plan could not check the others.
+        # An older snapshot's metadata lists only regular files, so the plan could not check the owner's
+        # access to the others. `who` is None if the restore keeps root's rights, and so needs no check.
         if access.who and access_modes.KEY not in self._metadata:
             refuse_if_needed(access.refusals(access_modes.of_non_regular_files(images)))
 

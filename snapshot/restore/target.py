@@ -1,6 +1,10 @@
 """Where a tree is restored: on the host, or in a new container that cw-init and criu have to enter.
 
-docs/internals/containers.md has the steps and their reasons.
+A new container runs a *placeholder*: a process that only waits, such as cw-standby or `sleep infinity`. The
+parameter `into` names it. The restored job gets its namespaces, cgroups and standard streams, and no more
+than its rights. criu works there as root, so many steps guard against what the container could do meanwhile.
+
+`folder` is always that of criu's images. docs/internals/containers.md has the steps and their reasons.
 """
 
 from __future__ import annotations
@@ -253,7 +257,9 @@ class ContainerTarget(RestoreTarget):
         return lines + privileges.needed_by_files(created_files, self._rights.uid)
 
     def images_need_trust(self, folder: Path, owner: int) -> list[str]:
-        return privileges.needed_by_images(folder, 0)  # only files: the tasks are confined instead
+        # Passing root as the owner leaves only the checks of files. confine() limits the processes' rights
+        # instead.
+        return privileges.needed_by_images(folder, 0)
 
     def confine(self, folder: Path, limit: timedelta) -> list[Finding]:
         with self._step("reading its seccomp filters"):
@@ -290,6 +296,8 @@ class ContainerTarget(RestoreTarget):
                     "join": [self._namespaces[kind].fileno() for kind in _JOINED_NAMESPACES],
                     "stdio": [closed_later(_copy_descriptor(pidfd, fd)) for fd in range(3)],
                 }
+                # The tether is a socket by which the placeholder stays connected to cw-init; -1 if it has
+                # none.
                 if self._into.tether >= 0:
                     tether = closed_later(_copy_descriptor(pidfd, self._into.tether))
                     descriptors["tether"] = [tether]

@@ -1,13 +1,19 @@
 """Restoring one tree: from criu's images to running processes. The phases are:
 
-    plan      refuse with reasons before anything is made
-    start     optional: criu starts early, and pages can be loaded into it (docs/internals/remapping.md)
-    prepare   the job's files are created or repaired, and criu's images are adapted to them
-    skeleton  criu rebuilds the tree below a new cw-init and waits in post-restore; TCP packets are dropped
-    unlock    TCP packets pass again, once the connections' other ends exist
-    sinks     pages are written into the stopped processes; `fill` does so for pages loaded early
-    go        criu detaches and leaves the processes stopped; we send SIGCONT
-    release   only if GPUs were used: the job's threads and GPU calls resume
+    plan          refuse with reasons before anything is made
+    image_sinks   the caller writes criu's images into a new work folder
+    start         only in a migration with a pre-copy: criu starts early, so that pages can be staged
+    prepare       the job's files are created or repaired, and criu's images are adapted to them
+    family_sinks  optional: criu starts, and the pages that forked processes share are staged
+    skeleton      criu rebuilds the tree below a new cw-init and waits in post-restore; packets are dropped
+    unlock        TCP packets pass again, once the connections' other ends exist
+    sinks, fill   pages are written into the stopped processes
+    go            criu detaches and leaves the processes stopped; we send SIGCONT
+    release       only if GPUs were used: the job's threads and GPU calls resume
+
+A *sink* is an object into which the caller writes one of the snapshot's streams. To *stage* pages is to load
+them into criu's own memory, from where the processes that it forks inherit them
+(docs/internals/remapping.md).
 
 Pages are written while criu holds the tasks at post-restore, and never later: once criu detaches, a pending
 SIGCHLD pushes a frame on the stack, our write of the stack overwrites it, and the process jumps into garbage
@@ -96,7 +102,8 @@ class TreeRestore:
     :param caller: the pid of the process whose CPU affinity the job gets, if not this process's.
     :param inherited: the resource limits and priorities that the job gets where the snapshot records none;
         None for this process's.
-    :param table: the name of the nftables table that drops the job's TCP packets, if it must outlive criu.
+    :param table: in a migration, the name of the nftables table that drops the job's TCP packets, which must
+        outlive criu. Empty in a plain restore.
 
     `name`, `log`, `status` and `limits` may be left out if only :meth:`plan` is called.
     """
@@ -127,6 +134,7 @@ class TreeRestore:
         self._affinity_pid = into.pid if into else caller
         self._target = restore_target(metadata, into)
         self._old = LibraryCopies(status.parent)
+        """The snapshot's copies of the libraries that this node has in another version."""
         self._table = table
         self._until = until
         self._inherited = inherited
@@ -150,8 +158,10 @@ class TreeRestore:
         self._log_level = log_level
         self._guard: Guard | None = None
         self._went = False
+        """Whether :meth:`go` has resumed the job."""
         self._keeps_files = False
         self._locked = False
+        """Whether the job's TCP packets are being dropped."""
         self._status = status
         self._image_sinks: list[FileSink] = []
         self._sinks: dict[int, ProcessSink] = {}
@@ -169,7 +179,9 @@ class TreeRestore:
         self._metadata = metadata
         self._files = RestoredFiles(metadata, self._access, self._builds, self._old)
         self._kernel = RestoredKernelFiles(metadata, self._target.root, self.owner, trust=self._trust)
+        """The files of /proc and /sys that the job has open."""
         self.tuning = RestoredTuning(metadata, self._affinity_pid)
+        """The job's CPU affinity, NUMA policies and other settings that criu drops."""
 
     @property
     def images(self) -> Path:
@@ -212,7 +224,7 @@ class TreeRestore:
         findings = self._target.findings()
         _refuse(findings)
         findings += platform_info.check_compatibility(self._metadata["platform"], self._criu, ignored_flags)
-        # A restore prints its notes, and only a plan prints its findings.
+        # Only `restore --plan` prints findings. A real restore must show this one too, so it becomes a note.
         self.notes += [
             str(finding) for finding in findings if finding.code == platform_info.IGNORED_FLAGS_CODE
         ]
@@ -297,7 +309,11 @@ class TreeRestore:
             family.share_with_members()
 
     def _launch(self, choose_last_pid: Callable[[set[int], int], int]) -> CriuSession:
-        """Start the tree's new cw-init and its criu, which then waits for the restore request."""
+        """Start the tree's new cw-init and its criu, which then waits for the restore request.
+
+        :param choose_last_pid: given the job's pids and pid_max, returns the pid after which criu gets its
+            own, so that it takes none that the job needs.
+        """
         assert self._guard is not None, "image_sinks() comes first"
         self.launched, self._session, self._images_fd = self._target.start_restorer(
             self._criu,
@@ -355,7 +371,8 @@ class TreeRestore:
         skeleton.add_missing_pagemap_entries(self.images)
 
         session = self._session or self._launch(skeleton.pid_floor)
-        with self._target.network():  # after the launch: the guard looks for the lock where cw-init is
+        # Only after the launch: the guard looks for the nftables table in cw-init's network namespace.
+        with self._target.network():
             self._lock()
         assert self.launched is not None
         # criu runs in the job's new pid namespace, and must not occupy a pid that the job needs.
@@ -379,7 +396,8 @@ class TreeRestore:
             self._target.after_request(session, self.launched, self._limits.skeleton)
             session.run_until("post-restore", self._limits.skeleton)
         finally:
-            if self._staging:  # the table says which step failed; criu only knows that a task exited
+            # If a process failed to take over its staged pages, raise that. criu only knows that it exited.
+            if self._staging:
                 self._staging.table.check(complete=False)
 
         restored = restored_tree(self.launched, self.images)
@@ -445,6 +463,7 @@ class TreeRestore:
         self._session.answer(True)
         self._session.finish(self._limits.go)
         self.notes += missed_updates(self._files.decisions)
+        # Some files of /proc and /sys must be opened by the restored process itself.
         if self._kernel.deferred:
             self._kernel.reopen(stopped_tree(self.launched, self.images, self._limits.go), self._limits.go)
         restored = stopped_tree(self.launched, self.images, self._limits.go)

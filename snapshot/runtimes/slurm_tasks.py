@@ -1,4 +1,9 @@
-"""Describes Slurm's tasks by what the kernel reports, since users can forge any environment variable."""
+"""Describes Slurm's tasks by what the kernel reports, since users can forge any environment variable.
+
+Slurm runs the tasks of a job's step below a slurmstepd. A task that we can take has our wrapper process, the
+*reaper*, as the parent of its root process. We treat it as a container whose first process is the reaper.
+A restored root is a child of cw-init instead, which refers to the new task's reaper as its *placeholder*.
+"""
 
 from __future__ import annotations
 

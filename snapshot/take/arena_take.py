@@ -71,7 +71,9 @@ class ArenaTreeTake(GpuTreeTake):
             self._gpu.pin(self._copy)
 
     def hold(self) -> None:
-        if self._arenas:  # if cw-gpu dies with us, the guard finds the processes stopped from now on
+        # cw-gpu is our helper that calls the driver. If it dies with us from now on, the guard finds the GPU
+        # processes stopped, and must leave them so.
+        if self._arenas:
             self._leave_to_cw_gpu()
         super().hold()
 

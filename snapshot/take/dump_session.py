@@ -1,5 +1,8 @@
 """The criu session that dumps one tree: starting criu, answering its callbacks, keeping it waiting while we
 copy pages, and aborting it.
+
+Our plugin, a library inside criu, forks the shadows as criu exits. If we still have pages to copy then, it
+*holds* the tasks: it keeps them stopped, tells us so on the socket `hold`, and waits there for our answer.
 """
 
 from __future__ import annotations
@@ -191,7 +194,7 @@ class DumpSession:
         :raises CriuDiedError: criu died or had to be killed, after :meth:`freeze`.
         """
         with suppress(OSError):
-            self._hold.shutdown(socket.SHUT_WR)  # the exit hook may be holding the tasks
+            self._hold.shutdown(socket.SHUT_WR)  # our plugin may be waiting there
         try:
             self._session.abort(limit)
             self._session.close()

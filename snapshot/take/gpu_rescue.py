@@ -58,8 +58,10 @@ def restore_gpu_state(tree: Tree) -> list[int]:
     pids = cuda_processes(tree)
     _check_not_traced(pids)
     if pids:
+        # The driver allows only one try, so wait until the GPUs have the room that the take has recorded.
         with suppress(gpu_inventory.NoInventoryError):
             gpu_inventory.wait_for(gpu_owed.needed_by(pids), gpu_inventory.LAG, CudaBackend.inventory)
+        # Arenas are files in host memory in which a take may have put the GPU memory (arena_take.py).
         recorded = gpu_arenas.RecordedArenas(pids)
         try:
             _run_cw_gpu_back(pids, recorded.arenas)

@@ -1,22 +1,25 @@
 """Taking one tree whose processes use GPUs.
 
-The driver moves GPU memory to host memory before the usual take, and back after it. The pause begins before
-that, so the slow part of `open` comes first:
+criu can't dump a process that has a GPU open. So the driver moves GPU memory to host memory before the usual
+take (tree_take.py), and back after it. We call the driver through our helper program cw-gpu. A thread of the
+job could crash without its GPU memory, so meanwhile cw-gpu *holds* the job's threads: it keeps them from
+running, while the driver's own thread runs on. Each phase begins once all nodes have finished the one before:
 
     prepare   while the job runs: start cw-gpu, NVML and criu, and inspect the processes
-    lock      block the GPU calls of all processes
-    hold      move their GPU memory to the host, and note which mappings have changed since `prepare`
-    stop      after SIGSTOP, cw-gpu (our helper that calls the driver) detaches from the job's threads
-    go        cw-gpu holds the threads again -> SIGCONT -> copy the memory back -> unblock GPU calls
+    lock      block the GPU calls of all processes: the pause begins
+    hold      hold the threads, move GPU memory to the host, and note the mappings that have changed
+    open      as without GPUs
+    stop      after SIGSTOP, cw-gpu lets go of the threads (`_gpu.open`), so that criu can attach
+    ...       `skeleton` and `shadow`, as without GPUs
+    restore   cw-gpu holds the threads again (`_gpu.close`); SIGCONT; copy the memory back
+    release   let the threads and GPU calls continue: the pause ends
 
-Everything between is as for a tree without GPUs. The methods `prepare`, `lock` and `hold` are called before
-`open`, and `restore` and `release` instead of `go`, each once all nodes have finished the previous step.
+NCCL's communicators are normally destroyed before `lock` and *recreated* afterwards. *Kept* ones stay in the
+snapshot, and need a node with the same layout of GPUs and NICs (docs/internals/keeping-communicators.md).
 
-New anonymous mappings, such as the driver's copy, are taken for plain memory, so nobody walks their pages. If
-a shadow lacks one, or its first page (`MADV_DONTFORK`, `MADV_WIPEONFORK`), the take reads that process's
-smaps and the missing pages in the pause. Other flags are corrected from the shadow afterwards. The smaps of
-new processes, and of those that have mapped a new file, are read in HOLD, in parallel. A migration has no
-shadow to correct a guess, so it reads all smaps in its pause, in parallel and beside criu's dump.
+Reading the flags of a process's mappings (smaps) is slow, so `prepare` does it. `hold` repeats that only for
+new processes and those that have mapped a new file. It guesses the flags of new anonymous mappings, such as
+the driver's copy of GPU memory, and the guess is checked against the shadow (memory/shadows/vm_flags.py).
 """
 
 from __future__ import annotations
@@ -65,6 +68,7 @@ from cw_snapshot.snapshot.take.tree_take import TreeTake
 from cw_snapshot.snapshot.tree_metadata import RailRequirement
 
 PREPARE = timedelta(seconds=60)
+"""How long the driver may take to get ready, before the pause."""
 LOCK = timedelta(seconds=30)
 """How long a take waits for the job's queued GPU work to finish."""
 _THREADS_TIMEOUT = timedelta(seconds=10)
@@ -124,6 +128,7 @@ class GpuTreeTake(TreeTake):
     _cuda_processes = 0
     _ended = False
     _restored = False
+    """Whether we have asked the driver to copy the memory back, successfully or not."""
     _copy = timedelta()
     """How long the driver may take to copy the job's GPU memory, in either direction."""
     _pause_began_at = 0.0
@@ -135,8 +140,9 @@ class GpuTreeTake(TreeTake):
     _rdma: Sequence[str] = ()
     """The RDMA devices that the job had open before its NCCL communicators were destroyed."""
     _rails: Sequence[RailRequirement] = ()
-    """What the processes that use our net plugin over RDMA need of a node."""
+    """The RDMA ports ("rails") that the processes which use our NCCL net plugin need of a node."""
     _to_restore: Sequence[Mapping[str, int]] = ()
+    """For each CUDA process, its `pid` and the driver's `thread` in it, in the job's pid namespace."""
     _wanted: Mapping[str, int] = {}
     """For each GPU's UUID, the bytes that must be free there to copy the job's memory back."""
     _dismissal: Future[None] | None = None
@@ -148,11 +154,13 @@ class GpuTreeTake(TreeTake):
 
     @cached_property
     def _monitors(self) -> TreeMonitors:
+        """Makes the job's processes shut down NVML, whose open device files criu could not dump."""
         return TreeMonitors()
 
     def preflight(self, job: TreeSize) -> list[Finding]:
         # Another take would be holding the job's threads, and a query to the driver may then hang.
         check_no_overlap(self.tree)
+        # The base class refuses any job that uses GPUs. That refusal does not apply here.
         findings = [finding for finding in super().preflight(job) if finding.code != preflight.GPU_CODE]
         if any(finding.code == FROZEN_CODE for finding in findings):
             return findings  # the helper that finds the job's GPUs would freeze too
@@ -218,6 +226,7 @@ class GpuTreeTake(TreeTake):
 
         Only the quiesce point tells whether they are kept, and by then the job is paused.
         """
+        # Only a rank that was started with `--keep-communicators` reports `keep`.
         if not any("keep" in status for status in statuses):
             return []
         self._may_keep = all(map(can_keep, statuses))
@@ -307,16 +316,15 @@ class GpuTreeTake(TreeTake):
     def lock(self) -> None:
         """Finish queued GPU work and block new work."""
         _, guard = self.claim()
-        self.drain.begin(
-            self.tree, guard.record_lock_table
-        )  # threads that cw-gpu holds accept no connections
+        # Hold back new TCP connections already: once cw-gpu holds the threads, nobody accepts them.
+        self.drain.begin(self.tree, guard.record_lock_table)
         self._pause_began_at = time.monotonic()
         self._monitors.before_lock(self._gpu.pids)
         self._gpu.lock(LOCK)
         self._locked_at = time.monotonic()
         sharing_findings.check_locked(map(int, self._gpu.pids))
-        # Not before the lock: until then the job may allocate more. And not in hold(), which must hold
-        # the threads at once: a query can take longer than the lease of NCCL's ranks.
+        # Measure now. Before the lock, the job may allocate more. And hold() has no time for a slow query:
+        # NCCL's ranks wait only for a limited time, so it must hold their threads at once.
         if self._gpu.pids:
             self._measure([int(pid) for pid in self._gpu.pids])
         self._copy = self._copy_limit()
@@ -422,10 +430,19 @@ class GpuTreeTake(TreeTake):
         )
 
     def _resume_gpus(self) -> None:
-        """Give the job its GPUs back, and end our session with cw-gpu. A failure is kept in `_lost`."""
+        """Give the job its GPUs back, and end our session with cw-gpu. The outcome is one of these:
+
+        - The job runs, and cw-gpu exits in the background.
+        - Somebody has stopped a process. cw-gpu is left to wait for it, and the user gets a warning.
+        - Other programs have taken the GPUs' memory. The job stays stopped, for `cw-snapshot gpu-back`.
+        - The driver fails to bring the state back.
+
+        In the last two cases, the error is saved in `_lost`.
+        """
         gpu = self._gpu
         if not gpu.pids:
             return
+        # How to end the session, if not by the usual `gpu.end`.
         dismiss: Callable[[], None] | None = None
         try:
             self._restore_memory()
@@ -492,9 +509,14 @@ class GpuTreeTake(TreeTake):
         return super().metadata() | self._gpu_metadata()
 
     def _gpu_metadata(self) -> dict[str, Any]:
+        """Return the fields of the tree's metadata about its GPUs; none if it has no CUDA process.
+
+        Agents of older releases refuse an unknown field within `gpu`, and ignore one beside it. So a field
+        that a restore must not ignore goes within.
+        """
         metadata: dict[str, Any] = {}
         if self._to_restore:
-            # If the driver has shown nothing as freed yet, the figures of the lock are all that we have.
+            # `_wanted` is all zeros if the driver showed no memory as freed yet. Then use what lock() saw.
             saved_bytes = self._wanted if any(self._wanted.values()) else self.bytes_by_gpu
             metadata["gpu"] = {
                 "processes": self._to_restore,
@@ -507,12 +529,12 @@ class GpuTreeTake(TreeTake):
                 metadata["gpu"]["kept"] = self._layout
             if self.communicators:
                 metadata["communicators"] = self.communicators
-            # Beside `gpu`: older agents refuse a new name within it, and expect the node's GPUs there.
+            # `gpu.gpus` lists all GPUs of the node, as older agents expect. This says which are the job's.
             metadata["job_gpus"] = [gpu.uuid for gpu in self._gpus]
             metadata |= self._location_metadata()
             if self._rdma:
                 metadata["rdma_devices"] = list(self._rdma)
-            if self._rails:  # older agents ignore it, and ask for the same names
+            if self._rails:  # older agents ignore this, and require the names in `rdma_devices`
                 metadata["rdma_rails"] = list(self._rails)
         return metadata
 

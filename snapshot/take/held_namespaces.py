@@ -49,6 +49,7 @@ class HeldNamespaces:
     """
 
     root: int
+    """The pid of the tree's root process."""
     namespaces: tuple[Namespace, ...]
 
     def network(self) -> AbstractContextManager[None]:
@@ -103,6 +104,7 @@ class HeldContainerNamespaces(HeldNamespaces):
     """
 
     ns_root: int
+    """The pid of the tree's root process in the container's pid namespace."""
     container: Container
     stdio: container_stdio.ContainerStdio
     interfaces: dict[str, list[str]]

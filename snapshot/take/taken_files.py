@@ -1,16 +1,25 @@
 """Recording and copying the files and folders that a tree uses, before, during and after the pause of its
 take.
 
-criu's images say which files are open or mapped; nothing is taken from preflight. Right after the pause, the
-take reads temporary files through descriptors from the pause, samples files that the job only extends, and
-hashes files that the job writes in place. Mapped libraries are opened through /proc/PID/map_files, and
-checked against criu's size and build-id. All other files are hashed once the pages are stored. A digest
-counts only if identity, size and time are unchanged. A file that was opened by a name that is now deleted,
-like every named semaphore, is recorded under its remaining name (files/special/deleted_links.py).
+The snapshot has a *record* of each open or mapped file, by which a restore checks that file. A file is
+*carried* if the snapshot has its content too. An *input* is a file that the job only reads. criu's images,
+not preflight, say which files are open or mapped. The steps are (docs/internals/job-files.md):
 
-A hash from before the pause proves nothing: a write may be under way that set the time earlier. Neither do
-equal hashes from before and after: a flag may be set at the stop and cleared again. Reflinks are not used:
-making one writes the file back, which has no time limit in the pause.
+    before the pause   prepare             read ahead, so that the pause has less to copy
+    in the pause       at_stop             make the records, and copy what the job could change afterwards
+    right after it     capture             read files through descriptors from the pause, sample those that
+                                           the job only extends, and hash those that it writes in place
+                       capture_temporary   copy the temporary files that the job has closed
+                       copy_libraries      open the mapped libraries and small inputs, for storing
+    after the pages    complete            hash all other files
+
+A hash counts only if the file's identity, size and mtime are those of the pause. A hash from before the pause
+proves nothing: a write that has already set the mtime may still be under way. Neither do equal hashes from
+before and after: the job may have changed a byte and changed it back. Reflinks are not used: making one
+writes the file back to disk, which could lengthen the pause without limit.
+
+A file that was opened by a name that is now deleted, like every named semaphore, is recorded under its
+remaining name (files/special/deleted_links.py).
 """
 
 from __future__ import annotations
@@ -75,8 +84,10 @@ class TakenFiles:
         self._write_protects = goes_on and carry_size is not None
         self._migrates = carry_size is None
         self._inputs: OwnInputs | None = None
+        """Chooses the inputs that are carried; None in a migration."""
         self._input_folders: list[required_paths.RequiredPath] = []
         self._open_descriptors = ExitStack()
+        """Owns the descriptors that :meth:`at_stop` opens for :meth:`capture` to read."""
         self._temporary: TemporaryFiles | None = None
         self._used_paths: set[str] = set()
         """The paths that preflight has seen open or mapped."""
@@ -86,10 +97,13 @@ class TakenFiles:
         self._stopped_at = 0.0
         self._path_variables: dict[str, str] = {}
         self._evidence = file_evidence.CapturedFiles([], {})
+        """The records and copies that have been made so far."""
         self._findings: list[Finding] = []
         self._standby_libraries: dict[str, Any] = {}
+        """The metadata about our own libraries that a container's job has loaded from beside cw-standby."""
         self._library_copies = TakenLibraries()
         self._changes = TakenChanges(root) if isinstance(root, ContainerRoot) else None
+        """The files that the job's container has written; None for a job on the host."""
         self._container_records: list[file_records.FileRecord] = []
         """The records of those open or mapped files of the job that its container has written. The snapshot
         stores such files whole, so these records need no hash by which a restore would check their content.
@@ -98,6 +112,7 @@ class TakenFiles:
         self._access_modes: dict[str, int] = {}
         self.records: list[file_records.FileRecord] = []
         self.places: list[required_paths.RequiredPath] = []
+        """The paths of folders, FIFOs and sockets that must be usable for a restore."""
         self.folder_positions: dict[str, Any] = {}
         """The fields of the tree's metadata about the folders that the job is listing."""
 

@@ -5,13 +5,17 @@ The order keeps the pause short and the snapshot consistent:
     open      everything slow that may happen while the job runs
     stop      SIGSTOP, top-down
     skeleton  criu dumps all but the private pages and waits in post-dump
-    shadow    criu's exit hook forks a shadow of every process, before criu detaches
+    shadow    our plugin, a library inside criu, forks a shadow of every process before criu detaches
               (if shadows could exceed a memory limit and harm the job, storing begins here)
     go        SIGCONT, leaf-first: the pause is over
     streams   what the repository has to store
     end       shadows and work files are removed
 
 `abort` undoes everything from any point before `go`. No phase blocks longer than its limit.
+
+We talk to the plugin through the *journal*, a shared file: we request the shadows there, and the plugin
+records how far it got with each (memory/shadows/journal.py). A process that gets no shadow has its pages
+copied in the pause. Subclasses add GPUs (gpu_take.py) and a migration's dumps (migration/dumps.py).
 """
 
 from __future__ import annotations
@@ -83,6 +87,7 @@ class TreeTake:
     """Takes one snapshot of one tree. The module's docstring lists the phases.
 
     :param tree: the tree as found; it may still change.
+    :param limits: the phases' time limits. Its `pause` is None if the job will be killed, not resumed.
     :param name: this take's name, unique on the node; names its work folder.
     :param log_level: criu's log level.
     :param guard_log: file in which the guard logs its actions, if any.
@@ -93,6 +98,7 @@ class TreeTake:
     """
 
     _drain_for = "take"
+    """The kind of operation, as :class:`AcceptQueueDrain` takes it."""
 
     def __init__(
         self,
@@ -124,14 +130,17 @@ class TreeTake:
         self._pid_namespace = 0
         self._namespaces: HeldNamespaces | None = None
         self._mapping_info: dict[int, MappingInfo] = {}
+        """Each process's mappings as read before the stop, by its pid in the job's namespace (`ns_pid`)."""
         self._work: WorkFolder | None = None
         self._session: DumpSession | None = None
         self._journal: ShadowJournal | None = None
         self._pages: ShadowPages | None = None
+        """Owns the shadows, and kills them when closed; None until we begin to read them."""
         self._memory: dict[int, TaskMemory] = {}
         self._files = TakenFiles(self._root_dir, goes_on=limits.pause is not None, carry_size=carry_size)
         self._processes: list[ProcessJson] = []
         self._threads: list[tuple[int, int]] = []
+        """(pid, tid) of the threads that we have stopped, whose interrupted system calls are restarted."""
         self._root_facts: describe.RootProcessInfo | None = None
         self._preflight_codes: set[str] = set()
         self._tuning = TuningCapture()
@@ -139,6 +148,7 @@ class TreeTake:
         self._guard: Guard | None = None
         self._watch: MemoryWatch | None = None
         self._needs_repair = False
+        """Whether an abort must run the guard's program, to undo what criu has left behind in the job."""
         self._has_real_addresses = False
         self._paused_for = timedelta()
         self._resumed_by_others: frozenset[int] = frozenset()
@@ -150,6 +160,7 @@ class TreeTake:
         These are the GPU processes, whose shadows hold a copy of the GPU memory.
         """
         self.drain = AcceptQueueDrain(self._drain_for, name, limits.open, alone=alone)
+        """Holds back new TCP connections, so that the job empties its accept queues: criu can't dump them."""
         self.times = PauseTimes()
         self.without_shadow: list[str] = []
         """The processes that got no shadow, so that their pages were copied during the pause, each with the
@@ -198,7 +209,7 @@ class TreeTake:
 
     def claim(self) -> tuple[WorkFolder, Guard]:
         """Register this take on the node, so that other takes of the same processes are refused, and return
-        its temporary folder and its guard. Call it before touching the tree.
+        its work folder and its guard. Call it before touching the tree. Later calls only return the two.
         """
         if self._work is None or self._guard is None:
             self._work, self._guard = claim_tree(self.tree, self._name, self._limits.give_up, self._guard_log)
@@ -244,6 +255,7 @@ class TreeTake:
             os.close(flags_fd)
 
     def _write_flags(self) -> int:
+        """Write the table from which our plugin gives criu the mappings' flags, and return its descriptor."""
         flags = {pid: info.flags for pid, info in self._mapping_info.items()}
         work, _ = self.claim()
         return vm_flags.write_table(work.path / "vmflags", flags)
@@ -342,12 +354,15 @@ class TreeTake:
         journal = self._journal
         session = self._running_session
         assert journal is not None and self._watch is not None
-        # If a clone does not fit, the kernel kills the job: there is no shadow yet to die first.
+        # If a fork exceeds the memory limit, the OOM killer hits the job: there is no shadow yet to kill.
         fits = self._watch.spare() >= headroom.clone_bytes(self.tree)
         # With an errno here, the plugin forks no shadows, and we copy the pages during the pause.
         refusal_errno = 0 if fits else errno.ENOMEM
+        # The container's pid 1 could mistake a shadow's exit for that of its command, and end the container.
         if waiting_init.CODE in self._preflight_codes:
             refusal_errno = errno.ECANCELED
+        # Flags that update_inspection() has only guessed must be checked while criu still holds the
+        # processes.
         has_guessed_flags = any(info.guessed for info in self._mapping_info.values())
         pids = [member.ns_pid for member in self.tree.living]
         journal.request_shadows(pids, self._threads, refuse=refusal_errno, hold=has_guessed_flags)
@@ -359,6 +374,7 @@ class TreeTake:
 
         session.make_shadows(lambda: self._time_left(self._limits.shadow), while_held)
         self.times.mark("shadowed")
+        # DIRTY means that the plugin has changed a process to make it fork, and has not changed it back.
         left_changed = [
             f"pid {entry.pid}: {entry.reason}"
             for entry in journal.entries()
@@ -484,6 +500,7 @@ class TreeTake:
         return describe.sockets(self._images)
 
     def _use_real_addresses(self) -> None:
+        """If the job has migrated, replace its peers' old addresses in the images by their current ones."""
         # Rewrite only once: one connection's real address may be another connection's old one.
         if not self._has_real_addresses:
             self._has_real_addresses = True
@@ -554,17 +571,18 @@ class TreeTake:
             self._undo()
 
     def _undo(self) -> None:
+        """Abort criu, repair the job if needed, resume it, and clean up. No failure skips a later step."""
         try:
             if self._session is not None and self._guard is not None:
-                # Have interrupted system calls restarted after an abort too: the program `script` exits at an
-                # EINTR.
+                # Without entries, shadow() has not yet asked the plugin to restart interrupted system calls.
+                # An abort needs that too: some programs, such as script(1), exit at an EINTR.
                 if self._journal is not None and not self._journal.entries():
                     self._journal.request_restarts(self._threads)
                 self._session.abort(self._limits.give_up, self._guard.raise_if_took_over)
         finally:
             # A dead criu leaves sockets in repair mode, a table that drops packets, changed tasks.
             self._needs_repair |= self._session is not None and self._session.died
-            # Shadows without a keeper would be left behind.
+            # Shadows that `_pages` does not own yet would be left behind.
             if self._pages is None and self._journal is not None:
                 self._needs_repair |= any(entry.shadow for entry in self._journal.entries())
             try:

@@ -1,5 +1,8 @@
 """The shadow journal: a shared file in which we request shadows and our plugin in criu records its progress.
 
+The file has a header, an entry for each process, and then a row for each thread whose interrupted system call
+the plugin may restart.
+
 The C side is native/criu_cow/base/journal.h, and docs/internals/shadow-journal.md has the format.
 """
 
@@ -89,11 +92,17 @@ class ShadowStep(IntEnum):
 
     NONE = 0
     PREPARE = 1
+    """Save the process's registers, signal mask and code, and write the code that forks."""
     MIDDLE = 2
+    """Clone the "middle" process, a short-lived parent for the shadow."""
     SHADOW = 3
+    """Fork the shadow from the middle process."""
     DETACH = 4
+    """Give the shadow a session of its own, and close its descriptors."""
     REAP = 5
+    """End the middle process, and wait for it."""
     RESTORE = 6
+    """Put back what PREPARE has saved."""
 
 
 @dataclass(frozen=True, slots=True)

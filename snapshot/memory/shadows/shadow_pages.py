@@ -1,4 +1,13 @@
-"""Reading a tree's pages from its shadows after the pause. Shared pages are read only once."""
+"""Reading a tree's pages from its shadows after the pause.
+
+Each process has one stream of its own pages. A *family*, a group of processes that still share pages after a
+fork, has one more, so that those pages are read only once (memory/families.py).
+
+Shadows cost memory, so each is killed as soon as the last stream that reads from it has finished. A
+*shrinking* shadow gives memory back even earlier: it unmaps each range once that has been read.
+
+In `ShadowPages`, `pid` and the keys of all dicts mean a job's process, by its pid in the job's pid namespace.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +63,7 @@ class ShadowPages:
     :param space: inode of the job's pid namespace.
     :param shadow_ns_pids: maps the pid of each of the job's processes to the pid of its shadow, both in that
         namespace.
+    :param ready: how long cw-keeper, our helper that keeps the shadows stopped, may take to start.
     :param watch: kills the shadows when memory runs short.
     """
 
@@ -70,12 +80,13 @@ class ShadowPages:
         if self._shadow_pids:
             watch.start(self._drop_all)
         self._reader_counts = dict.fromkeys(self._shadow_pids, 1)
+        """How many unfinished streams read from each shadow."""
         self._cost_before: dict[int, int] = {}
+        """The bytes that each shrinking shadow shared with no other process, before it began to shrink."""
         self._lock = threading.Lock()
         self._unread: dict[int, tuple[int, int]] = {}
-        """The starting figures from which we work out how much memory a shadow still holds, if it unmaps its
-        pages as they are read. Maps the pid of the job's process to two sizes of its shadow, in bytes: the
-        pages to read that no other shadow shares, and its RssAnon plus VmSwap before reading began.
+        """For each shrinking shadow, two sizes in bytes from before reading began: the pages of its own
+        stream, and its RssAnon plus VmSwap. :meth:`held_bytes` works out from them what is left.
         """
         self.families: list[ForkFamily] = []
         self.extra_memory_bytes = 0
@@ -172,6 +183,7 @@ class ShadowPages:
             return read_frames(runs, lambda pid, process_runs: pagemaps[pid].frames(process_runs))
 
     def _family(self, family: ForkFamily, sources: Mapping[int, StreamSource], folder: Path) -> TakeStream:
+        """Return the stream of a family's shared pages, and take those out of its members' `sources`."""
         family_images.write(folder, family)
         for member, addresses in family.members.items():
             source = sources[member]

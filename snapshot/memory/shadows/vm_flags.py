@@ -6,6 +6,14 @@ we read them while the job runs, and hand them to criu as a table (native/criu_c
 may change between that reading and the pause. The shadow has the flags of the stopped process, so after the
 pause we read its smaps and correct criu's image to match. If the image can't be corrected, or the shadow
 lacks a mapping's pages, the take fails.
+
+    before the pause   inspect_mappings, write_table
+    with GPUs          carry_over updates that reading cheaply, and guesses the flags of new mappings;
+                       fork_has_copied tests the guess
+    after the dump     patch_from_shadow; or patch_from_process, from the stopped process itself
+
+The flags that decide something here are (proc(5)): `dc` don't copy on fork, `wf` wipe on fork, `ht` hugetlb,
+`gd` grows down, `nr` no swap space reserved, and `mw` may be written.
 """
 
 from __future__ import annotations
@@ -200,6 +208,7 @@ def patch_from_shadow(folder: Path, ns_pid: int, shadow: Flags, saved: Collectio
     ]
     for entry in mappings:
         vma = Vma(entry.start, entry.end, entry.prot, entry.flags, entry.status, entry.madv)
+        # A shared mapping's pages are not read from the shadow, so only its madvise bits are corrected.
         if vma.status & (images.VMA_FILE_SHARED | images.VMA_ANON_SHARED):
             text = shadow.get((vma.start, vma.end))
             if text is None:  # a fork leaves out a shared mapping only for MADV_DONTFORK
@@ -208,6 +217,8 @@ def patch_from_shadow(folder: Path, ns_pid: int, shadow: Flags, saved: Collectio
                 _, madv = _patched_flags(vma, set(text.split()))
             entry.madv = madv
             changed |= madv != vma.madv
+        # The rest concerns private mappings. The shadow must have each, unless its pages were read in the
+        # pause.
         if not vma.is_stored:
             continue
         # criu moves the start of a stack down by its hidden guard page.

@@ -3,6 +3,13 @@ and the processes inherit them and move them into place with mremap(2).
 
 Left to criu, these pages are written to a tmpfs, read into the parent, and read again and compared one by one
 in every child. criu still restores that way the pages that can't be moved.
+
+Such a group of processes is a *family*, and pages in criu's memory are *staged*. The snapshot stores a
+family's pages as one stream, in address order and without gaps. In each member's pagemap image (criu's list
+of its pages), the entries with the flag PE_PARENT are those that it shares (memory/family_images.py).
+
+The restore creates a `StagedFamily`, starts criu with its `staging_mappings`, and sets its `staging`. It then
+writes the stream to its `destinations`, and calls `share_with_members`.
 """
 
 from __future__ import annotations
@@ -34,11 +41,13 @@ def is_worth_staging(stream: str, size: int) -> bool:
 
 class _FamilyMember(NamedTuple):
     remapped: Ranges
+    """The shared pages that this process takes over from criu's memory."""
     left: Ranges
     """The pages that this process shares with others after a fork and that we can't move into it with
     mremap(2), so that criu has to restore them from its images.
     """
     head: Any
+    """The header of this process's pagemap image."""
     own: list[Any]
     """The entries of this process's pagemap image (criu's list of its pages) that describe its own pages, as
     opposed to pages that it shares with other processes after a fork.
@@ -64,6 +73,7 @@ class StagedFamily:
         it.
         """
         self._addresses = Ranges()
+        """The addresses of all pages in the family's stream."""
         self._members: dict[int, _FamilyMember] = {}
         self.staging: PageStaging | None = None
         """The object that writes the pages which processes share after a fork into the restoring criu's
@@ -72,6 +82,7 @@ class StagedFamily:
         """
         inheriting_pids = direct_fork_parents(images.tasks(folder))
         staged_vmas = []
+        # Find the family's members: the processes whose image in the folder of families names our stream.
         for pid, mm in images.memory_maps(folder).items():
             path = folder / FOLDER / f"pagemap-{pid}.img"
             if not path.exists():
@@ -84,6 +95,8 @@ class StagedFamily:
                 _, *family_entries = images.pagemap(folder / FOLDER, pid)
                 self._addresses = Ranges.of([run_of(entry) for entry in family_entries])
 
+            # Divide the member's shared pages. Only those in plain anonymous mappings can be staged, and only
+            # if the process inherits criu's memory.
             head, *entries = images.pagemap(folder, pid)
             shared = Ranges.of([run_of(entry) for entry in entries if entry.flags & PE_PARENT])
             own_entries = [entry for entry in entries if not entry.flags & PE_PARENT]
@@ -140,6 +153,7 @@ class StagedFamily:
         return Ranges.between(first, last + 1) & self._addresses
 
     def destinations(self, data: RunArray) -> list[Destination]:
+        """Return where to write the (offset, bytes) ranges `data` of the stream: criu's memory, or a file."""
         if self.staging is None or not self._members:
             return [self._file]
         destinations = [Destination(self._spans(self._in_image_file, None), fd=self._file.fd)]

@@ -57,10 +57,10 @@ class StagingMapping:
     page is held.
     """
     written: RangeAccumulator = field(default_factory=RangeAccumulator)
+    """The addresses, in the job's process, of the pages that have been written here."""
     lent: dict[int, Ranges] = field(default_factory=dict)
-    """This mapping in the restoring criu holds one process's pages. This field maps the pid of each other
-    process that shared some of them after a fork to the addresses of those pages, so that it inherits them
-    too.
+    """For each other process that shares some of these pages with `owner` after a fork, by pid, the addresses
+    of those pages. It inherits them too.
     """
 
 

@@ -7,6 +7,12 @@ Where a page goes depends on when it arrives:
     until fill()               anonymous pages go straight into the restored processes
 
 All other pages are buffered in our memory, and fill() writes them.
+
+In criu, pages lie in *staging mappings*, each of which belongs to one process of the job, its `owner`
+(mappings.py). A page that processes share after a fork lies there only once: share() *lends* it to the other
+processes, the *borrowers*. A later write of that page ends the loan, as copy-on-write would.
+
+A *piece* is a pair of an address and the bytes that belong there. A *sink* writes into a restored process.
 """
 
 from __future__ import annotations
@@ -68,6 +74,7 @@ class _StagedProcess:
     """The addresses of the pages that were written straight into the restored process."""
 
     def route(self, spans: Sequence[tuple[int, int, _PageTarget]]) -> None:
+        """Send future pages in these (start, end, target) spans to their targets, and buffer all others."""
         self.edges = []
         self.targets = [None]
         for start, end, target in sorted(spans, key=lambda span: span[0]):
@@ -75,6 +82,7 @@ class _StagedProcess:
             self.targets += target, None
 
     def split(self, pieces: Sequence[Piece]) -> dict[_PageTarget, list[Piece]]:
+        """Cut the pieces at `edges`, and group the parts by where they go."""
         parts: dict[_PageTarget, list[Piece]] = defaultdict(list)
         for start, data in pieces:
             remaining = memoryview(data)
@@ -109,13 +117,17 @@ class PageStaging:
         self._borrowers: set[int] = set()
         """The processes to which a mapping has lent pages."""
         self._lock = threading.RLock()
+        """Guards the records of where pages are. write() copies outside it, so that threads can overlap."""
         self._write_finished = threading.Condition()
         self._writers = 0
+        """How many calls of write() are copying; guarded by `_write_finished`."""
         self._sealed = self._closed = False
         self._sinks: Mapping[int, ProcessSink] = {}
         self._files = ExitStack()
         self.table = RemapTable()
         self._files.callback(self.table.close)
+        # Ask our library in criu to create the staging mappings. attach() reads their addresses from the same
+        # rows.
         for mapping in self._mappings:
             detail = mapping.flags | (mapping.advice << 32)
             self.table.add(RemapStep.WINDOW, 0, mapping.start, 0, mapping.end - mapping.start, detail)
@@ -206,6 +218,7 @@ class PageStaging:
         return lambda: self._criu_writer.write([(start + target.shift, data) for start, data in pieces])
 
     def _unshare(self, pid: int, ranges: Ranges) -> None:
+        """End the loans of these pages to the process `pid`."""
         for mapping in self._mappings:
             if pid in mapping.lent:
                 mapping.lent[pid] -= ranges
@@ -290,6 +303,7 @@ class PageStaging:
                 not_remapped = private_ranges(layout) - mapped
                 for mapping, pages in sources[pid].items():
                     for pieces in self._read(mapping, pages & not_remapped):
+                        # The routes are cleared, so this goes to our buffer.
                         self.write(pid, pieces)
             self._mappings = []
 
@@ -321,6 +335,7 @@ class PageStaging:
             final_pages = private_ranges(sink.mappings) if runs is None else Ranges.of(runs.get(pid, []))
             direct = process.direct.all()
             copied = (process.kept.all() | direct) & final_pages
+            # A direct write came later than any buffered copy of the same page, so it stays.
             for pieces in process.pages.drain(copied - direct):
                 sink.write(pieces)
             stale = (process.remapped | direct) - final_pages

@@ -1,6 +1,10 @@
 """Planning how restored processes take over, by mremap(2), the pages that we wrote into criu's memory before
 it forked them, and marking those mappings in criu's images.
 
+Two kinds of mappings occur here. A `vma` is one of the job's, as criu's image `mm` lists it. A *staging
+mapping* is one in criu that holds pages (mappings.py); a page lies there at its address in the job plus
+`shift`. The *home* of a vma is the staging mapping out of which it is moved.
+
 criu first creates a process's mappings at temporary addresses ("premap"), and then moves them into place. It
 passes each image entry's file offset to mmap, and uses the address that comes back. So we put the index of an
 instruction (remap_table.py) into that offset, and our library in criu answers the mmap with an mremap.
@@ -59,6 +63,7 @@ def plan_remap(
     remapped = {}
     to_inherit: dict[int, set[StagingMapping]] = defaultdict(set)
     move_counts: Counter[int] = Counter()
+    # First, for each process: choose the homes, correct their content, and have them moved.
     for pid, mm in images.memory_maps(folder).items():
         can_remap = pid in parents and pid in areas
         if not can_remap or not sources[pid]:
@@ -74,10 +79,12 @@ def plan_remap(
             move_counts[pid] = len(chosen)
 
     child_counts = Counter(parents.values())
-    # Children come first: a parent must also inherit every mapping that its descendants need.
+    # Then say which staging mappings each process inherits at its fork. Children come first: a parent must
+    # also inherit every mapping that its descendants need.
     for pid, parent in reversed(parents.items()):
         to_inherit[parent] |= to_inherit[pid]
         start, size = areas[pid] if move_counts[pid] else (0, 0)
+        # Our library counts these forks and moves, to know when the process is done.
         events = 1 + move_counts[pid] + child_counts[pid]  # 1: its own fork
         table.add(RemapStep.TASK, pid, parent, start, size, events)
         for mapping in to_inherit[pid]:
@@ -135,6 +142,7 @@ def _choose_mappings(pid: int, vmas: list[Any], sources: StagedPages) -> list[tu
     flags = np.array([vma.flags for vma in vmas])
     advice = np.array([advice_of(vma) for vma in vmas])
     candidates = list(sources)
+    # A row for each candidate and a column for each vma: the weighted bytes that need no copy with that home.
     worth = np.zeros((len(candidates), len(vmas)), np.int64)
     for row, staging_mapping in zip(worth, candidates, strict=True):
         fits = (

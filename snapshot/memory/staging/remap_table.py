@@ -2,6 +2,8 @@
 creates mappings for the job's pages, and moves them into the restored processes with mremap(2).
 
 It is shared memory: rows of six 64-bit numbers, a header and then (kind, pid, from, to, bytes, detail).
+In the header, we write the number of instructions and the size of a huge page. The library writes the next
+three: how many processes have finished, the row that has failed (0 if none), and its errno.
 """
 
 from __future__ import annotations

@@ -1,11 +1,15 @@
 """Reads a tree's NUMA policies, I/O priorities and other settings that criu drops, for a take: most while the
 job runs, and the threads' CPU affinity in the pause.
 
-Only what differs from the root's parent is recorded, so most snapshots have no `tuning`. All but the affinity
-is read before GPUs are locked.
+These settings are called *tuning*. Only what differs from the parent of the tree's root process is recorded,
+so most snapshots have none.
 
-Policies come from `numa_maps`. The line of `[vdso]` has the main thread's policy, and lines that differ are
-ranges of `mbind`. For each thread, only the start of the first line is read, which walks one mapping.
+NUMA policies come from /proc/TID/numa_maps. For each mapping, it shows the mapping's own policy (mbind(2)) if
+there is one, and otherwise that of the thread TID. `_sample` tells the two apart in three steps:
+
+1. The line of `[vdso]` has the main thread's policy. Lines that differ from it are ranges of mbind.
+2. If the first mapping is no such range, the first line of each thread's file has that thread's policy.
+3. A range with the same policy as the main thread shows only in the file of a thread that has another.
 """
 
 from __future__ import annotations

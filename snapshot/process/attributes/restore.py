@@ -97,8 +97,10 @@ class RestoredTuning:
                 write(pid, policy_pieces)
 
     def place(self, pid: int, memory: Destination) -> list[Destination]:
-        """Divide a process's memory, as a destination for its own addresses, into one destination for each
-        NUMA policy that :meth:`write` would adopt there.
+        """Do what :meth:`write` does, for pages that the repository writes by itself.
+
+        `memory` tells the repository to write each page to its own address in the process `pid`. Return it
+        divided into one destination for each NUMA policy, which the writing thread then adopts.
         """
         process = self._processes.get(pid)
         if process is None:
