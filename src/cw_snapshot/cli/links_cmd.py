@@ -118,13 +118,13 @@ def links_command(
 def _show(context: CommandContext, job: str, watch: bool, last: float) -> None:
     if watch and context.json:
         raise UsageError(what="--json is one document, and --watch has no end; give one of them")
-    uses, silent = _query_links(context, job)
+    uses, unanswered = _query_links(context, job)
     probes = _probes_of(context, job, last)
     if not watch:
-        _print_notes(silent, uses)
-        straggler = _find_straggler(context, job, last, silent)
+        _print_notes(unanswered, uses)
+        straggler = _find_straggler(context, job, last, unanswered)
         links = [use.to_json() for use in uses]
-        document = {"job": job, "links": links, "silent": silent, "waits_for": straggler.to_json()}
+        document = {"job": job, "links": links, "silent": unanswered, "waits_for": straggler.to_json()}
         reading = probes.fresh(timedelta())
         if reading.problem and context.json:
             note(reading.problem)
@@ -139,9 +139,9 @@ def _show(context: CommandContext, job: str, watch: bool, last: float) -> None:
     queried_at = time.monotonic()
     rates: Mapping[tuple[str, int, str], float] = {}
     while True:
-        straggler = _find_straggler(context, job, last, silent)
+        straggler = _find_straggler(context, job, last, unanswered)
         click.clear()
-        _print_notes(silent, uses)
+        _print_notes(unanswered, uses)
         _print(uses, rates, straggler, probes.newest)
         sys.stdout.flush()
         if nobody_reads():
@@ -149,7 +149,7 @@ def _show(context: CommandContext, job: str, watch: bool, last: float) -> None:
         time.sleep(_PERIOD)
         previous_uses = uses
         previously_queried_at = queried_at
-        uses, silent = _query_links(context, job)
+        uses, unanswered = _query_links(context, job)
         queried_at = time.monotonic()
         rates = nic_usage.rates(previous_uses, uses, queried_at - previously_queried_at)
 
@@ -158,18 +158,18 @@ def _query_links(context: CommandContext, job: str) -> tuple[list[NicUse], list[
     """Return the statistics of the network connections of all ranks, and a message for each node or process
     that did not answer.
     """
-    processes, silent = find_job(job, context.job_environment()).link_counters()
+    processes, unanswered = find_job(job, context.job_environment()).link_counters()
     uses: list[NicUse] = []
     for node, node_processes in processes.items():
         for process in node_processes:
             if "silent" in process:
-                silent.append(process["silent"])
+                unanswered.append(process["silent"])
             uses += nic_usage.uses(node, process)
-    return sorted(uses, key=lambda use: (use.rank is None, use.rank or 0, use.node, use.pid)), silent
+    return sorted(uses, key=lambda use: (use.rank is None, use.rank or 0, use.node, use.pid)), unanswered
 
 
-def _find_straggler(context: CommandContext, job: str, seconds: float, silent: list[str]) -> Straggler:
-    if silent:
+def _find_straggler(context: CommandContext, job: str, seconds: float, unanswered: list[str]) -> Straggler:
+    if unanswered:
         return unknown("a part of the job does not answer")
     return find_job(job, context.job_environment()).straggler(seconds)
 
@@ -187,10 +187,10 @@ def _probes_of(context: CommandContext, job: str, seconds: float) -> FabricMonit
     return FabricMonitor(read)
 
 
-def _print_notes(silent: list[str], uses: list[NicUse]) -> None:
-    for message in silent:
+def _print_notes(unanswered: list[str], uses: list[NicUse]) -> None:
+    for message in unanswered:
         note(message)
-    if not uses and not silent:
+    if not uses and not unanswered:
         note("no process of this job uses the net plugin")
 
 

@@ -71,11 +71,11 @@ def _cluster_for(context: CommandContext, jobs: list[ClusterJob]) -> Cluster:
 
 
 def _ask_all(
-    context: CommandContext, store: ClusterJobStore, records: list[ClusterJob], listed: set[str]
+    context: CommandContext, store: ClusterJobStore, records: list[ClusterJob], indexed_ids: set[str]
 ) -> tuple[dict[str, _JobAnswers], Cluster | None]:
     """Ask the nodes of all jobs together. Return their answers by job, and the cluster if it was usable.
 
-    :param listed: the ids of the jobs that are still listed as running.
+    :param indexed_ids: the ids of the jobs that are still listed as running.
     """
     if not records:  # gRPC is slow to import
         return {}, None
@@ -85,20 +85,20 @@ def _ask_all(
         cluster = _cluster_for(context, records)
     except CwError as error:
         return {job.id: _without_answers(job, error) for job in records}, None
-    return for_each_job(records, lambda job: _ask(cluster, store, job, listed)), cluster
+    return for_each_job(records, lambda job: _ask(cluster, store, job, indexed_ids)), cluster
 
 
 def _without_answers(job: ClusterJob, error: CwError) -> _JobAnswers:
     return _JobAnswers(job, "ended") if job.stopped else _JobAnswers(job, "unknown", errors={str(error)})
 
 
-def _ask(cluster: Cluster, store: ClusterJobStore, job: ClusterJob, listed: set[str]) -> _JobAnswers:
+def _ask(cluster: Cluster, store: ClusterJobStore, job: ClusterJob, indexed_ids: set[str]) -> _JobAnswers:
     from cw_snapshot.coordinator.cluster.jobs import current_tree_states, findings_of, note_if_ended
     from cw_snapshot.coordinator.cluster.loss.node_survey import listed_state, survey_of_answers
 
     try:
         current_job, trees = current_tree_states(store, job, cluster)
-        if job.id in listed:
+        if job.id in indexed_ids:
             note_if_ended(store, current_job, trees, cluster)
     except CwError as error:
         return _without_answers(job, error)
@@ -116,12 +116,12 @@ def _down_jobs(
     context: CommandContext,
     cluster: Cluster | None,
     answers_by_job: dict[str, _JobAnswers],
-    listed: set[str],
+    indexed_ids: set[str],
     *,
     store_usable: bool,
 ) -> dict[str, str]:
     """Return the cause for each listed job that is down, by the rule of `cluster status`."""
-    active = [answers for job, answers in answers_by_job.items() if job in listed]
+    active = [answers for job, answers in answers_by_job.items() if job in indexed_ids]
     jobs_in_doubt = [
         (answers.job, answers.trees) for answers in active if answers.state in ("unknown", "partial", "lost")
     ]
@@ -234,11 +234,11 @@ def _noted_fields(job: JobRecord | ClusterJob, findings: list[Finding]) -> dict[
 
 def _read_jobs(store: JobRecords, *, everything: bool) -> tuple[list[JobView], list[ClusterJob]]:
     """Return this machine's jobs, and those on nodes."""
-    on_nodes = store.cluster
+    cluster_records = store.cluster
     if not everything:
-        return store.all_running(note), on_nodes.active(note)
+        return store.all_running(note), cluster_records.active(note)
     views = list(read_records(store.names(), store.find, note))
-    return views, [job for job in read_records(on_nodes.names(), on_nodes.find, note) if job]
+    return views, [job for job in read_records(cluster_records.names(), cluster_records.find, note) if job]
 
 
 @command("ps")
@@ -254,11 +254,11 @@ def ps_command(context: CommandContext, everything: bool) -> None:
     what `--gpu` has chosen, and why.
     """
     store = context.store()
-    on_nodes = store.cluster
+    cluster_records = store.cluster
     views, records = _read_jobs(store, everything=everything)
-    listed = on_nodes.listed()
+    indexed_ids = cluster_records.listed()
     local_findings = {view.record.id: running_findings.of_view(view) for view in views}
-    answers_by_job, cluster = _ask_all(context, on_nodes, records, listed)
+    answers_by_job, cluster = _ask_all(context, cluster_records, records, indexed_ids)
     states = {job: answers.state for job, answers in answers_by_job.items()}
 
     if everything:
@@ -266,13 +266,15 @@ def ps_command(context: CommandContext, everything: bool) -> None:
         # older release in another container, or another machine, has started.
         store.index.add_missing(view.record.id for view in views if view.runs)
         running = {job for job, state in states.items() if state in ("running", "partial")}
-        on_nodes.list_again(running - listed)
+        cluster_records.list_again(running - indexed_ids)
 
-    records = [_read_again(on_nodes, job, answers_by_job[job.id]) for job in records]
+    records = [_read_again(cluster_records, job, answers_by_job[job.id]) for job in records]
     cluster_jobs = [job for job in records if everything or states[job.id] not in ("ended", "lost")]
-    store_errors = (on_nodes.outage(job_id) for job_id in ["", *states])  # "" stands for the list of jobs
+    store_errors = (
+        cluster_records.outage(job_id) for job_id in ["", *states]
+    )  # "" stands for the list of jobs
     store_outage = next((error for error in store_errors if error), None)
-    down = _down_jobs(context, cluster, answers_by_job, listed, store_usable=store_outage is None)
+    down = _down_jobs(context, cluster, answers_by_job, indexed_ids, store_usable=store_outage is None)
     same_step = _same_step_states(cluster, cluster_jobs, states)
 
     live_jobs = [job for job in cluster_jobs if states[job.id] not in ("ended", "lost")]

@@ -190,7 +190,7 @@ def faults(folder: Path) -> list[dict[str, Any]]:
     return [{key: value for key, value in fault.items() if key != "pid"} for fault in records]
 
 
-def _mark(folder: Path, link: LabLink) -> Path:
+def _fault_file(folder: Path, link: LabLink) -> Path:
     return folder / _FAULTS / f"{link.source}>{link.target}.json"
 
 
@@ -205,12 +205,12 @@ def degrade(
     """
     entry_namespace, device = link.entry
     exit_namespace, exit_device = link.exit
-    mark = _mark(folder, link)
+    fault_file = _fault_file(folder, link)
     inside = namespaces.command_prefix(entry_namespace)
 
     # Remove the earlier queue, and the process that filled it.
     with suppress(FileNotFoundError, ProcessLookupError):
-        previous_sender = json.loads(mark.read_text())["pid"]
+        previous_sender = json.loads(fault_file.read_text())["pid"]
         if previous_sender in namespaces.processes([entry_namespace]):
             os.kill(previous_sender, signal.SIGKILL)
     with suppress(namespaces.IpFailedError):  # it has none
@@ -237,7 +237,7 @@ def degrade(
         pid = sender.pid
         sender.disown()
 
-    mark.unlink(missing_ok=True)
+    fault_file.unlink(missing_ok=True)
     has_fault = loss or queue_seconds or cut
     if has_fault:
         fault = {
@@ -247,9 +247,9 @@ def degrade(
             "loss": loss,
             "queue_seconds": queue_seconds,
         }
-        mark.parent.mkdir(exist_ok=True)
-        mark.with_suffix(".new").write_text(json.dumps(fault | {"pid": pid}))
-        mark.with_suffix(".new").replace(mark)
+        fault_file.parent.mkdir(exist_ok=True)
+        fault_file.with_suffix(".new").write_text(json.dumps(fault | {"pid": pid}))
+        fault_file.with_suffix(".new").replace(fault_file)
 
 
 def set_cut(plan: LabTopology, folder: Path, link: LabLink, *, cut: bool) -> None:

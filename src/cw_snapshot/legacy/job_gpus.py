@@ -15,14 +15,16 @@ def guess_job_gpus(node: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> Sequen
     The only clue is how much memory became free on each GPU during the take. That misses a GPU on which the
     job had nothing, and may include one on which another job freed memory.
     """
-    used = [old for old in node if old.needed]
+    used_gpus = [old for old in node if old.needed]
     if not 0 < len(now) < len(node):
         return node
-    if len(used) == len(now):
-        return used
-    here = [old for old in node if old.uuid in {new.uuid for new in now}]
-    unmoved = len(here) == len(now) and (set(used) <= set(here) or set(here) <= set(used))
-    return here if unmoved else node
+    if len(used_gpus) == len(now):
+        return used_gpus
+    still_present = [old for old in node if old.uuid in {new.uuid for new in now}]
+    unmoved = len(still_present) == len(now) and (
+        set(used_gpus) <= set(still_present) or set(still_present) <= set(used_gpus)
+    )
+    return still_present if unmoved else node
 
 
 def guess_evidence(node: Sequence[SavedGpu]) -> str:
