@@ -1,4 +1,9 @@
-"""`cw-snapshot agent`: the daemon of a node."""
+"""`cw-snapshot agent`: the daemon of a node.
+
+It serves up to four kinds of callers, each from the background: coordinators over the network, ordinary users
+on a unix socket, the standbys of containers, and the tasks of Slurm jobs. The main thread only starts these
+services, and waits for a signal.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +69,7 @@ def agent_command(
     if missing and not is_local_only:
         raise UsageError(what=f"to serve the coordinator, the agent needs {', '.join(missing)}")
 
-    context.store()
+    context.store()  # called for its effects: requires root, creates the state directory, and logs there
     context.mark_output_optional()
     stop_requested = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):

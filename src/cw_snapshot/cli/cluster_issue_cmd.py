@@ -84,6 +84,7 @@ def issue_command(
             raise UsageError(what="name the nodes, or give --slurm, --partition, --etcd or --all")
         expiry = setup.issue(nodes, members, timedelta(days=days))
 
+    # A node whose address or port has changed counts as new, so its agent is restarted too.
     new = [node for node, endpoint in nodes.items() if nodes_before.get(node) != endpoint]
     renewed = [node for node in nodes if nodes_before.get(node) == nodes[node]]
     steps = _copy_steps(folder, new, renewed, len({*nodes_before, *nodes}))

@@ -26,7 +26,7 @@ def open_membership(context: CommandContext, nodes: Sequence[str] = ()) -> Membe
     cluster = context.cluster()
     for node in nodes:
         cluster.address(node)  # raises for an unknown node
-    context.store()
+    context.store()  # called for its effects: requires root, creates the state directory, and logs there
     return Membership.of(context.settings)
 
 
@@ -47,7 +47,12 @@ def _ask_agents(context: CommandContext, listing: NodeListing) -> dict[str, Node
 
 
 def _row(status: NodeStatus, overview: NodeOverview | None, *, any_spare: bool) -> tuple[str, ...]:
-    """Return a node's row. `overview` comes from asking its agent, and is None if no agent was asked."""
+    """Return a node's row.
+
+    :param status: what is recorded of the node. Its `held_by` is a command that is about to put a job there.
+    :param overview: what its agent has said; None if no agent was asked.
+    :param any_spare: the cluster names no spares, so any idle node may serve as one.
+    """
     if not status.spare:
         spare = "-"
     elif overview:

@@ -77,10 +77,11 @@ def savings_command(
         _seconds("--restart-time", restart_time, defaults.restart_seconds),
     )
     now = time.time()
+    # Without --last, `since` is 0, so all recoveries count.
     since = now - _seconds("--last", last, default=now)
     if last is not None and not last.strip()[-1].isalpha():
         raise UsageError(what=f"--last {last} has no unit: write {last}d for days, or {last}h for hours")
-    context.store()
+    context.store()  # called for its effects: requires root, creates the state directory, and logs there
     recoveries = [
         recovery for recovery in read_recoveries(open_store(context.settings)) if recovery.at >= since
     ]

@@ -1,4 +1,13 @@
-"""`cw-snapshot goodput`: simulate what failures cost a fleet."""
+"""`cw-snapshot goodput`: simulate what failures cost a fleet.
+
+The simulator (docs/guides/goodput.md) compares *strategies*, which are ways to protect jobs from failures. It
+estimates each one's loss of GPU time with two models: a `linear` formula, and a `simulated` run. An estimate
+is None if the loss is over 90%.
+
+The inputs are those of a built-in *example*, overridden by measurements (--measured) and then by FILE. Each
+input has an `origin`, such as `assumption` or `measured`. The examples other than `fleet` reproduce
+comparisons that others have *published*, and some of their inputs were *fitted* to those results.
+"""
 
 from __future__ import annotations
 
@@ -108,6 +117,9 @@ def explain_goodput(
 
 
 def _with_measured(context: CommandContext, inputs: GoodputInputs, jobs: str) -> GoodputInputs:
+    """Return `inputs` with what was measured for the jobs that match the pattern `jobs`: in their past
+    same-step recoveries, and by their running mirrors (`run --mirror`).
+    """
     from cw_snapshot.coordinator.cluster.mirror_states import mirror_state
     from cw_snapshot.coordinator.policy.goodput.measured import inputs_from_mirrors, inputs_from_recoveries
     from cw_snapshot.coordinator.records.recovery_history import read_recoveries
@@ -123,6 +135,8 @@ def _with_measured(context: CommandContext, inputs: GoodputInputs, jobs: str) ->
     ]
     recorded = inputs_from_recoveries([recovery.same_step for recovery in history if recovery.same_step])
     with_recoveries = inputs.with_measured(recorded)
+    # A mirror's overhead is a share of a training step's time. If that time is only assumed, None leaves the
+    # overhead out.
     step = None if with_recoveries.values["step"].origin == "assumption" else with_recoveries.fleet().step
     measured = inputs_from_mirrors(mirrors, step) | recorded
     if not measured:
@@ -183,6 +197,7 @@ def _print(inputs: GoodputInputs, results: list[StrategyResult], cheapest: list[
 
     by_name = {result.strategy: result for result in results}
     for published in inputs.published():
+        # A published figure names the model and the field of ours that it is to be compared with.
         estimate = getattr(by_name[published.strategy], published.model)
         our_value = getattr(estimate, published.field)
         to_text = "{:.1%}".format if published.field == "loss" else _time

@@ -1,4 +1,9 @@
-"""`cw-snapshot gpu-check`: find out what works of GPU snapshots on this machine."""
+"""`cw-snapshot gpu-check`: find out what works of GPU snapshots on this machine.
+
+The command has two forms (docs/guides/gpu-check.md). Without --store, it runs the check's steps and writes an
+archive, whose *verdict* says which ways of taking GPU jobs have passed. With --store, it only copies the
+verdict from such an archive to nodes, where `run --gpu` reads it.
+"""
 
 from __future__ import annotations
 
@@ -155,6 +160,7 @@ def gpu_check_command(
         write_private(render(report), page, force=force)
         note(f"the page is {page}; only root can read it")
     files = {"archive": str(options.archive), "page": page and str(page)}
+    # The text was printed above, so this prints only with --json.
     context.emit("gpu-check", report.to_json() | files | {"exit_code": int(code)}, lambda: None)
     return int(code)
 

@@ -1,4 +1,8 @@
-"""`cw-snapshot kubernetes-driver`: what wrapped pods need on every node, with or without an agent."""
+"""`cw-snapshot kubernetes-driver`: what wrapped pods need on every node, with or without an agent.
+
+A *wrapped* pod is one whose command was put behind cw-standby when the pod was created
+(docs/internals/unchanged-pods.md).
+"""
 
 from __future__ import annotations
 
@@ -54,10 +58,10 @@ def kubernetes_driver_command(
 
     api = KubernetesApi.in_cluster()
     volume = StandbyVolume(read_only_dir, node)
-    context.store()
+    context.store()  # called for its effects: requires root, creates the state directory, and logs there
     documents = PodRunDocuments(KubernetesStore(api, runs_namespace(namespace)))
     PodDriver(context.settings, PodRunControl(api, documents, namespace), node).serve(standby_dir)
-    # Last, so that a pod which has got its volume also gets its answer.
+    # Serve volumes last. A pod starts once it has its volume, and asks the service above whether to resume.
     server = serve_kubelet(volume, kubelet_dir)
     signal.signal(signal.SIGTERM, lambda *_: server.stop(None))
     note(f"serving the wrapped pods of {node}")

@@ -1,4 +1,9 @@
-"""`cw-snapshot lab`: a virtual cluster on one machine."""
+"""`cw-snapshot lab`: a virtual cluster on one machine.
+
+A lab is either flat, with its nodes on common bridges, or leaf-spine: each node is cabled to a *leaf* router,
+and every leaf to every *spine* router. `lab.plan` is its topology. The module `network` changes the links of
+the nodes' NICs, and `fabric` those of the routers (docs/guides/lab.md).
+"""
 
 from __future__ import annotations
 
@@ -160,6 +165,7 @@ def cut_command(context: CommandContext, name: str, silent: bool, node: str, nic
     lab = labs.find(name)
     if node in lab.plan.routers and nic in lab.plan.routers:
         link = fabric.find_link(lab.plan, node, nic)
+        # A silent cut keeps the link in the routes, and drops all its packets.
         fabric.set_cut(lab.plan, lab.folder, link, cut=not silent)
         if silent:
             for direction in (link, link.reverse):
@@ -190,6 +196,7 @@ def reconnect_command(context: CommandContext, name: str, node: str, nic: str) -
         fabric.set_cut(lab.plan, lab.folder, fabric.find_link(lab.plan, node, nic), cut=False)
     else:
         network.repair(lab.plan, lab.node(node), nic)
+        # In a leaf-spine lab, also undo a `lab degrade` of the link between this NIC and its leaf.
         leaf = lab.node(node).leaf
         if leaf:
             fabric.set_cut(lab.plan, lab.folder, fabric.find_link(lab.plan, f"{node}:{nic}", leaf), cut=False)

@@ -1,4 +1,16 @@
-"""`cw-snapshot links`: show the network links that a job uses, and what it waits for."""
+"""`cw-snapshot links`: show the network links that a job uses, and what it waits for.
+
+The output has three parts:
+
+1. Each process's traffic on each NIC (a `NicUse`), as our net plugin for NCCL counts it. TCP and RDMA have a
+   table each. A *lane* is one path of a connection over one NIC, and a *rail* is one RDMA port. A
+   connection's *home* is the rail that NCCL chose for it; it is *away* while it does not use that rail.
+2. The *straggler*: the rank, node or link that the job waits for.
+3. The verdict of the probes that agents send each other after `network probe --always`.
+
+The hidden options are former spellings: --test of `network test`, and --plugin and --profiler of `network
+plugin-path`.
+"""
 
 from __future__ import annotations
 
@@ -116,6 +128,10 @@ def links_command(
 
 
 def _show(context: CommandContext, job: str, watch: bool, last: float) -> None:
+    """Print the three parts once, or with `watch` every second.
+
+    :param last: how many seconds the straggler and the probes' verdict look back.
+    """
     if watch and context.json:
         raise UsageError(what="--json is one document, and --watch has no end; give one of them")
     uses, unanswered = _query_links(context, job)
@@ -204,7 +220,8 @@ def _print(
     rail_rows = []
     for use in uses:
         rate = rates.get((use.node, use.pid, use.nic))
-        event = f"{use.last_event}, {use.last_event_s} s ago" if use.last_event_s >= 0 else "-"
+        has_event = use.last_event_s >= 0
+        event = f"{use.last_event}, {use.last_event_s} s ago" if has_event else "-"
         first_cells = (use.node, "-" if use.rank is None else str(use.rank), str(use.pid), use.nic)
         traffic = (
             size_text(use.sent),
@@ -231,6 +248,8 @@ def _print(
 
 def _pathless_lines(uses: list[NicUse]) -> list[str]:
     """Name the processes with RDMA connections on no rail. They stop the job, and no single row shows it."""
+    # Each connection has one home, and uses one rail if any works. So over all rails of a process, the homes
+    # minus the lanes in use are its connections without a path.
     pathless: Counter[tuple[str, int]] = Counter()
     for use in uses:
         if use.transport == "rdma":

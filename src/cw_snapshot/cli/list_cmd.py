@@ -1,4 +1,9 @@
-"""`cw-snapshot list`: list snapshots, checkpoints and versions of weights."""
+"""`cw-snapshot list`: list snapshots, checkpoints and versions of weights.
+
+An *entry* of a repository is any of the three. Checkpoints and weights hold only tensors, and have a table of
+their own. An entry is `pinned` against deletion, or `marked` as bad. A *draft* is a snapshot that is
+recoverable from the nodes' caches, and not yet in the repository.
+"""
 
 from __future__ import annotations
 
@@ -113,7 +118,6 @@ def list_command(context: CommandContext, job: str | None) -> int:
     repository = context.repository()
     refs = repository.list_snapshots(job)
     caches = CachedSnapshots(context.settings, job)
-    # Drafts are the snapshots that are in the nodes' caches, and not yet in the repository.
     drafts = caches.recoverable(repository, refs)
     has_entries = refs or drafts
     if job is not None and not has_entries:

@@ -1,4 +1,8 @@
-"""`cw-snapshot logs`: show a job's output."""
+"""`cw-snapshot logs`: show a job's output.
+
+A job has a log for each tree. `readers` has a function `read(offset, tail)` for each log, which returns a
+block of it. Its key is the node's name, or "" for the only log of a job on this machine.
+"""
 
 from __future__ import annotations
 

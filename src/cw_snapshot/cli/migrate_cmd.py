@@ -1,4 +1,8 @@
-"""`cw-snapshot migrate`: migrate a node's ranks to another node while the job runs."""
+"""`cw-snapshot migrate`: migrate a node's ranks to another node while the job runs.
+
+This file checks the options and prints the report. `evacuate` does the work: it finds destinations if none
+are given, migrates, and handles --or-restart and --drain.
+"""
 
 from __future__ import annotations
 
@@ -153,6 +157,7 @@ def _print_trees(lines: Iterable[str]) -> None:
 
 
 def _print_plan(report: MigrationReport) -> None:
+    # A plan has no trees if the destinations are pods that don't exist yet.
     if not report.trees:
         click.echo(
             f"the pods of job {report.job} can be replaced; the pause can't be predicted until the "

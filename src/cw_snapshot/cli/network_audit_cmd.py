@@ -83,6 +83,7 @@ def audit_command(
         write_private(render(audit), page, force=force)
         note(f"the page is {page}; only root can read it")
     document = audit.to_json() | {"page": page and str(page), "exit_code": int(code)}
+    # The text was printed above, so this prints only with --json.
     context.emit("network-audit", document, lambda: None)
     return int(code)
 

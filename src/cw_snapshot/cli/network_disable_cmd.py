@@ -1,4 +1,9 @@
-"""`cw-snapshot network disable` and `enable`: take a NIC out of use, and give it back."""
+"""`cw-snapshot network disable` and `enable`: take a NIC out of use, and give it back.
+
+Disabling does not take the link down: it asks our net plugin for NCCL to move its connections to other NICs.
+The node answers with the NIC's `users`, the processes that still use it. Each has a `cause`, a key of
+`_CAUSES`. The causes that begin with `other` are uses outside our plugin.
+"""
 
 from __future__ import annotations
 

@@ -90,6 +90,8 @@ def _explanations(
 
     settings = context.settings
     repository = context.repository()
+    # Runners save the state of a job on nodes in the cluster's documents. That of any other job, also of one
+    # in a Kubernetes namespace, is in this machine's state directory.
     documents = cluster_documents(settings)
     on_nodes = {job.id for job in jobs if job.hosts and not job.namespace}
 
@@ -109,6 +111,11 @@ def _drop_runs_of(outages: list[OutageReport], explanations: list[PolicyExplanat
 
 
 def _explain(context: CommandContext, only: str | None, picture: Path | None, file: Path) -> None:
+    """Print the jobs that are down, then what the policy `file` plans for each running job.
+
+    :param only: the job of --job; None for all jobs.
+    :param picture: the file of --plot, if any.
+    """
     from cw_snapshot.coordinator.admin.status.overview import read_overview
     from cw_snapshot.coordinator.host.slurm_allocation import AllocationEndTimes
     from cw_snapshot.coordinator.policy.config import parser
@@ -117,7 +124,7 @@ def _explain(context: CommandContext, only: str | None, picture: Path | None, fi
     from cw_snapshot.coordinator.policy.runner import runner_is_active
     from cw_snapshot.coordinator.policy.schedule import clocks
 
-    context.store()
+    context.store()  # called for its effects: requires root, creates the state directory, and logs there
     document = parser.read_policy(file)
     settings = settings_of(document, context.settings)
     overview = read_overview(settings, _TIMEOUT, snapshots=False) if settings.cluster else None

@@ -3,6 +3,9 @@
 The server is a niced process of its own, so clients use none of the runner's descriptors, threads or time. It
 gets each page from `report --html`. The runner writes JSON lines to the server's stdin: an object with its
 settings for each reload, and a list of metrics for each poll. When that pipe closes, the server exits.
+
+This file has both sides. `PageServer` runs in the policy runner. Everything after it runs in the server's
+process, which starts at `main`.
 """
 
 from __future__ import annotations
@@ -171,6 +174,7 @@ class _PageCache:
     """
 
     def __init__(self, settings: str) -> None:
+        """:param settings: the runner's JSON line of CW_SNAPSHOT_* variables; "" until the first has come."""
         self.settings = settings
         self._lock = threading.Lock()
         self._page: bytes | None = None
@@ -252,7 +256,9 @@ class _MetricsHttpHandler(_HttpHandler, MetricsHandler):
 
 class _PageHttpHandler(_HttpHandler):
     pages = _PageCache("")
+    """`main` replaces this cache whenever the runner sends other settings."""
     names: set[str]
+    """The host names by which clients may ask for the page. `main` sets them."""
 
     def do_GET(self) -> None:
         if not self._is_for_us():

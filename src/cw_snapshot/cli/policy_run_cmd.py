@@ -1,4 +1,14 @@
-"""`cw-snapshot policy run`: take snapshots according to a policy file."""
+"""`cw-snapshot policy run`: take snapshots according to a policy file.
+
+This file only builds the parts of a `PolicyRunner` and connects them (docs/internals/policy.md):
+
+- `election` chooses the leader among the cluster's runners.
+- `healer` recovers and migrates jobs. `healing` is its state, which the metrics read too.
+- `fabric` keeps the newest verdict of the network probes.
+- `takes` tracks the snapshots of this machine's takes that have become recoverable.
+- A *fleet* is the runner's view of all jobs of one scheduler, Slurm or Kubernetes.
+- `server` is the process that serves the status page and the metrics.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +99,7 @@ def run_command(
     from cw_snapshot.coordinator.records.store.opening import kubernetes_api
     from cw_snapshot.snapshot.kernel.procfs import boot_id
 
-    context.store()
+    context.store()  # called for its effects: requires root, creates the state directory, and logs there
     settings = context.settings
     _try_store(settings_of(read_policy(file, obeyed=True), settings))
     fabric = FabricMonitor(partial(read_verdict, settings), note)
@@ -118,6 +128,7 @@ def run_command(
             ),
         ],
     )
+    # The server is started at the end, under the runner's lock. `apply_policy` is first called after that.
     server: PageServer | None = None
 
     def apply_policy(document: PolicyDocument) -> CommandTaskExecutor:
@@ -173,7 +184,9 @@ def run_command(
 
 
 def _expiries(settings: Settings) -> Callable[[], dict[tuple[str, str], float]]:
-    """Start to follow the expiry of the cluster's certificates, if there is a cluster."""
+    """Start to follow the expiry of the cluster's certificates. Return a function that gives the earliest
+    expiries; without a cluster, it gives an empty dict.
+    """
     if settings.cluster is None:
         return dict
     from cw_snapshot.coordinator.diagnostics.certificate_expiry import CertificateExpiry
@@ -186,7 +199,9 @@ def _expiries(settings: Settings) -> Callable[[], dict[tuple[str, str], float]]:
 def _node_metrics(
     settings: Settings, leads: Callable[[], bool], fleet: SlurmFleet
 ) -> Callable[[], list[Metric]]:
-    """Start to follow the cluster's nodes, if there is a cluster."""
+    """Start to follow the cluster's nodes. Return a function that gives their metrics; without a cluster, it
+    gives an empty list.
+    """
     if settings.cluster is None:
         return list
     from cw_snapshot.coordinator.admin.status.node_metrics import NodeMetrics, read_nodes

@@ -1,4 +1,17 @@
-"""`cw-snapshot ps`: list jobs."""
+"""`cw-snapshot ps`: list jobs.
+
+There are two kinds of jobs. A job of this machine is a `JobView`: its record and its present state. A job on
+nodes is a `ClusterJob`, which is only a record, so its nodes are asked for its state. Each kind has an index
+of the jobs that may be running; without --all, only those are read.
+
+The command works in this order:
+
+1. It reads the records, and asks the nodes.
+2. It corrects the indexes: a job on nodes that has ended is removed, and with --all, missing jobs are added.
+3. It finds out which jobs are *down* because they have lost nodes, and for each job with --same-step, whether
+   a recovery would now lose no step (docs/guides/same-step.md).
+4. It prints the table on stdout. The functions `_note_*` then print remarks on stderr.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +88,7 @@ def _ask_all(
 ) -> tuple[dict[str, _JobAnswers], Cluster | None]:
     """Ask the nodes of all jobs together. Return their answers by job, and the cluster if it was usable.
 
-    :param indexed_ids: the ids of the jobs that are still listed as running.
+    :param indexed_ids: the jobs in the index of those that may be running.
     """
     if not records:  # gRPC is slow to import
         return {}, None
@@ -93,6 +106,7 @@ def _without_answers(job: ClusterJob, error: CwError) -> _JobAnswers:
 
 
 def _ask(cluster: Cluster, store: ClusterJobStore, job: ClusterJob, indexed_ids: set[str]) -> _JobAnswers:
+    """Ask one job's nodes for the state of its trees. If none runs, also remove the job from the index."""
     from cw_snapshot.coordinator.cluster.jobs import current_tree_states, findings_of, note_if_ended
     from cw_snapshot.coordinator.cluster.loss.node_survey import listed_state, survey_of_answers
 
@@ -120,7 +134,7 @@ def _down_jobs(
     *,
     store_usable: bool,
 ) -> dict[str, str]:
-    """Return the cause for each listed job that is down, by the rule of `cluster status`."""
+    """Return the cause for each job in the index that is down, by the rule of `cluster status`."""
     active = [answers for job, answers in answers_by_job.items() if job in indexed_ids]
     jobs_in_doubt = [
         (answers.job, answers.trees) for answers in active if answers.state in ("unknown", "partial", "lost")
@@ -140,7 +154,9 @@ def _down_jobs(
 
 
 def _read_again(store: ClusterJobStore, job: ClusterJob, answers: _JobAnswers) -> ClusterJob:
-    """Return a job's record after its nodes were asked. They may know of a migration that it lacks."""
+    """Return a job's newest record: the stored one if that has changed while the nodes were asked, and
+    otherwise the one in `answers`, which may include a migration that only the nodes know of.
+    """
     with suppress(CwError):
         record = store.find(job.id)
         if record and record != job:
@@ -200,6 +216,14 @@ def _same_step_fields(state: Readiness | None) -> dict[str, Any]:
 
 
 def _note_same_step(job: str, state: Readiness) -> None:
+    """Say whether a recovery would lose no step now (the verdict `ready`), and how certain that is.
+
+    The facts come from the *hook*, our code in each rank. A job that is ready may still lack some:
+
+    - `steps_since_take` is None before the first take.
+    - `skippable_steps` is None if the hook or the agents are too old to report it.
+    - `tolerant` is None if they are too old to compare recomputed values within a tolerance.
+    """
     note(printable(f"same-step recovery of job {job}: {state.verdict}"))
     if state.mirror:
         verdict_has_problem = state.mirror.problem and state.mirror.problem in state.verdict
@@ -222,6 +246,7 @@ def _note_same_step(job: str, state: Readiness) -> None:
 
 
 def _note_job(job: JobRecord | ClusterJob, findings: list[Finding]) -> None:
+    """Say what --gpu has chosen for a job, and warn of the findings at its start and since."""
     at_start = job.start_findings
     later = running_findings.to_json(running_findings.since_start(findings, at_start))
     for line in [*choice.describe(job.id, job.labels), *start_findings.warnings(job.id, [*at_start, *later])]:
@@ -270,9 +295,9 @@ def ps_command(context: CommandContext, everything: bool) -> None:
 
     records = [_read_again(cluster_records, job, answers_by_job[job.id]) for job in records]
     cluster_jobs = [job for job in records if everything or states[job.id] not in ("ended", "lost")]
-    store_errors = (
-        cluster_records.outage(job_id) for job_id in ["", *states]
-    )  # "" stands for the list of jobs
+    # If the cluster store was unreachable, reads came from this machine's copies. `outage` returns the
+    # error of the last read of a job, or with "" that of the list of jobs.
+    store_errors = (cluster_records.outage(job_id) for job_id in ["", *states])
     store_outage = next((error for error in store_errors if error), None)
     down = _down_jobs(context, cluster, answers_by_job, indexed_ids, store_usable=store_outage is None)
     same_step = _same_step_states(cluster, cluster_jobs, states)
@@ -311,7 +336,9 @@ def ps_command(context: CommandContext, everything: bool) -> None:
 
 
 def _note_failures(store: JobRecords, views: list[JobView], answers_by_job: dict[str, _JobAnswers]) -> None:
-    """Say on stderr which jobs have failed while they repeated lost work, though the table may lack them."""
+    """Say which jobs have failed after a restore, while they repeated the work since their snapshot.
+    That includes jobs that have just ended, which the table shows only with --all.
+    """
     unlisted = store.index.recent() - {view.record.id for view in views}
     just_ended = [view for view in read_records(unlisted, store.find) if lost_work.has_just_ended(view)]
     failures = {view.record.id: lost_work.findings(view) for view in (*views, *just_ended)}

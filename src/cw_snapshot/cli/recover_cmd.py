@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.recovery.reports import RecoverReport
 
 _SINCE = {"lease": "the last sign of life", "log": "the job's last output", "command": "this command began"}
+"""The moment that counts as the node's death, by the report's `death_timed_by`."""
 _STATES = {
     "running": "the job runs, and has lost no node",
     "stopped": "the job was stopped; `cw-snapshot restore latest:{job} --nodes …` resumes it",
@@ -33,6 +34,7 @@ _STATES = {
         "the job has lost no node, but has failed with exit status {failed}; see `cw-snapshot logs {job}`"
     ),
 }
+"""Why a job needs no recovery, by the report's `state`."""
 
 
 @command(
@@ -142,6 +144,7 @@ def recover_command(
     broken_nodes = _nodes(broken)
     for node in (*(spares or ()), *broken_nodes):
         cluster.address(node)  # raises for an unknown node
+    # What a policy runner has already saved about this loss of nodes, if anything.
     outage = noted_outage(context.settings, job)
     request = RecoverRequest(
         job,
@@ -181,7 +184,13 @@ def _pattern(text: str) -> re.Pattern[str]:
 
 
 def _print_lost_work(report: RecoverReport) -> None:
+    """Print how much work the recovery has cost.
+
+    Only a job with --same-step has a *replay*, in which it catches up from the snapshot to the step of the
+    death. For that, a *rescue* first saves state from the surviving nodes (docs/internals/same-step.md).
+    """
     replay = report.same_step
+    # A replay without a count of lost steps was given up, and the job goes on from the snapshot.
     if replay and replay.steps_lost is None:
         click.echo(printable(f"  a rollback, not the same step: {replay.reason}"))
     elif replay:
@@ -205,7 +214,8 @@ def _print_lost_work(report: RecoverReport) -> None:
 def _print(report: RecoverReport) -> None:
     from cw_snapshot.coordinator.schedulers.scheduler import reasons_by_node
 
-    if report.snapshot is None:
+    needs_no_recovery = report.snapshot is None
+    if needs_no_recovery:
         failed = ", ".join(merge_lines(f"{code} on {node}" for node, code in report.exit_codes.items()))
         why = _STATES[report.state or "running"].format(job=report.job, failed=failed)
         click.echo(f"job {report.job} needs no recovery: {why}")

@@ -169,6 +169,7 @@ def copy_command(
     refs = chosen(source, snapshots, job, every)
     outcomes: list[_CopyResult] = []
     with TerminalProgress() as display:
+        # The size of the snapshot that is being copied. The loop below sets it, and `progress` reads it.
         total_bytes = 0
 
         def progress(stats: WriteStats) -> None:

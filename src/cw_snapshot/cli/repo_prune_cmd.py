@@ -1,4 +1,14 @@
-"""`cw-snapshot repo prune`: apply retention rules and free unused data."""
+"""`cw-snapshot repo prune`: apply retention rules and free unused data.
+
+A prune first deletes the snapshots that no rule keeps. It then *marks* the packs that are not needed any
+more, and deletes those that were marked at least a *grace* period (--free-after) ago. A `versioned` bucket
+keeps deleted objects, so deleting frees nothing there.
+
+A *large* repository (`repo init --large`) is pruned by *folders*, packs/00/ to packs/ff/, which can be spread
+over the cluster's agents.
+
+The work is in storage/maintenance/prune.py. This file checks the options and prints the result.
+"""
 
 from __future__ import annotations
 
@@ -194,6 +204,7 @@ def prune_command(
         job=job,
         grace=_duration(grace, "--free-after"),
         most_unused=parse_share(max_unused, "--max-unused", least=0),
+        # Only an explicit --max-unused asks to rewrite packs that restores now find without the index.
         repack_located=max_unused_source is not ParameterSource.DEFAULT,
         alone=alone,
         dry_run=dry_run,
@@ -210,6 +221,7 @@ def prune_command(
     _note_empty_folders(repository, options.folders or ())
 
     audit_fields = {"job": job, "repository": repository.backend.location, "options": {"dry_run": dry_run}}
+    # This empty result is reported if a scheduled prune is skipped.
     result = PruneResult()
     # Scheduled prunes take turns and agree on one grace period. None means that it is not our turn.
     turn = prune_turn(repository.backend, options.grace) if scheduled else nullcontext(options.grace)
@@ -226,10 +238,12 @@ def prune_command(
     versioned = bool(result.deleted or result.marked) and repository.backend.keeps_deleted()
     document = _document(result, dry_run=dry_run, versioned=versioned, skipped=agreed_grace is None)
     ran_on_agents = agents is not None and bool(agents.folders_by_node)
+    # `behind` is a warning if prunes are too slow for the rate at which takes store packs.
     behind = falling_behind(
         result.seconds_for_an_hour, large=repository.config.large, on_agents=ran_on_agents
     )
     document |= {"behind": behind or None, "folders_by_node": dict(agents.folders_by_node) if agents else {}}
+    # A dry run exists only for its output, so it fails if that is lost (`answer`). A real prune does not.
     output = context.answer if dry_run else context.emit
     if agreed_grace is None:
         output(

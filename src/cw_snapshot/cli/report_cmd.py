@@ -53,10 +53,11 @@ def report_command(
         raise click.UsageError("Missing argument 'OP'.", click.get_current_context())
     if not html and timeout is not None:
         raise UsageError(what="--timeout is an option of `cw-snapshot status-page`")
+    # After the checks above, OP is missing only with --html.
     if operation is None:
         write_status_page(context, output, timeout, force=force)
         return
-    context.store()
+    context.store()  # called for its effects: requires root, creates the state directory, and logs there
     if output == "-" and context.json:
         raise UsageError(what="--output - and --json both need stdout; give only one")
     folder = find_operation(context.settings.state_dir, operation)

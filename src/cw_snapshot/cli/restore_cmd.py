@@ -1,4 +1,8 @@
-"""`cw-snapshot restore`: resume a job from a snapshot."""
+"""`cw-snapshot restore`: resume a job from a snapshot.
+
+The `facts` of a tree are its part of the restore's JSON report. A job with more than `SPELLED_OUT` trees
+counts as large, and is summarized instead of printed tree by tree.
+"""
 
 from __future__ import annotations
 
@@ -140,6 +144,10 @@ def placement_lines(trees: Sequence[Mapping[str, Any]]) -> list[str]:
 
 
 def _print_report(report: RestoreReport, *, contained: bool) -> None:
+    """Print where the job runs now.
+
+    :param contained: it was restored into a container, with --into.
+    """
     headline = f"job {report.job} runs again as incarnation {report.incarnation}"
     if report.in_cluster:
         click.echo("\n  ".join([f"{report.snapshot}: {headline}", *placement_lines(report.trees)]))
@@ -226,6 +234,7 @@ def restore_command(
         from cw_snapshot.coordinator.node.jobs.containers import named_target
 
         targets.append(named_target(into))
+    # A lease of zero means none. None keeps the term of the job's last lease.
     request = RestoreRequest(
         ref, policy, folder, assume_dead, targets, lease=timedelta() if no_lease else None
     )
@@ -244,6 +253,7 @@ def restore_command(
     if nodes:
         from cw_snapshot.coordinator.schedulers.membership import after_placement
 
+        # This warns of drained nodes, and publishes the cluster's list of nodes if nobody has yet.
         after_placement(context.settings, nodes)
     context.emit("restore", report.to_json(), lambda: _print_report(report, contained=into is not None))
     context.set_api_result(report)

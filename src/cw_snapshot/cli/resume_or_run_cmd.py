@@ -1,4 +1,16 @@
-"""`cw-snapshot resume-or-run`: resume a job, or start it."""
+"""`cw-snapshot resume-or-run`: resume a job, or start it.
+
+Unless it has --detach, the command then *supervises* the job: it prints the job's output, waits for its end,
+and acts on signals:
+
+- The signal of --on-signal is a preemption notice. The job is *saved*, that is, taken and stopped, and the
+  command exits with 75 (`ExitCode.AGAIN`).
+- SIGTERM is passed on to the job, and the command goes on waiting.
+- SIGINT and SIGHUP end only the command.
+
+The last three are the `INTERRUPTING` signals. From the first restore or the start until the supervision
+begins, `deferring` records them, so that none ends the command unnoticed by the job.
+"""
 
 from __future__ import annotations
 
@@ -126,6 +138,8 @@ def resume_or_run_command(
         defer_until_supervised()
         job.restore(ref)
 
+    # An unrelated run may have used the same job id. `is_other_runs` recognizes its snapshots, which must not
+    # be resumed. `resume` calls `restore` for the others, newest first, until one works.
     run = NewRun.of(request.job, request.command, os.environ, context.store())
     resumption = resume(
         job.repository, request.job, restore, note, owner, strict=strict, is_other_runs=run.is_other_runs

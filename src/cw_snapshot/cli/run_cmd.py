@@ -71,6 +71,7 @@ def run_command(
     if nodes:
         from cw_snapshot.coordinator.schedulers.membership import after_placement
 
+        # This warns of drained nodes, and publishes the cluster's list of nodes if nobody has yet.
         after_placement(context.settings, nodes)
     context.emit("run", start_report.document, lambda: click.echo(start_report.text))
     if not wait_for_end:

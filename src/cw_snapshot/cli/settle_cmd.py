@@ -1,4 +1,8 @@
-"""`cw-snapshot settle`: finish an interrupted migration."""
+"""`cw-snapshot settle`: finish an interrupted migration.
+
+A migration is *open* from just before its nodes prepare to commit until all have committed or aborted. To
+*settle* it is to find out its verdict, and to have every node apply it (docs/internals/migration.md).
+"""
 
 from __future__ import annotations
 
@@ -19,6 +23,7 @@ _OUTCOMES = {
     "went": "the migration is committed",
     "ended": "the migration is aborted",
 }
+"""The text for each verdict; None if there was nothing to settle."""
 
 
 @command(
@@ -57,8 +62,10 @@ def settle_command(context: CommandContext, assume_dead: tuple[str, ...], job: s
 
 
 def nodes_of(context: CommandContext, job: str) -> list[str]:
-    """Return the nodes of a job that can be migrated; none if it may be a job of one container, which only
-    its node knows.
+    """Return the nodes of a job that can be migrated.
+
+    A job of one container has no record in the cluster; only its own node knows it. So in a cluster, a job
+    without such a record gets an empty list, unless this machine knows that no standby has started it.
 
     :raises CwError: there is no such job, or it does not run on a cluster.
     """
@@ -86,7 +93,8 @@ def settle_migration(context: CommandContext, job: str, assume_dead: tuple[str, 
                 settle(jobs, migration, context.cluster(), assume_dead=assume_dead) if migration else None
             )
             record = jobs.find(job)
-        # A job of one container has no record in the cluster, so derive one from the migration's.
+        # A job of one container (`alone`) has no cluster record. Derive one from `job_after`, the record
+        # as it is after a commit. After an abort, the job is still on the migration's first node.
         if migration and migration.alone and settlement:
             is_committed = settlement.verdict.value == "went"
             record = replace(

@@ -1,4 +1,7 @@
-"""`cw-snapshot status`: list running takes, restores and migrations, and the outcomes of recent ones."""
+"""`cw-snapshot status`: list running takes, restores and migrations, and the outcomes of recent ones.
+
+An operation's `standing` is the column STATE, whose values the command's help explains.
+"""
 
 from __future__ import annotations
 
@@ -130,7 +133,8 @@ def status_command(context: CommandContext, job: str | None, everything: bool) -
     records = context.store()
     problems = list[str]()
     all_operations = summaries(context.settings, job, problems.append)
-    # Don't wait twice for a store that is away.
+    # Both calls append what they can't read to `problems`. If the first has had any, the cluster store may be
+    # unreachable, so the second leaves out the jobs on nodes and does not wait for it again.
     unhealed = list(unhealed_jobs(context.settings, records, job, problems.append, on_nodes=not problems))
     for problem in problems:
         note(f"warning: {problem}")

@@ -89,7 +89,7 @@ def write_status_page(
     from cw_snapshot.coordinator.admin.status.report_bundle import write_private
     from cw_snapshot.coordinator.admin.status.risk import RiskLevel
 
-    context.store()
+    context.store()  # called for its effects: requires root, creates the state directory, and logs there
     if output == "-" and context.json:
         raise UsageError(what="--output - and --json both need stdout; give only one")
     limit = parse_timeout(timeout)

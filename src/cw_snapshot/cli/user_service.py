@@ -4,6 +4,11 @@ The command is the usual one. It runs as root in a child, which sees only the us
 never touches the connection. This process relays its output, so that no client can make it wait.
 
     python -I -m cw_snapshot.cli.user_service FD
+
+The agent calls `offer`, which starts this program for each connection, with that connection as FD. `main`
+reads the request and forks. The child checks the user's rights (`_admit`) and runs the command (`_run`). If
+the request could not be read, the child gets that error in its place, and reports it like any refusal. The
+parent is the `OutputRelay`. `base/user_client.py` is the client, and describes the packets.
 """
 
 from __future__ import annotations
@@ -95,7 +100,8 @@ def _admit(peer: local_socket.SocketPeer, request: UserRequest, settings: Settin
     values = check(command_line.main, request.words, id_prefixes(peer.uid), nodes=settings.user_nodes)
     connections.claim_slot(user_limits.kind_of(request.words[0], values))
 
-    # The command runs with the agent's settings. Refuse a user who means others, rather than ignore that.
+    # The command has the agent's settings. If the user's variables name another repository, state directory
+    # or cluster, refuse the command instead of silently ignoring them.
     for name in ("CW_SNAPSHOT_REPOSITORY", "CW_SNAPSHOT_STATE_DIR", "CW_SNAPSHOT_CLUSTER"):
         value = request.environment.get(name)
         if value and value.rstrip("/") != os.environ.get(name, "").rstrip("/"):
@@ -133,12 +139,14 @@ def _run(
 ) -> int:
     """Run the user's command in the child process, or report why it is refused. Return its exit status."""
     if isinstance(request_or_error, Exception):
-        # Only the client knows whether an unread request had --json; it prints the result then.
+        # The request is unread, so only the client knows if it had --json. This placeholder has the error
+        # sent as a result too, which such a client prints as JSON.
         request = UserRequest(["connect"], {}, wants_result=True)
     else:
         _, request = request_or_error
 
     def conclude(result: object, *, denied: bool = False) -> None:
+        """Audit a refusal, and send the command's result or error to a client that wants it."""
         if isinstance(result, CwError):
             # Another user's job or snapshot is reported as not found, so audit that too.
             may_be_denial = result.exit_code in (ExitCode.NOT_FOUND, ExitCode.NOT_PERMITTED)
@@ -176,10 +184,13 @@ class OutputRelay:
         self._may_wait = may_wait
         self._unsent: deque[bytes] = deque()
         self._backlog = 0
+        """The bytes in `_unsent`."""
         self._gone = False
         """The client has hung up, or we have given up on it. Further output is dropped."""
         self._interrupted = False
+        """We have sent the command SIGINT, which we do only once."""
         self._stalled = False
+        """We have given up on the client because it has read nothing for too long."""
         self._last_progress = time.monotonic()
         """The monotonic time at which the user's client last accepted a packet of output, or had none
         waiting. It shows when a client has stopped reading.
@@ -256,6 +267,7 @@ class OutputRelay:
         return dict(poller.poll(self._timeout_ms() if self._may_wait else None))
 
     def _timeout_ms(self) -> float | None:
+        """Return how much longer the client may leave its output unread; None if no output waits."""
         seconds_left = self._last_progress + user_limits.UNREAD_SECONDS - time.monotonic()
         return max(0.0, seconds_left) * 1000 if self._unsent else None
 

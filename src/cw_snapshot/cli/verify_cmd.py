@@ -1,4 +1,8 @@
-"""`cw-snapshot verify`: check that a snapshot can be read back."""
+"""`cw-snapshot verify`: check that a snapshot can be read back.
+
+A result has three degrees of damage. It is not `ok` if there is any problem, `harmed` if the snapshot can't
+be restored in full, and `lost` if the damage is beyond repair. --mark marks only a lost snapshot as bad.
+"""
 
 from __future__ import annotations
 

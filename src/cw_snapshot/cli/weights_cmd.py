@@ -1,4 +1,9 @@
-"""`cw-snapshot weights follow`: keep a folder of safetensors at the newest weights, or export them once."""
+"""`cw-snapshot weights follow`: keep a folder of safetensors at the newest weights, or export them once.
+
+A `Series` is the versions of weights, or the checkpoints, under one name in the repository. A `FolderCopy` is
+the folder that an inference engine reads. A `Replica` *stages* a version: it fetches it from the series into
+that folder (docs/internals/tensors.md).
+"""
 
 from __future__ import annotations
 
@@ -129,6 +134,10 @@ weights_command.add_command(follow_command)
 
 
 def _follow(replica: Replica, copy: FolderCopy, then: str | None, every: float) -> NoReturn:
+    """Deliver each new version: stage it, and run the command `then`. Look for one `every` so many seconds.
+
+    A version counts as delivered only once `then` has succeeded, so after a failure both steps are repeated.
+    """
     from cw_snapshot.storage.errors import IntegrityError, StoreError
     from cw_snapshot.tensors.errors import TensorsDamagedError
 

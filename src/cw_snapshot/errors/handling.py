@@ -1,7 +1,8 @@
 """What an error tells the code that handles it: when to retry, and what is at fault.
 
-Import these from here, and not from `cw_snapshot.errors`. An agent of 56b7c01c that runs on after an upgrade
-has its own `cw_snapshot.errors` loaded, which lacks them, and imports today's modules as it needs them.
+Import these from here, not from `cw_snapshot.errors`. An agent of release 0.2.0 (commit 56b7c01c) may keep
+running after an upgrade. It then imports today's modules as it needs them, but still has its old
+`cw_snapshot.errors` loaded, which lacks these classes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Starting and finding the agents of a lab, one in each node's network namespace."""
+"""Starting and finding the agents of a lab, one in each node's network namespace.
+
+Throughout, `plan` is the lab's topology, and `folder` is the lab's directory.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +65,11 @@ def killed_mark(folder: Path, node: LabNode) -> Path:
 
 
 def remove_slots(node: Path) -> None:
-    """Delete what the mirror keeps in memory for the node with this folder (docs/internals/mirror.md)."""
+    """Delete the copies of ranks' state that jobs with --mirror keep in a node's memory
+    (docs/internals/mirror.md).
+
+    :param node: the node's state directory, whose link `mirror` leads to the folder with these copies.
+    """
     with suppress(OSError):
         memory = (node / "mirror").readlink()
         if memory.lstat().st_uid == 0:
@@ -70,7 +77,10 @@ def remove_slots(node: Path) -> None:
 
 
 def remove_rescued_files(node: Path) -> None:
-    """Delete what same-step recoveries keep in memory for the node with this folder, which links to it."""
+    """Delete the ranks' state that same-step recoveries have saved in a node's memory.
+
+    :param node: the node's state directory, which has links to these files.
+    """
     for link in node.glob("same-step/*/*/*"):
         with suppress(OSError):
             memory = link.readlink().parent
@@ -134,8 +144,9 @@ def _start(plan: LabTopology, folder: Path, node: LabNode) -> HelperProcess:
     environment.pop("KUBERNETES_SERVICE_HOST", None)  # a lab's nodes are no pods, even if it runs in one
     inherited_settings = {name: value for name, value in os.environ.items() if name in _INHERITED_SETTINGS}
 
-    # The child keeps our locks until it has entered the node's namespace, since it can't be found there any
-    # earlier. bash then closes their descriptors, and becomes the agent.
+    # `lab down` finds processes by network namespace, and would miss a child that has not entered it yet.
+    # So the child inherits the labs' lock (`namespaces.inherited`), which makes `lab down` wait. Inside the
+    # namespace, bash closes that descriptor and becomes the agent.
     redirections = " ".join(f"{fd}>&-" for fd in namespaces.inherited)
     close_locks = ["bash", "-c", f'exec "$@" {redirections}', "bash"]
     enter_node = host_names.node_command_prefix(plan, folder, node)

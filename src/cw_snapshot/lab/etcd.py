@@ -208,8 +208,9 @@ class LabEtcd:
         }
         words = [self._data_option(member), *(f"--{name}={value}" for name, value in options.items())]
 
-        # The child keeps the labs' lock until it has entered the namespace, since it can't be found there any
-        # earlier. bash then starts etcd in the background without that descriptor, and prints its pid.
+        # `lab down` finds processes by their network namespace, and would miss a child that has not entered
+        # it yet. So the child inherits the labs' lock (`namespaces.inherited`), which makes `lab down` wait.
+        # Inside, bash starts etcd in the background without that descriptor, and prints its pid.
         close_locks = " ".join(f"{fd}>&-" for fd in namespaces.inherited)
         enter = namespaces.command_prefix(self.namespace) if self.namespace else []
         detached = ["bash", "-c", f'"$@" >&2 {close_locks} & echo $!', "bash"]

@@ -8,6 +8,10 @@
 
 Nodes keep the addresses of a flat lab, but reach each other only through their leaf. The bridge in a NIC's
 cable lets `lab cut`, `kill` and `isolate` work as ever.
+
+A *cable* is a veth pair, and a *link* is one direction of it. `plan` is the lab's topology (`topology.py`),
+in which `switch` is the namespace with all bridges. A *trace* is the traceroute with which `network probe`
+learns the paths.
 """
 
 from __future__ import annotations
@@ -64,7 +68,9 @@ class LabLink:
 
 
 def _address(plan: LabTopology, router: str, other: str) -> str:
-    """Return a router's address on its cable to another."""
+    """Return a router's address on its cable to another: 10.BLOCK.(160 + SPINE).LEAF at the leaf's end, and
+    10.BLOCK.(192 + SPINE).LEAF at the spine's.
+    """
     leaf, spine = sorted((router, other))
     leaf_number = int(leaf.removeprefix("leaf"))
     spine_number = int(spine.removeprefix("spine"))
@@ -257,5 +263,6 @@ def set_cut(plan: LabTopology, folder: Path, link: LabLink, *, cut: bool) -> Non
     and is taken out of the routes a moment later.
     """
     for direction in (link, link.reverse):
+        # As a share of packets, True is all and False is none.
         degrade(folder, direction, loss=cut, cut=cut)
     _route(plan, {frozenset((fault["source"], fault["target"])) for fault in faults(folder) if fault["cut"]})

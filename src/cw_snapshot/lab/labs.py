@@ -387,6 +387,7 @@ def _lock() -> Iterator[None]:
     fd = os.open(FOLDER / ".lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX)
+        # Child processes inherit the lock, so that it is held until they are done, even if we are killed.
         namespaces.inherited.add(fd)
         yield
     finally:

@@ -1,5 +1,8 @@
 """Creating a lab's namespaces, bridges and virtual cables (veth pairs), and cutting and repairing
 the cables.
+
+`plan` is the lab's topology; `topology.py` has the picture. Each NIC of a node is cabled to a *port* of a
+bridge, and all bridges are in the namespace `plan.switch`. Faults are made at these ports.
 """
 
 from __future__ import annotations

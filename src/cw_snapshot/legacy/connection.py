@@ -1,4 +1,8 @@
-"""A page worker's connection to a parent of 56b7c01c, whose operation began before an upgrade."""
+"""A page worker's connection to a parent process of release 0.2.0 (commit 56b7c01c).
+
+A page worker is a child process that stores or restores one large rank's memory. If cw-snapshot is upgraded
+during an operation, the old parent starts a worker with today's code, in which modules have other names.
+"""
 
 from __future__ import annotations
 

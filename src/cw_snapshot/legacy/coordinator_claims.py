@@ -1,5 +1,8 @@
-"""Lets a node ask the coordinator which of its chunks to store. This serves takes in which the coordinator or
-an agent is too old for groups (coordinator/dataplane/dedup).
+"""Lets a node ask the coordinator which of its chunks to store, so that no two nodes store the same chunk.
+
+Such a question is a *claim*, and whoever answers it is a *broker*. Today, groups of trees settle their claims
+among themselves (coordinator/dataplane/dedup). This module serves takes in which the coordinator or an agent
+is too old for that. `WireBroker` is the node's side, and `answer_claim` the coordinator's.
 """
 
 from __future__ import annotations
@@ -59,6 +62,7 @@ class WireBroker:
         return [_CLAIMS[code] for code in answer.result()]
 
     def deliver(self, claims: wire.Claims) -> None:
+        """Hand the coordinator's answer to the thread that waits for it in :meth:`claim`."""
         with self._lock:
             waiting = self._waiting.pop(claims.request, None)
         if waiting is not None:

@@ -1,4 +1,7 @@
-"""When to retry and what is at fault, for the errors of agents up to 56b7c01c, which send only a code."""
+"""When to retry and what is at fault, for the errors of agents up to 56b7c01c, which send only a code.
+
+56b7c01c is the commit of release 0.2.0. Newer agents send both facts with each error.
+"""
 
 from __future__ import annotations
 

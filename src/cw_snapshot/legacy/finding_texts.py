@@ -1,6 +1,7 @@
-"""Two facts about a `tcp-outside` finding that travel between nodes inside its texts.
+"""Reads two facts from the texts of a `tcp-outside` finding, which reports a connection that leaves the job.
 
-Releases up to 56b7c01c refuse a finding's JSON if it has more fields, and send none for these facts.
+The facts can't travel between nodes as fields: releases up to 0.2.0 (commit 56b7c01c) send none for them, and
+refuse a finding's JSON if it has unknown fields.
 """
 
 from __future__ import annotations
@@ -13,5 +14,5 @@ def connection_ends(evidence: str) -> tuple[str, str]:
 
 
 def is_idle_connection(fix: str) -> bool:
-    """Only the finding about a transfer in progress has a fix."""
+    """Return whether the connection is idle. Only the finding about a transfer in progress has a fix."""
     return not fix

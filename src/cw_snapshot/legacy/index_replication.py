@@ -1,7 +1,12 @@
-"""Make a snapshot recoverable when some agent is of a release that knows no shares (`cache/shares.py`).
+"""Make a snapshot recoverable, with each of its objects in two nodes' caches, when some agent is too old for
+today's way.
 
-The coordinator then finds the snapshot's packs in the index, and chooses two nodes for each. Every pin names
-all objects, so this serves some tens of nodes at most.
+In each cache, a take has an *entry*, the folder with its objects. A *pin* is the file that describes the
+snapshot, and says that the entry is complete on that node. The *store* is the repository's folder or bucket.
+
+Today's agents copy each tree's objects as one unit (coordinator/dataplane/cache/shares.py). Here instead, the
+coordinator finds the snapshot's packs in the chunk index, and chooses two nodes for each. Every pin names all
+objects, so this serves some tens of nodes at most.
 """
 
 from __future__ import annotations
@@ -41,11 +46,14 @@ class IndexReplication:
     nodes: Sequence[str]
     repository: Repository
     inventory: CacheInventory
-    """What these nodes have, with the names of all objects."""
+    """What these nodes have cached. Its `having` lists the nodes that hold each object, by name and size. The
+    methods here add to it, so that later steps find the new copies.
+    """
 
     def run(self, pending: Commit, index: ChunkIndex, pin: CachePin) -> str:
         """Copy and pin the snapshot. Return why that is impossible, or "".
 
+        :param pending: the commit that the take is going to write.
         :param index: the chunks that the store had before this take.
         """
         inventory = self.inventory

@@ -14,12 +14,18 @@ def guess_job_gpus(node: Sequence[SavedGpu], now: Sequence[GpuDevice]) -> Sequen
 
     The only clue is how much memory became free on each GPU during the take. That misses a GPU on which the
     job had nothing, and may include one on which another job freed memory.
+
+    :param node: all GPUs of the node at the take. Each one's `needed` is the memory that became free on it.
+    :param now: the GPUs that the restored job gets.
     """
     used_gpus = [old for old in node if old.needed]
+    # There is something to choose only if the job now gets fewer GPUs than the node had.
     if not 0 < len(now) < len(node):
         return node
     if len(used_gpus) == len(now):
         return used_gpus
+    # If all of the job's new GPUs are among the old node's, they are probably those that it had. Accept that
+    # if they include all used GPUs, or were all used.
     still_present = [old for old in node if old.uuid in {new.uuid for new in now}]
     unmoved = len(still_present) == len(now) and (
         set(used_gpus) <= set(still_present) or set(still_present) <= set(used_gpus)

@@ -6,11 +6,18 @@ from collections.abc import Mapping
 from typing import Any
 
 LATER_FIELDS = ("kind", "should_run", "exit_code", "stopping", "awaits_lease", "folder", "mentioned_paths")
-"""The fields that releases up to a357bd17 don't know. A migration changes none of them."""
+"""The fields that releases up to the second of 0.2.0 (a357bd17) don't know. A migration changes none of
+them.
+"""
 
 
 def readable_by_all(migration: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the document of an `OpenMigration` without the fields at which older releases fail."""
+    """Return an unfinished migration's record (`OpenMigration`) without the fields at which older releases
+    fail.
+
+    Its `after` is the job's record as it will be if the migration commits, and `alone` says that the job has
+    one container. `witnesses` and `alone` are left out only if they are empty or false.
+    """
     newer_fields = ("start_findings", "first_nodes", *LATER_FIELDS)
     after = {name: value for name, value in migration["after"].items() if name not in newer_fields}
     if not after.get("witnesses"):

@@ -1,4 +1,7 @@
-"""The names that modules had in 56b7c01c. Pickles from and for that release's processes carry them."""
+"""The names that modules had in 56b7c01c. Pickles from and for that release's processes carry them.
+
+56b7c01c is the commit of release 0.2.0. A module's *released* name is the one that it had there.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Pickles that name our classes and functions by the modules of 56b7c01c, so that its processes read them."""
+"""Pickles that name our classes and functions by the modules of 56b7c01c, so that its processes read them.
+
+56b7c01c is the commit of release 0.2.0. Many modules have moved since; a *released* name is the one that a
+module had there (`module_names.py`).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Asks a witness that does not know the topic `renewals` which leases it renews."""
+"""Asks a witness that does not know the topic `lease-renewals` which leases it renews.
+
+A *topic* is a kind of question to an agent. `lease-renewals` asks about all jobs at once.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +23,8 @@ def ask_job_by_job(client: AgentClient, jobs: Sequence[str]) -> dict[str, Renewa
     renewals = {}
     for job in jobs:
         try:
+            # An empty request changes nothing. The reply has the witness's `book`, its record of the job's
+            # leases.
             reply = ask_witness(client, job, {})
         except CwError as error:
             if error.code != StateDamagedError.code:

@@ -1,9 +1,14 @@
 """Pickling a command's result for the socket between the agent and an ordinary user's client, which may be of
 different cw-snapshot releases.
 
-Releases before 0.2.0 send and expect one pickle, which names modules and classes as they had them. So the
-agent sends two: first one that names only what every release has, then the exact one. An old client stops
-reading after the first. Both name modules as 56b7c01c had them.
+The agent sends two pickles of the same result, one after the other:
+
+1. The *portable* one names only classes that every release has. An error becomes a `RemoteError`, a report
+   loses its newer field, and a take's `local` (the report of its only tree) becomes a plain namespace.
+2. The *exact* one has today's classes.
+
+Releases before 0.2.0 send one pickle, and read only the first. Today's client uses the second if there is one
+that it can load. Both pickles name modules as 0.2.0 (commit 56b7c01c) had them.
 """
 
 from __future__ import annotations
@@ -102,7 +107,7 @@ class _PortableUnpickler(pickles.ReleasedUnpickler):
                 return super().find_class(f"cw_snapshot.{released_module}", released_class)
             if not name.endswith("Error"):
                 raise
-        # Old releases made an error's code from its class name.
+        # We lack this error class, so make a stand-in. Old releases made an error's code from its class name.
         code = re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "-", name.removesuffix("Error")).lower()
         return type(name, (CwError,), {"code": code, "__reduce__": _as_relayed})
 

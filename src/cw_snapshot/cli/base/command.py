@@ -1,4 +1,14 @@
-"""What all commands share: context, help with exit status, output in text or JSON, errors."""
+"""What all commands share: context, help with exit status, output in text or JSON, errors.
+
+A command is a function under two decorators: `@command` declares its exit codes, and `@settings_options`
+gives it a :class:`CommandContext`. The second also decides where the command runs:
+
+- Root's command runs in this process.
+- An ordinary user's command on a repository of their own runs in this process, with that user's rights.
+- Any other command of an ordinary user is sent to the agent, if there is one and users may run that command
+  (`user_rules.py`). The agent runs this same code as root, with the user in `caller_context`.
+- What is left runs in this process, and fails where it needs root.
+"""
 
 from __future__ import annotations
 
@@ -74,8 +84,8 @@ class CommandContext:
     config: Path | None = None
     """The configuration file that --config names; None for the default one."""
     own_repository: bool = False
-    """Whether an ordinary user works on a repository that they have named. The store decides what they may
-    do there.
+    """Whether an ordinary user works on a repository that they have named. The permissions of its folder or
+    bucket decide what they may do there.
     """
 
     def require_repository_rights(self) -> None:
@@ -86,7 +96,8 @@ class CommandContext:
     def store(self) -> JobRecords:
         """Return the job records, limited to the caller's own if the agent runs this command for a user.
 
-        This needs root. It also creates the state directory, and starts logging there.
+        It first raises an error unless this process is root, creates and secures the state directory, and
+        starts logging there. Commands that need no job records call it for these effects alone.
         """
         from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
         from cw_snapshot.coordinator.records.jobs.user_view import UserJobRecords
@@ -376,6 +387,7 @@ def settings_options(*names: str) -> Decorator:
             overrides = {name: values.pop(name) for name in (*names, "state_dir")}
             config = values.pop("config")
             as_json = values.pop("json")
+            # `main.run` gives click this object, which tracks the command's stdout and result.
             output = click.get_current_context().find_object(CommandOutput)
             if output is not None:
                 output.as_json = as_json
@@ -456,7 +468,8 @@ def _ask_agent(output: CommandOutput, overrides: Mapping[str, Any], config: Path
     """
     from cw_snapshot.cli.base import user_client, user_rules
 
-    # That the variable is set proves nothing: sites set it for everybody, to the agent's repository.
+    # CW_SNAPSHOT_REPOSITORY counts only if the caller has created that repository, because sites set the
+    # variable for everybody, to the agent's repository.
     has_own_repository = (
         overrides.get("repository") or config or _is_own_folder(os.getenv("CW_SNAPSHOT_REPOSITORY", ""))
     )

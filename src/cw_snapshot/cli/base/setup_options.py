@@ -55,9 +55,9 @@ def host_options(function: Callable[..., Any]) -> Callable[..., Any]:
 def named_hosts(
     hosts: Sequence[str], slurm: bool, partition: str | None, exclude: str | None, more: Collection[str] = ()
 ) -> dict[str, str]:
-    """Return the nodes that the command line names, with the addresses that it gives.
+    """Return the address of each node that the command line names; "" where it gives none.
 
-    :param more: further nodes.
+    :param more: the names of further nodes to include. --exclude applies to them too.
     """
     from cw_snapshot.coordinator.admin.setup.hosts import parse_hosts, slurm_hosts
 
@@ -104,7 +104,11 @@ def copy_command(folder: Path, kind: str, hosts: Collection[str] | None = None, 
 def report(
     context: CommandContext, name: str, document: Mapping[str, Any], done: str, steps: Sequence[Step]
 ) -> None:
-    """Print what a command has done, and what to do next."""
+    """Print what a command has done, and what to do next.
+
+    :param name: the schema of `document`, which is printed with --json.
+    :param done: a sentence that says what was done.
+    """
 
     def text() -> None:
         click.echo(done)

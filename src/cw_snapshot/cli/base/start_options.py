@@ -1,4 +1,8 @@
-"""Options of commands that start a job: `run` and `resume-or-run`."""
+"""Options of commands that start a job: `run` and `resume-or-run`.
+
+The options become one `StartRequest`. Those that later commands must know are stored as labels of the job:
+--between-steps, --keep-communicators (*keeping*, for short), --same-step and --mirror.
+"""
 
 from __future__ import annotations
 
@@ -113,6 +117,10 @@ def _same_step_labels(
 ) -> dict[str, str]:
     """Add the labels of --same-step and --mirror, if the options or a policy ask for them.
 
+    Both need two or more nodes, and --mirror implies --same-step. Policies are asked only without --mirror,
+    since with it they have nothing to add.
+
+    :param node_count: how many nodes --nodes names; 0 without that option.
     :param budget: the memory that --mirror allows; 0 without that option.
     """
     if node_count < 2:
@@ -187,6 +195,8 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
             folder=absolute(folder),
             gpu=gpu,
             stdin=input_of(),
+            # The credentials of a cloud that the repository is not in can't open it, so the job may have
+            # them.
             pass_env=(*passed_variables, *of_other_clouds(context.settings.repository)),
             hide_gap="" if hide_gap is None else parse_names(hide_gap),
             lease=None if lease is None else _parse_lease(lease, on_nodes=others["nodes"] is not None),
@@ -202,6 +212,7 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _slurm_findings(context: CommandContext, nodes: list[str] | None) -> list[Finding]:
+    """Check a start on `nodes` from within a Slurm job. Any other start has no such findings."""
     slurm_job = slurm_allocation.with_allocation_labels({}, caller_environment()).get(
         slurm_allocation.JOB_LABEL
     )
@@ -224,6 +235,10 @@ def _parse_lease(text: str, *, on_nodes: bool) -> timedelta:
 
 
 def _gpu_note(job: str, *, on_nodes: bool, keep: bool = False) -> str:
+    """Return the line that says which variables and which library --gpu adds to the job.
+
+    :param keep: the job has --keep-communicators.
+    """
     if on_nodes:
         preload = "each node preloads libcwnccl.so if it can"
     else:
@@ -262,6 +277,7 @@ def print_start_notes(request: StartRequest, *, on_nodes: bool) -> None:
     if request.gpu:
         note(_gpu_note(request.job, on_nodes=on_nodes, keep=wants_keeping(request.labels)))
 
+    # `lost_input` describes the input that the job won't get, if there is any.
     lost_input = request.stdin.lost
     reads_file_on_nodes = on_nodes and request.stdin.file
     if reads_file_on_nodes and not lost_input:

@@ -1,4 +1,10 @@
-"""Print the predictions and results of `take`."""
+"""Print the predictions and results of `take`.
+
+A plan or report has one of two forms. For a job on this machine, its field `local` has the details of the
+only tree. For a job on nodes, `local` is None, and the nodes' figures are summarized.
+
+A *collapse* (`take --collapse`) merges the job's small pages into huge pages, for a shorter pause.
+"""
 
 from __future__ import annotations
 
@@ -197,8 +203,8 @@ def _print_nodes_plan(plan: TakePlan) -> None:
 
 
 def _notable_nodes(predictions: Mapping[str, Mapping[str, Any]]) -> tuple[list[str], list[str]]:
-    """Return the nodes that get a row, and lines about the others. Of a large job, the rows are those of the
-    most usual node and of the nodes that differ most.
+    """Return the nodes that get a row, and lines about the others. Up to `SPELLED_OUT` nodes all get one. Of
+    a larger job, the rows are those of the most usual node and of the nodes that differ most.
     """
     if len(predictions) <= SPELLED_OUT:
         return list(predictions), []
@@ -224,9 +230,11 @@ def gpu_lines(times: Mapping[str, float], *, kept: bool) -> Iterator[str]:
     """Yield a line with the time of each step in a GPU job's pause, such as quiescing NCCL and copying GPU
     memory to the host and back. Yield nothing if no GPU memory was copied.
 
-    :param kept: whether NCCL's communicators were kept.
+    :param times: the moment at which each step ended, in seconds, by the keys of `parts` below.
+    :param kept: whether NCCL's communicators were kept, and not destroyed and recreated.
     """
-    if "held" in times:
+    has_copied_gpu_memory = "held" in times
+    if has_copied_gpu_memory:
         nccl_up = "to resume NCCL" if kept else "to bring NCCL up"
         parts = {
             "cut": "to reach a common NCCL call",
@@ -237,7 +245,7 @@ def gpu_lines(times: Mapping[str, float], *, kept: bool) -> Iterator[str]:
             "released": "to copy GPU memory back",
             "went": nccl_up if "released" in times else "to copy GPU memory back",
         }
-        # `times` has the moment at which each step ended. A step begins where the one before it ends.
+        # A step begins where the one before it ends.
         durations = []
         begin = 0.0
         for name, part in parts.items():
@@ -264,6 +272,7 @@ def _print_cluster_report(report: TakeReport) -> None:
     pause = "was stopped" if report.pause_seconds is None else f"paused {seconds_text(report.pause_seconds)}"
     nodes = "1 node" if len(report.nodes) == 1 else f"{len(report.nodes)} nodes"
     click.echo(f"{report.snapshot}: job {report.job} on {nodes} {pause}")
+    # `went` is the moment at which a node's tree ran again.
     slowest = max(report.node_times.values(), key=lambda times: times.get("went", 0.0))
     for line in gpu_lines(slowest, kept=report.communicators == "kept"):
         click.echo(f"  {line}")

@@ -75,6 +75,7 @@ def find_socket() -> Path | None:
 def ask(path: Path, words: list[str], output: CommandOutput) -> int:
     """Have the agent run a command, and return the command's exit status."""
     environment = dict(os.environ)
+    # Only `run` sends the whole environment, which the new job inherits.
     if words[0] != "run":
         environment = {
             name: value for name, value in environment.items() if name.startswith(("CW_SNAPSHOT_", "SLURM_"))
@@ -83,6 +84,7 @@ def ask(path: Path, words: list[str], output: CommandOutput) -> int:
         warn_once("the job does not get the input of this command; its stdin is empty")
     request = json.dumps(asdict(UserRequest(words, environment, output.wanted))).encode()
     is_plan = "--plan" in words or "--dry-run" in words
+    # `reports` means that the exit status tells the result, so that lost output is no failure.
     output.reports = words[0] in (*CHANGING, "wait") and not is_plan
 
     # The agent reads the limits for a new job from this process.
@@ -119,6 +121,9 @@ def _pass_signals_on(agent: socket.socket) -> None:
 
 
 def _print_answer(agent: socket.socket, output: CommandOutput) -> int:
+    """Print the agent's packets until the exit status comes, and return it. Set `output.result` if the Python
+    API (`output.wanted`) or --json needs it.
+    """
     result_pickle = bytearray()
     while True:
         try:
@@ -139,7 +144,8 @@ def _print_answer(agent: socket.socket, output: CommandOutput) -> int:
             needs_result = output.wanted or output.as_json
             if result_pickle and needs_result:
                 output.result = result_pickles.loads(bytes(result_pickle), int(payload))
-            # An agent that refuses a request without reading it knows nothing of --json.
+            # An agent that refuses a request without reading it has not seen --json, and has printed only
+            # text. So the error's JSON document is printed here.
             if not output.wanted and isinstance(output.result, CwError):
                 print_json_error(output.result)
             return int(payload)

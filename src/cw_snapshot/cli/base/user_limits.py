@@ -17,6 +17,7 @@ UNREAD_SECONDS = 600.0
 """For how many seconds a user's client may leave a command's output unread before the agent gives up on it:
 long enough for a pager.
 """
+# The two numbers are the most at once for one user, and for all users. The last text is the refusal's fix.
 WAITING = SlotLimit(
     "waiting commands of a user",
     64,

@@ -1,4 +1,9 @@
-"""The top of the status page: what is down, then nodes, spares and the store, then recent recoveries."""
+"""The top of the status page: what is down, then nodes, spares and the store, then recent recoveries.
+
+Each section's function yields one section, or nothing if it has nothing to show. `tag("p.watch", ...)` is a
+`<p>` with the CSS class `watch`. The classes `risk` and `watch` are the *tones*, the colours of a failure and
+of a warning. A `figure` is a label, a value, a remark below it, and optionally a tone.
+"""
 
 from __future__ import annotations
 
@@ -77,6 +82,7 @@ def _outage(outage: OutageReport, job: JobOverview, now: float) -> Html:
 
 
 def _command(condition: str, command: str) -> Iterator[Html]:
+    """Yield the command that helps, if there is one, after what the operator must do or know first."""
     if command:
         yield tag("p.condition", f"{condition or 'Type'}:")
         yield tag("pre", *(tag("span", word) if word != " " else word for word in re.split("( )", command)))

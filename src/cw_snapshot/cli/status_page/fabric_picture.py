@@ -1,6 +1,10 @@
 """The section of a page that shows what the fabric probes say: the verdict, and a picture of the links.
 
 The picture is an SVG with a row for each tier of the network: NICs (tier 0) at the bottom, switches above.
+
+A *leaf* is a switch that NICs are cabled to. A link is one direction of a cable. It is a *candidate* if the
+probes suspect it, but can't tell it from other suspects. Faulty links and candidates are *marked* with an
+arrow (docs/internals/probes.md).
 """
 
 from __future__ import annotations

@@ -43,6 +43,11 @@ def headline_of(overview: StatusOverview) -> tuple[RiskLevel, str]:
 
 
 def _of_jobs(levels: list[RiskLevel], fleet: FleetView | None) -> tuple[RiskLevel, str]:
+    """Return the headline about the jobs' protection.
+
+    :param levels: each job's level. The lowest is the most urgent, and `OVER` means that it does not run.
+    :param fleet: all jobs of Slurm or Kubernetes, if known. Its `by_reason` has the unprotected ones.
+    """
     worst = min(levels, default=RiskLevel.OVER)
     if fleet and fleet.jobs:
         return min(worst, RiskLevel.WATCH if fleet.by_reason else RiskLevel.SAFE), fleet.headline

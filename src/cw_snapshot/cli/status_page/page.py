@@ -1,4 +1,13 @@
-"""Render the status page: one HTML document that begins with what is down or at risk. No I/O."""
+"""Render the status page: one HTML document that begins with what is down or at risk. No I/O.
+
+Each element of `overview.jobs` is a `Risk`: a job, how urgently it needs attention (`level`), and the seconds
+of work that a failure now would undo (`loss`; None if that is unknown, or the job does not run). A
+`TimelineEvent` is a snapshot or an operation. Its `at` is a Unix time, and `seen` and `stored` are its bytes
+before and after deduplication and compression.
+
+`tag("p.dim", ...)` is a `<p>` with the CSS class `dim`, and a `figure` is a label, a value and a remark.
+Elements with `hidden` are shown by the page's script when they are needed.
+"""
 
 from __future__ import annotations
 
@@ -202,6 +211,7 @@ def _jobs(overview: StatusOverview) -> Iterator[Html]:
         if rows:
             heading = tag("h2", f"{title} ", tag("span.dim", str(len(rows))))
             yield tag(f"section.group.{level.name.lower()}", heading, tag("div.card", heads, *rows))
+        # The running operations go right below the jobs at risk, which are the first group.
         if level is RiskLevel.RISK:
             yield from _running(overview)
     yield tag("p.dim", "No job matches.", id="nothing", hidden="")

@@ -1,4 +1,9 @@
-"""The status page's facts as text and as JSON, for `cluster status`."""
+"""The status page's facts as text and as JSON, for `cluster status`.
+
+Each element of `overview.jobs` is a `Risk`: a job, with the seconds of work that a failure now would undo
+(`loss`). The *fleet* is all running jobs of Slurm or Kubernetes. Its `by_reason` groups the unprotected ones
+by the fix that they need.
+"""
 
 from __future__ import annotations
 
