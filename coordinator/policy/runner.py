@@ -396,7 +396,7 @@ class PolicyRunner:
             for obstacle in obstacles:
                 if self.deps.healer and obstacle not in self._job_states[job.id].stats.obstacles:
                     self.deps.healer.pods.report_obstacle(job, f"{job.id}: {obstacle}")
-            tasks = self._tasks_of(job, rules, now)
+            tasks = self._update_state_and_schedule(job, rules, now)
             plan.schedules[job.id] = schedule_summary(rules, tasks[PolicyTask.TAKE].timing)
             for task, scheduled in tasks.items():
                 plan.jobs[task][job.id] = scheduled
@@ -444,7 +444,9 @@ class PolicyRunner:
         self._job_states = {job: job_state for job, job_state in self._job_states.items() if job in used}
         self._saved_in = {job: self._saved_in[job] for job in self._job_states}
 
-    def _tasks_of(self, job: RunningJob, rules: JobRules, now: Instant) -> dict[PolicyTask, ScheduledJob]:
+    def _update_state_and_schedule(
+        self, job: RunningJob, rules: JobRules, now: Instant
+    ) -> dict[PolicyTask, ScheduledJob]:
         """Return the schedule of each task that a job needs, and update the job's state from this poll."""
         job_state = self._job_states[job.id].for_owner(job.owner)
         self._job_states[job.id] = job_state

@@ -243,23 +243,23 @@ class QuiesceSearch:
 
         briefs = {name: reports[name].get("brief") or brief_of(whole_statuses[name]) for name in layout.trees}
         self._note_round(briefs, now, has_changed=is_new or briefs != self._last)
-        all_stand = self._all_stand()
-        if not all_stand:
+        all_at_targets = self._all_at_targets()
+        if not all_at_targets:
             for name, brief in briefs.items():
                 layout.keys[name].raise_targets(self._targets, brief["counts"])
-            all_stand = self._all_stand()
+            all_at_targets = self._all_at_targets()
 
         is_stuck = now - self._last_progress_at > self._patience
         is_overdue = now - self._try_began_at > self._longest
         if is_stuck or is_overdue:
-            return self._try_again()
+            return self._retry_or_fail()
         quiet_seconds = now - max(self._last_progress_at, self._last_nudge_at)
         if layout.incomplete and quiet_seconds > self._patience / 8:
             # A communicator may lack ranks because those have destroyed it, and no longer report their
             # counts. Nudge the other ranks on by one call, so that they can get to destroy it too.
             self._targets |= {comm: self._targets[comm] + 1 for comm in layout.incomplete}
             self._last_nudge_at = now
-        if layout.incomplete or not all_stand:
+        if layout.incomplete or not all_at_targets:
             return {name: RankReply(step="target", values=self._unreached(name)) for name in briefs}
         return {**self._prepare_or_arm(reports)}
 
@@ -274,7 +274,7 @@ class QuiesceSearch:
     def _unreached(self, participant: str) -> list[CallCounts]:
         return self._layout.keys[participant].unreached(self._targets, self._last[participant]["counts"])
 
-    def _all_stand(self) -> bool:
+    def _all_at_targets(self) -> bool:
         """Return whether every process is at its targets, and outside any NCCL call."""
         return all(
             not brief["busy"] and self._layout.keys[name].stands_at(self._targets, brief["counts"])
@@ -299,7 +299,7 @@ class QuiesceSearch:
             first_reply_with_ranks["not_kept"] = layout.not_kept
         return replies
 
-    def _try_again(self) -> dict[str, QuiesceReply]:
+    def _retry_or_fail(self) -> dict[str, QuiesceReply]:
         trees = self._layout.trees
         if self._tries == _TRIES:
             why = list(islice(self._failure_reasons(), _MAX_REASONS))

@@ -189,7 +189,7 @@ class HealthChecker:
         While all its trees run, this asks no agent: they report changes. If an agent is too old for that,
         each tree is polled, on connections that stay open.
         """
-        if self._is_still_whole(job) and not self._leftovers.may_keep_paused(job):
+        if self._confirm_still_whole(job) and not self._leftovers.may_keep_paused(job):
             self._leftovers.clear_intents(job)
             return Liveness(whole=True)
 
@@ -250,7 +250,7 @@ class HealthChecker:
         tree_facts = self._tree_facts.copy()  # a poll on another thread may change it
         return findings_of(job, {tree: facts for tree, facts in tree_facts.items() if tree < len(job.nodes)})
 
-    def _is_still_whole(self, job: ClusterJob) -> bool:
+    def _confirm_still_whole(self, job: ClusterJob) -> bool:
         if self._tree_watch is None or self._tree_watch.changed:
             return False
         if not self._tree_watch.covers(job):

@@ -171,23 +171,23 @@ def _is_monitored(name: str, rules: MigrateConfig) -> bool:
 
 
 def _gpu_issues(
-    gpu: GpuReading, rules: MigrateConfig, window: str, failed: bool
+    gpu: GpuReading, rules: MigrateConfig, window: str, job_has_failed: bool
 ) -> Iterator[tuple[str, bool]]:
     """Yield the evidence of each issue of a GPU, and whether the issue is fatal.
 
-    :param failed: the job has failed. A fault that needs a reset then counts as fatal.
+    :param job_has_failed: the job has failed. A fault that needs a reset then counts as fatal.
     """
     if gpu.lost:
         yield "the driver has lost the GPU", True
-    nvlink_faults_matter = failed or gpu.action in _ACTIONS
+    nvlink_faults_matter = job_has_failed or gpu.action in _ACTIONS
     for xid in gpu.xids:
         meaning = _FATAL_XIDS.get(xid) or _WARNING_XIDS.get(xid)
         if meaning:
             yield f"Xid {xid}, {meaning}", xid in _FATAL_XIDS
         elif xid in _RESET_XIDS:
-            yield f"Xid {xid}, {_RESET_XIDS[xid]}", failed
+            yield f"Xid {xid}, {_RESET_XIDS[xid]}", job_has_failed
         elif xid in _NVLINK_XIDS and nvlink_faults_matter:
-            yield f"Xid {xid}, {_NVLINK_XIDS[xid]}", failed
+            yield f"Xid {xid}, {_NVLINK_XIDS[xid]}", job_has_failed
     if gpu.remap_pending or gpu.remap_failed:
         yield f"a row remap {'has failed' if gpu.remap_failed else 'is pending'}", False
     if gpu.ecc_errors >= rules.gpu_ecc_errors:
@@ -196,7 +196,10 @@ def _gpu_issues(
     if 0 < limit <= gpu.temperature:
         yield f"{gpu.temperature} °C, the limit is {limit} °C", False
     if gpu.action in _ACTIONS:
-        yield f"the driver asks for {_ACTIONS[gpu.action]}", failed and gpu.action != _END_PEER_TRAFFIC
+        yield (
+            f"the driver asks for {_ACTIONS[gpu.action]}",
+            job_has_failed and gpu.action != _END_PEER_TRAFFIC,
+        )
 
 
 def issues_from_command(output: str, nodes: Collection[str]) -> Iterator[HealthIssue]:

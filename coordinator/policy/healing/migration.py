@@ -46,7 +46,7 @@ class AutoMigration:
         """
         self._poll_at = self._sick_at = 0.0
         self._was_whole = self._waits_for_lock = False
-        self._locked_out = False
+        self._recheck_when_unlocked = False
         """Whether a migration had to wait because another operation holds the job's lock. If so, the nodes
         are checked again as soon as the lock is free.
         """
@@ -55,10 +55,12 @@ class AutoMigration:
         """Check the job's nodes if a check is due, and migrate the job if one is unhealthy."""
         supervisor = self._supervisor
         if supervisor.ticks < self._poll_at:
-            has_lock_become_free = self._locked_out and not supervisor.checker.is_locked(supervisor.job)
+            has_lock_become_free = self._recheck_when_unlocked and not supervisor.checker.is_locked(
+                supervisor.job
+            )
             if not has_lock_become_free:
                 return
-        self._waits_for_lock = self._locked_out = False
+        self._waits_for_lock = self._recheck_when_unlocked = False
         try:
             await self._check_nodes()
         finally:
@@ -66,7 +68,7 @@ class AutoMigration:
                 supervisor.queued_at = None
                 supervisor.reset_log_topics("wait")
 
-    async def _find_issues(self, job: ClusterJob, rules: MigrateConfig) -> HealthReport:
+    async def _update_issues(self, job: ClusterJob, rules: MigrateConfig) -> HealthReport:
         """Ask the sensors and the schedulers, and put what they say into the supervisor."""
         supervisor = self._supervisor
         nodes = list(dict.fromkeys(job.nodes))
@@ -77,8 +79,8 @@ class AutoMigration:
                 for node, taint in sorted(supervisor.shared.pods.drained(job.id).items())
                 if node in nodes
             ]
-        issues = await self._without_foreign_errors(report.issues, rules)
-        supervisor.issues = [*issues, *await self._straggler_issues(job, rules)]
+        issues = await self._excuse_fabric_errors(report.issues, rules)
+        supervisor.issues = [*issues, *await self._track_straggler(job, rules)]
 
         watches_network = "nic" in rules.on or "slow" in rules.on
         if supervisor.whole and watches_network:
@@ -114,7 +116,7 @@ class AutoMigration:
             return
 
         self._poll_at = supervisor.ticks + rules.every.total_seconds()
-        report = await self._find_issues(job, rules)
+        report = await self._update_issues(job, rules)
         self._report_unexamined(report)
         if supervisor.issues:
             self._sick_at = supervisor.ticks
@@ -142,7 +144,7 @@ class AutoMigration:
         else:
             supervisor.reset_log_topics(UNEXAMINED)
 
-    async def _straggler_issues(self, job: ClusterJob, rules: MigrateConfig) -> list[HealthIssue]:
+    async def _track_straggler(self, job: ClusterJob, rules: MigrateConfig) -> list[HealthIssue]:
         """Return an issue for the node that has slowed the job down for `rules.slow_for`, if there is one."""
         supervisor = self._supervisor
         if "slow" not in rules.on:
@@ -170,7 +172,7 @@ class AutoMigration:
             return [HealthIssue(node, "slow", "; ".join(supervisor.straggler.evidence))]
         return []
 
-    async def _without_foreign_errors(
+    async def _excuse_fabric_errors(
         self, issues: Sequence[HealthIssue], rules: MigrateConfig
     ) -> list[HealthIssue]:
         """Leave out the errors of NICs that a lossy link between switches explains.
@@ -238,8 +240,8 @@ class AutoMigration:
                 return
             # `migrate` would notice the lock too, but only after asking Slurm for nodes.
             if spares and supervisor.checker.is_locked(supervisor.job):
-                blocker = self._wait_for_lock()
-                self._locked_out = True
+                blocker = self._note_lock_wait()
+                self._recheck_when_unlocked = True
             elif spares:
                 with supervisor.reserve(spares):
                     blocker = await self._migrate(job, dict(zip(sources, spares, strict=False)), rules)
@@ -266,18 +268,18 @@ class AutoMigration:
         if is_live_gpu and not await supervisor.in_thread(supervisor.checker.has_snapshot, job):
             what = "a live migration of GPUs may lose the job, and the job has no snapshot yet"
             return Blocker("no-snapshot", what, f"`cw-snapshot take {job.id} --gpu`")
-        pairs = dict.fromkeys(sources, _NEW_POD)
+        target_by_source = dict.fromkeys(sources, _NEW_POD)
         blocker = None
         if not in_pods:
-            pairs, blocker = await supervisor.choose_standbys(job, sources)
+            target_by_source, blocker = await supervisor.choose_standbys(job, sources)
         if not self._is_unchanged(job):
             return None
-        if not pairs:
+        if not target_by_source:
             return blocker
         with supervisor.reserve(()):  # no spares to reserve, but takes must wait
-            return await self._migrate(job, pairs, rules)
+            return await self._migrate(job, target_by_source, rules)
 
-    def _wait_for_lock(self) -> Blocker | None:
+    def _note_lock_wait(self) -> Blocker | None:
         """Note that the migration waits for the job's lock. Return a blocker once that has taken too long."""
         supervisor = self._supervisor
         self._waits_for_lock = True
@@ -290,13 +292,17 @@ class AutoMigration:
         return Blocker("busy", f"{waited}; `cw-snapshot status` shows it, and `cw-snapshot abort` ends it")
 
     async def _command(
-        self, job: ClusterJob, spares: Mapping[str, str], issues: Sequence[HealthIssue], rules: MigrateConfig
+        self,
+        job: ClusterJob,
+        target_by_source: Mapping[str, str],
+        issues: Sequence[HealthIssue],
+        rules: MigrateConfig,
     ) -> list[str]:
         """Return the arguments of the `cw-snapshot` command that migrates the job."""
         supervisor = self._supervisor
-        arguments = ["migrate", job.id, "--from", ",".join(spares)]
+        arguments = ["migrate", job.id, "--from", ",".join(target_by_source)]
         if not namespace_of(job.owner):
-            arguments += ["--to", ",".join(spares.values())]
+            arguments += ["--to", ",".join(target_by_source.values())]
         if not job.in_containers:
             arguments.append("--if-idle")
         arguments += ["--or-restart", "--json"]
@@ -313,20 +319,20 @@ class AutoMigration:
         return arguments
 
     async def _migrate(
-        self, job: ClusterJob, spares: Mapping[str, str], rules: MigrateConfig
+        self, job: ClusterJob, target_by_source: Mapping[str, str], rules: MigrateConfig
     ) -> Blocker | None:
         """Run one migration, and count its result. Return why it has failed, if that needs an alert.
 
-        :param spares: the target of each source node.
+        :param target_by_source: the target of each source node.
         """
         supervisor = self._supervisor
         earlier_moves = self._supervisor.state.moves
-        issues = [issue for issue in supervisor.issues if issue.node in spares]
+        issues = [issue for issue in supervisor.issues if issue.node in target_by_source]
         evidence = [str(issue) for issue in issues]
-        arguments = await self._command(job, spares, issues, rules)
+        arguments = await self._command(job, target_by_source, issues, rules)
 
         # The attempt is saved before it begins, so that it counts even if this runner dies.
-        trees = {str(tree): node for tree, node in enumerate(job.nodes) if node in spares}
+        trees = {str(tree): node for tree, node in enumerate(job.nodes) if node in target_by_source}
         attempt = MigrationAttempt(job.incarnation, trees, issues)
         save_failure = supervisor.save_state(
             decisions.begin_migration(supervisor.state, attempt, supervisor.ticks)
@@ -334,15 +340,15 @@ class AutoMigration:
         if save_failure:
             supervisor.state = replace(supervisor.state, moves=earlier_moves, attempt=None)
             return save_failure
-        route = moves_text(spares)
+        route = moves_text(target_by_source)
         supervisor.log_once("move", f"migrating {route}: {'; '.join(merge_lines(evidence))}", route)
         outcome = await supervisor.executor.run_command(arguments, supervisor.rules)
         if outcome.error == "busy":  # a take is under way; the job was not touched
             supervisor.save_state(replace(supervisor.state, moves=earlier_moves, attempt=None))
-            return self._wait_for_lock()
+            return self._note_lock_wait()
         if outcome.error in ("no-spare", "no-standby"):  # the target has gone; the job was not touched
             supervisor.save_state(replace(supervisor.state, moves=earlier_moves, attempt=None))
-            supervisor.failed_on |= dict.fromkeys(spares.values(), supervisor.ticks)
+            supervisor.failed_on |= dict.fromkeys(target_by_source.values(), supervisor.ticks)
             return Blocker(outcome.error, outcome.message, outcome.fix)
 
         supervisor.reset_log_topics("move", _REASON)
@@ -350,7 +356,7 @@ class AutoMigration:
         state = decisions.end_migration(supervisor.state, attempt, result, supervisor.ticks)
         if outcome.code:
             supervisor.save_state(state)
-            supervisor.failed_on |= dict.fromkeys(spares.values(), supervisor.ticks)
+            supervisor.failed_on |= dict.fromkeys(target_by_source.values(), supervisor.ticks)
             return Blocker(outcome.error, outcome.message, outcome.fix)
 
         supervisor.issues = ()

@@ -101,7 +101,7 @@ class AutoRecovery:
     def _watches(self, job: ClusterJob) -> bool:
         return self._supervisor.state.watches(job.incarnation)
 
-    async def _current_job(self) -> ClusterJob | None:
+    async def _refresh_job(self) -> ClusterJob | None:
         """Return the job's record. If that has changed, forget what was known about the job."""
         supervisor = self._supervisor
         job = supervisor.listed
@@ -130,7 +130,7 @@ class AutoRecovery:
         gpu_may_be_cause = liveness.failed or (liveness.lost and job.leaving)
         recovers_from_failed_gpus = self._watches(job) and rules and rules.failed_gpus
         if gpu_may_be_cause and recovers_from_failed_gpus:
-            return await self._with_failed_gpus(job, liveness)
+            return await self._check_gpus(job, liveness)
         return liveness
 
     async def poll(self) -> None:
@@ -139,7 +139,7 @@ class AutoRecovery:
         """
         supervisor = self._supervisor
         rules = supervisor.rules.recover
-        job = await self._current_job()
+        job = await self._refresh_job()
         if job is None or supervisor.ticks < self._poll_at:
             return
         liveness = await self._liveness(job, rules)
@@ -154,7 +154,7 @@ class AutoRecovery:
             has_failed = liveness.failed and liveness.ended
             if has_failed and await self._roll_back(job):
                 return
-            rules = await self._rules_after_migration(job, liveness)
+            rules = await self._conclude_migration(job, liveness)
         self._schedule_next_poll(job, liveness, now, watched=watched, recovers=rules is not None)
         self._update_obstacles(job, liveness, recovers=rules is not None)
         self._report_failed_repetition(job, liveness)
@@ -272,7 +272,7 @@ class AutoRecovery:
         supervisor.log_once("state", f"watching {nodes_text(dict.fromkeys(job.nodes))} for a node loss")
         supervisor.reset_log_topics("try", _REASON)
 
-    async def _with_failed_gpus(self, job: ClusterJob, liveness: Liveness) -> Liveness:
+    async def _check_gpus(self, job: ClusterJob, liveness: Liveness) -> Liveness:
         """Return the job's state `liveness`, with the nodes that have a failed GPU added to its lost nodes.
 
         Call this only if the job has failed, or a recovery attempt has killed it. While a job runs, a GPU
@@ -315,7 +315,7 @@ class AutoRecovery:
         await supervisor.in_thread(supervisor.checker.mark_unfinished, job)
         return True
 
-    async def _rules_after_migration(self, job: ClusterJob, liveness: Liveness) -> RecoverConfig | None:
+    async def _conclude_migration(self, job: ClusterJob, liveness: Liveness) -> RecoverConfig | None:
         """Return the recovery rules that apply after a migration attempt, or None if the job is not to be
         recovered.
 
@@ -393,7 +393,7 @@ class AutoRecovery:
         elif blocker is None:
             supervisor.save_state(decisions.refresh_watch(state, supervisor.ticks))
             if supervisor.ticks >= decisions.retry_at(supervisor.state):
-                blocker = self._cannot_stay or await self._still_unproven(job)
+                blocker = self._cannot_stay or await self._recheck_proof(job)
                 blocker = blocker or await self._recover(job, evidence, rules)
             else:
                 blocker = self._unexplained_wait(job)
@@ -426,7 +426,7 @@ class AutoRecovery:
         what = f"try {supervisor.state.tries} has not brought it back, and the next is due in {seconds:.0f} s"
         return Blocker("interrupted", what, f"wait, or run `cw-snapshot recover {job.id}`")
 
-    async def _still_unproven(self, job: ClusterJob) -> Blocker | None:
+    async def _recheck_proof(self, job: ClusterJob) -> Blocker | None:
         """Return why the last `recover` was refused, if it lacked a proof of death and there still is none.
 
         Another `recover` would hold the job while it waits, and so block a user's `recover --assume-dead`.

@@ -38,19 +38,19 @@ class WitnessWatch:
     def __init__(self, supervisor: JobSupervisor) -> None:
         self._supervisor = supervisor
         self._job: ClusterJob | None = None
-        self._arm_at = 0.0
-        self._held_until = 0.0
-        self._send_at = 0.0
+        self._next_arm_at = 0.0
+        self._old_lease_ends_at = 0.0
+        self._next_send_at = 0.0
         self._warned = False
-        self._outage: tuple[int, float, WitnessHealth] | None = None
+        self._lost_majority: tuple[int, float, WitnessHealth] | None = None
         """The incarnation whose witnesses were last seen without a majority, when, and their state."""
 
     async def poll(self, job: ClusterJob | None) -> None:
         """Check the witnesses, and give the job the lease that its policy asks for."""
         if job != self._job:
             self._job = job
-            self._arm_at = 0.0
-            self._held_until = 0.0
+            self._next_arm_at = 0.0
+            self._old_lease_ends_at = 0.0
         supervisor = self._supervisor
         if job is None or not job.lease:
             supervisor.witness_margin = None
@@ -68,9 +68,9 @@ class WitnessWatch:
         rules = supervisor.rules.recover
         if not (rules and rules.lease):
             return
-        if not supervisor.whole or supervisor.ticks < self._arm_at:
+        if not supervisor.whole or supervisor.ticks < self._next_arm_at:
             return
-        self._arm_at = supervisor.ticks + _RETRY_INTERVAL
+        self._next_arm_at = supervisor.ticks + _RETRY_INTERVAL
         try:
             if not job.lease:
                 # This raises if another runner leads by now.
@@ -91,15 +91,15 @@ class WitnessWatch:
             return error.code in ("busy", *STORE_FAULTS)
         # A witness that has restarted counts the job's earlier lease as alive for one more term.
         now = self._supervisor.ticks
-        self._held_until = self._held_until or now + remaining(term, 0)
-        return now < self._held_until
+        self._old_lease_ends_at = self._old_lease_ends_at or now + remaining(term, 0)
+        return now < self._old_lease_ends_at
 
     async def _send_missed_lease(self, job: ClusterJob) -> None:
         """Send the lease to the witnesses that lack it, whoever has given it to the job."""
         supervisor = self._supervisor
-        if supervisor.ticks < self._send_at:
+        if supervisor.ticks < self._next_send_at:
             return
-        self._send_at = supervisor.ticks + _interval(job)
+        self._next_send_at = supervisor.ticks + _interval(job)
         with dropping(CwError):  # no majority answers; `_report` warns of that
             admitted = await supervisor.in_thread(supervisor.checker.send_missed_lease, job)
             if admitted:
@@ -135,7 +135,7 @@ class WitnessWatch:
         if health:
             supervisor.witness_margin = health.margin
             if health.margin < 0:
-                self._outage = job.incarnation, supervisor.ticks, health
+                self._lost_majority = job.incarnation, supervisor.ticks, health
         return health
 
     async def explain(self, job: ClusterJob, lost: Sequence[str]) -> dict[str, str]:
@@ -143,9 +143,9 @@ class WitnessWatch:
         the witnesses were away.
         """
         supervisor = self._supervisor
-        if self._outage is None:
+        if self._lost_majority is None:
             return {}
-        incarnation, seen_at, health = self._outage
+        incarnation, seen_at, health = self._lost_majority
         if incarnation != job.incarnation or supervisor.ticks - seen_at > job.lease + _NOTICED_WITHIN:
             return {}
         silent = await supervisor.in_thread(supervisor.checker.silent_nodes, job)

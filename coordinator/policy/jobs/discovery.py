@@ -87,19 +87,19 @@ def running_jobs(
     :param seen_findings: returns what the checks of such a job have found.
     """
     running = list(_local_jobs(JobStore(settings.state_dir), log))
-    jobs = ClusterJobStore.of(settings)
+    store = ClusterJobStore.of(settings)
     local_ids = {job.id for job in running}
     try:
         served = (
-            _shared_records(jobs, settings, local_ids, log, leads=leads())
-            if jobs.shared
-            else jobs.active(log)
+            _shared_records(store, settings, local_ids, log, leads=leads())
+            if store.shared
+            else store.active(log)
         )
     except CwError as error:  # this machine's own jobs need no store
         log(f"jobs on several nodes can't be listed: {error}")
         served = []
     records = [job for job in served if (over or {}).get(job.id) != job]
-    running += _cluster_jobs(settings, jobs, records, now, log, takes, seen_running, seen_findings)
+    running += _cluster_jobs(settings, store, records, now, log, takes, seen_running, seen_findings)
     running = (pods or PodTracker()).annotate(running, log)
     return [replace(job, limit=ends.end_time(job.labels, job.limit)) for job in running]
 
@@ -119,11 +119,11 @@ def healable_jobs(
     :param watched: the ids of jobs to include even if they are down, unless a user stopped them.
     :param even_if_stopped: those of `watched` to include even then.
     """
-    jobs = ClusterJobStore.of(settings)
-    records = recent.active(jobs) if recent and jobs.shared else jobs.active()
+    store = ClusterJobStore.of(settings)
+    records = recent.active(store) if recent and store.shared else store.active()
     for name in set(watched) - {job.id for job in records}:
         try:
-            record = jobs.find(name)
+            record = store.find(name)
             if record:
                 records.append(record)
         except ClusterStoreUnreachableError:  # to leave it out would end its watch for good
@@ -137,7 +137,7 @@ def healable_jobs(
             may_be_watched = not job.stopped or job.id in even_if_stopped
             if may_be_watched and over.get(job.id) != job:
                 running_job = RunningJob(job.id, job.incarnation, 0.0, job.labels, hosts=tuple(job.nodes))
-                shared = job if jobs.shared else None
+                shared = job if store.shared else None
                 healable.append(
                     sanitize_job(replace(running_job, namespace=namespace_of(job.owner), shared=shared))
                 )
@@ -158,7 +158,7 @@ def _local_jobs(store: JobStore, log: Log) -> Iterator[RunningJob]:
 
 
 def _shared_records(
-    jobs: ClusterJobStore, settings: Settings, local_ids: Collection[str], log: Log, *, leads: bool
+    store: ClusterJobStore, settings: Settings, local_ids: Collection[str], log: Log, *, leads: bool
 ) -> list[ClusterJob]:
     """Return the records in a cluster's store that this runner serves. Only the leader lists the store: in
     Kubernetes every node has a runner.
@@ -167,9 +167,9 @@ def _shared_records(
     """
     first_trees = [view.record for view in tree_store(settings.state_dir, 0).all_running(log)]
     in_pods = [tree.id for tree in first_trees if namespace_of(tree.owner)]
-    records = [job for job in read_records(in_pods, jobs.find, log) if job and namespace_of(job.owner)]
+    records = [job for job in read_records(in_pods, store.find, log) if job and namespace_of(job.owner)]
     if leads:
-        records += [job for job in jobs.active(log) if not namespace_of(job.owner)]
+        records += [job for job in store.active(log) if not namespace_of(job.owner)]
     for job in records:
         if job.id in local_ids:
             log(f"job {job.id} on {job.nodes[0]} is not taken: a job of this machine has the same id")
@@ -178,7 +178,7 @@ def _shared_records(
 
 def _cluster_jobs(
     settings: Settings,
-    jobs: ClusterJobStore,
+    store: ClusterJobStore,
     records: Collection[ClusterJob],
     now: Instant,
     log: Log,
@@ -218,7 +218,7 @@ def _cluster_jobs(
             findings: list[Finding] = []
             if seen_running(job):
                 findings = seen_findings(job)
-            elif not may_run(jobs, job, cluster, note_error, findings.extend):
+            elif not may_run(store, job, cluster, note_error, findings.extend):
                 continue
             begun = now.ticks_at(datetime.fromisoformat(job.started).timestamp())
             unskippable = False
@@ -236,7 +236,7 @@ def _cluster_jobs(
                 hosts=tuple(job.nodes),
                 from_caches=job.restored_from in only_in_caches,
                 owner=owner_of(job),
-                shared=job if jobs.shared and not namespace_of(job.owner) else None,
+                shared=job if store.shared and not namespace_of(job.owner) else None,
                 in_container=job.in_containers,
                 unskippable_step=unskippable,
                 no_replay=no_replay,

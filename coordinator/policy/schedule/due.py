@@ -22,12 +22,12 @@ from cw_snapshot.coordinator.policy.schedule.cron import Cron
 
 _FIRST_RETRY = 60.0
 """Seconds to wait before retrying a failed take, verification or drill; doubles with each further failure."""
-_LAST_RETRY = 3600.0
+_LONGEST_RETRY = 3600.0
 _LONGEST_GAP = 1.5
 """The longest gap between two takes on a cron schedule after the wall clock was set, as a multiple of the
 usual gap.
 """
-_BUSY = 5.0
+_BUSY_RETRY = 5.0
 """Seconds until the runner tries a job's take again, if it was refused because another operation was working
 on the job.
 """
@@ -294,12 +294,12 @@ def end_run(
         failures += 1
     elif outcome is RunOutcome.FAILED:
         failures += 1
-        retry = now.ticks + min(_FIRST_RETRY * 2 ** min(failures - 1, 16), _LAST_RETRY)
+        retry = now.ticks + min(_FIRST_RETRY * 2 ** min(failures - 1, 16), _LONGEST_RETRY)
     elif outcome is RunOutcome.IN_SAVE:
         failures += 1
         retry = now.ticks + _AFTER_SAVE * 2 ** (min(failures, REPEATS_IN_SAVE) - 1)
     elif outcome is RunOutcome.BUSY:
-        retry = now.ticks + _BUSY
+        retry = now.ticks + _BUSY_RETRY
     noticed = last_run.noticed
     tries = last_run.tries
     if why in URGENT_REASONS:
@@ -310,7 +310,7 @@ def end_run(
             has_quick_tries or urgent_for < job.grace
         )
         if noticed:
-            retry = now.ticks + (_NOTICE_RETRY if has_quick_tries else _BUSY)
+            retry = now.ticks + (_NOTICE_RETRY if has_quick_tries else _BUSY_RETRY)
     return last_run._replace(
         cursor=cursor, ended=now.ticks, failures=failures, retry=retry, noticed=noticed, tries=tries
     )

@@ -169,16 +169,16 @@ class StepAdopter:
         """
         used = {step.id for step in record.steps}
         for number in count(record.attempt):
-            job = f"{name}-{number}" if number else name
-            existing = self._jobs.find(job)
+            job_id = f"{name}-{number}" if number else name
+            existing = self._jobs.find(job_id)
             # An unrecorded job that should still run was left by a runner that has died in `_adopt`.
             is_free = existing is None or (existing.should_run and existing.owner == of_uid(record.uid))
-            if is_free and job not in used:
+            if is_free and job_id not in used:
                 break
-        return job
+        return job_id
 
     def _adopt(
-        self, selected: SelectedJob, step: str, survey: StepSurvey, cluster: Cluster, job: str
+        self, selected: SelectedJob, step: str, survey: StepSurvey, cluster: Cluster, job_id: str
     ) -> None:
         """Have the agents adopt the step's tasks as trees. Then record our job, and last the step."""
         first_task = survey.tasks[0]
@@ -187,7 +187,8 @@ class StepAdopter:
         labels = selected.job.labels | {UNCHANGED_LABEL: "yes"}
         labels = choice.as_gpu_job(labels) if gpu else labels
         questions = {
-            node: AdoptTasksQuestion(job=job, tasks=[], owner=owner, labels=labels) for node in survey.nodes
+            node: AdoptTasksQuestion(job=job_id, tasks=[], owner=owner, labels=labels)
+            for node in survey.nodes
         }
         for node, task in survey.placed:
             questions[node]["tasks"].append(task)
@@ -197,7 +198,7 @@ class StepAdopter:
 
         digests = step_digests(step, first_task["folder"], first_task["command"], selected.job.nodes)
         protected_step = ProtectedStep(
-            job,
+            job_id,
             step,
             selected.job.attempt,
             first_task["size"],
@@ -208,7 +209,7 @@ class StepAdopter:
             first_task["variables"],
         )
         record = ClusterJob(
-            job,
+            job_id,
             0,
             survey.nodes,
             first_task["command"],
@@ -219,7 +220,7 @@ class StepAdopter:
             should_run=True,
             folder=first_task["folder"],
         )
-        with self._jobs.lock(job):
+        with self._jobs.lock(job_id):
             self._jobs.save(record)
 
         def add(stored: SlurmJobRecord) -> None:

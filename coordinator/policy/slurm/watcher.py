@@ -68,7 +68,7 @@ class SlurmWatcher:
         self.queue: dict[str, SqueueJob] = {}
         self._records: dict[int, SlurmJobRecord] = {}
         self._saves: dict[int, asyncio.Task[None]] = {}
-        self._room = asyncio.Semaphore(_SAVES_AT_ONCE)
+        self._save_slots = asyncio.Semaphore(_SAVES_AT_ONCE)
 
     def set_policy(self, document: PolicyDocument, settings: Settings, executor: TaskExecutor) -> None:
         """Apply a policy file from now on. `settings` must have that file's repository."""
@@ -85,7 +85,7 @@ class SlurmWatcher:
                 self._repeat("Slurm's jobs can't be followed", lambda: self._look(on_change), _LOOK_SECONDS),
                 self._repeat(
                     "the nodes can't be given their rules",
-                    lambda: asyncio.to_thread(self._tell_nodes),
+                    lambda: asyncio.to_thread(self._send_rules),
                     _LOOK_SECONDS,
                 ),
                 self._repeat(
@@ -99,13 +99,13 @@ class SlurmWatcher:
 
     def view(self, taken: Sequence[JobSnapshotStatus]) -> FleetView | None:
         """Return which of Slurm's jobs are protected; None unless this runner has a recent list of them."""
-        if self._fleet is None or not self._is_current():
+        if self._fleet is None or not self._has_recent_queue():
             return None
         return view_of(self.queue.values(), self._fleet, self._records, taken, has_runner=True)
 
     def end_time(self, name: str) -> float | None:
         """Return a Slurm job's time limit: None if it is unknown, or no take is to come before it."""
-        job = self.queue.get(name) if self._is_current() else None
+        job = self.queue.get(name) if self._has_recent_queue() else None
         if job is None:
             return None
         record = self._records.get(job.number)
@@ -116,7 +116,7 @@ class SlurmWatcher:
             return None
         return job.ends or None
 
-    def _is_current(self) -> bool:
+    def _has_recent_queue(self) -> bool:
         return self._election.leads and runtime.monotonic() - self._looked_at < 2 * _IDLE_LOOK_SECONDS
 
     async def _repeat(self, failure: str, work: Callable[[], Awaitable[None]], seconds: float) -> None:
@@ -146,7 +146,7 @@ class SlurmWatcher:
             self._renewed_at = runtime.monotonic() if policy is self._policy else -math.inf
         return self._fleet
 
-    def _tell_nodes(self) -> None:
+    def _send_rules(self) -> None:
         fleet = self._renew()
         cluster = self._cluster()
         nodes_to_update = [node for node in cluster.nodes if self._rules_sent.get(node) is not fleet]
@@ -201,7 +201,7 @@ class SlurmWatcher:
             lambda: self._election.leads,
         )
         with isolate_job_errors(f"{selected_job.job.name} of Slurm", self._log):
-            await saver.run(self._room)
+            await saver.run(self._save_slots)
 
     def _follow_queue(self, fleet: FleetDocument) -> list[SelectedJob]:
         leaders_state = self._election.documents

@@ -193,7 +193,7 @@ class _Forwarder:
     async def _call(self, call: RelayedCall, begin_by: float) -> RelayedEnd:
         channel = self._channel(call)
         # Connect first: the coordinator may repeat any call that is known not to have begun.
-        if not agent_service.is_unary(call.method) or not await _is_connected_by(channel, begin_by):
+        if not agent_service.is_unary(call.method) or not await _connect_by(channel, begin_by):
             return RelayedEnd(code="UNAVAILABLE", details="no connection in time", not_begun=True)
         request = agent_service.parse_request(call.method, call.request)
         method = agent_service.call(channel, call.method, call.service)
@@ -225,7 +225,7 @@ def _end_of(task: asyncio.Task[RelayedEnd]) -> RelayedEnd:
     return RelayedEnd(code="INTERNAL", details=repr(error))
 
 
-async def _is_connected_by(channel: grpc.aio.Channel, deadline: float) -> bool:
+async def _connect_by(channel: grpc.aio.Channel, deadline: float) -> bool:
     """Wait for a connection. After the deadline none counts: a relay that has stalled must not make a call
     that the coordinator has long since made itself.
     """

@@ -62,9 +62,9 @@ class RelayLink:
         """The callback and the name of each open `Operate` stream, by number."""
         self._unsent: deque[ToRelay] = deque()
         # The size of the last unsent batch, and the part of their first message that its calls share.
-        self._last_size = 0
-        self._last_shared = b""
-        self._has_unsent = asyncio.Event()
+        self._last_batch_size = 0
+        self._last_batch_shared = b""
+        self._wake_writer = asyncio.Event()
         self._clock_offset = float("-inf")
         """The relay's clock is at least this many seconds ahead of ours."""
         self._task = asyncio.create_task(self._run(who))
@@ -130,8 +130,8 @@ class RelayLink:
         call.number = next(self._numbers)
         self._on_end[call.number] = on_end
         # A batch has only one shared part, so a call with another needs a new batch.
-        if shared != self._last_shared:
-            self._last_shared = shared
+        if shared != self._last_batch_shared:
+            self._last_batch_shared = shared
             self._begin_batch()
         batch = self._batch_with_room(len(call.request))
         if not batch.calls:
@@ -142,15 +142,15 @@ class RelayLink:
         return call.number
 
     def _batch_with_room(self, size: int) -> ToRelay:
-        if not self._unsent or self._last_size + size > service.BATCH_BYTES:
+        if not self._unsent or self._last_batch_size + size > service.BATCH_BYTES:
             self._begin_batch()
-        self._last_size += size
+        self._last_batch_size += size
         return self._unsent[-1]
 
     def _begin_batch(self) -> None:
         self._unsent.append(ToRelay())
-        self._last_size = 0
-        self._has_unsent.set()
+        self._last_batch_size = 0
+        self._wake_writer.set()
 
     async def _run(self, who: str) -> None:
         channel = runtime.open_channel(
@@ -198,11 +198,11 @@ class RelayLink:
             while self._unsent or self._on_end:
                 while self._unsent:
                     await stream.write(self._unsent.popleft())
-                self._has_unsent.clear()
+                self._wake_writer.clear()
                 idle_timer = asyncio.get_running_loop().call_later(
-                    service.IDLE.total_seconds(), self._has_unsent.set
+                    service.IDLE.total_seconds(), self._wake_writer.set
                 )
-                await self._has_unsent.wait()
+                await self._wake_writer.wait()
                 idle_timer.cancel()
             self.is_closed = True
             await stream.done_writing()

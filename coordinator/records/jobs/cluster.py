@@ -325,23 +325,23 @@ class ClusterJobStore:
         was faster.
         """
         documents = self._documents
-        new = None
+        new_record = None
 
-        def change_document(old: Document | None) -> Document | None:
-            nonlocal new
-            stored_record = parse_typed(old, ClusterJob, documents.place(job, "record"))
+        def change_document(old_document: Document | None) -> Document | None:
+            nonlocal new_record
+            stored_record = parse_typed(old_document, ClusterJob, documents.place(job, "record"))
             visible_record = stored_record if stored_record and self._is_visible(stored_record) else None
-            new = change(visible_record)
-            if new is visible_record:
-                return old
+            new_record = change(visible_record)
+            if new_record is visible_record:
+                return old_document
             if stored_record:
                 self._refuse_replacing(stored_record)
-            return _document_of(new) if new else None
+            return _document_of(new_record) if new_record else None
 
         documents.update(_checked_id(job), "record", change_document)
-        if new and new.stopped:
-            self.mark_inactive(new)
-        return new
+        if new_record and new_record.stopped:
+            self.mark_inactive(new_record)
+        return new_record
 
     def save(self, record: ClusterJob) -> None:
         self._change(record.id, lambda _: record)
@@ -359,8 +359,8 @@ class ClusterJobStore:
                 return replace(current, **changes)
             return current
 
-        new = self._change(job.id, apply_changes)
-        return new if new and is_same_incarnation(new) else job
+        new_record = self._change(job.id, apply_changes)
+        return new_record if new_record and is_same_incarnation(new_record) else job
 
     def mark_stop_requested(self, job: ClusterJob) -> ClusterJob:
         """Note in a job's record that a user has asked to stop this incarnation, so that it is not recovered.

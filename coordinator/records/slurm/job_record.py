@@ -260,8 +260,8 @@ class SlurmJobRecord:
         # A restored step may finish before `note_resumed` is called. Then only `starts` has its id.
         resumed_ids = [self.starts[number].id] if number in self.starts else []
         running_ids = [step.id for step in self.running if step.step == number]
-        for job in resumed_ids + running_ids:
-            self.end_step(job, "finished")
+        for step_id in resumed_ids + running_ids:
+            self.end_step(step_id, "finished")
 
     def end_step(self, job: str, state: Literal["finished", "abandoned"]) -> None:
         for step in self.unfinished:

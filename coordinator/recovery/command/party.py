@@ -221,23 +221,23 @@ class RecoverCommand(Party):
         """
         if not (self.latest.loss.survivors or self.request.plan_only):
             return
-        refusals = []
+        refused_by_snapshot = []
         for number, commit in enumerate(self.commits):
-            lines = refused_files_of(commit)
-            if lines:  # ask again: a survivor may just have been renaming a file
-                lines = refused_files_of(commit)
-            if not lines:
+            refused = refused_files_of(commit)
+            if refused:  # ask again: a survivor may just have been renaming a file
+                refused = refused_files_of(commit)
+            if not refused:
                 self.commits = self.commits[number:]
                 self.note_snapshot(commit.snapshot)
                 return
-            refusals.append(lines)
-            self.report.notes.append(f"the newer {commit.snapshot} can't be restored: {lines[0]}")
+            refused_by_snapshot.append(refused)
+            self.report.notes.append(f"the newer {commit.snapshot} can't be restored: {refused[0]}")
 
-        evidence = list(refusals[0])
-        for commit, lines in zip(self.commits[1:], refusals[1:], strict=True):
-            evidence.append(f"nor can {commit.snapshot} be restored: {lines[0]}")
+        evidence = list(refused_by_snapshot[0])
+        for commit, refused in zip(self.commits[1:], refused_by_snapshot[1:], strict=True):
+            evidence.append(f"nor can {commit.snapshot} be restored: {refused[0]}")
         evidence.append("the job's surviving trees were not touched")
-        raise FilesDifferError(count=len(refusals[0]), evidence=evidence)
+        raise FilesDifferError(count=len(refused_by_snapshot[0]), evidence=evidence)
 
     @property
     def ended_by(self) -> float | None:

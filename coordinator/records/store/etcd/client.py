@@ -121,7 +121,7 @@ class EtcdClient:
         order = cycle((*endpoints[self._preferred :], *endpoints[: self._preferred]))
         open_attempts: dict[asyncio.Task[_M | str], str] = {}
         failures: dict[str, str] = {}
-        attempts_sent = 0  # counts only those that may have reached etcd
+        possible_deliveries = 0  # counts only those that may have reached etcd
         attempts_failed = 0
         try:
             while True:
@@ -131,7 +131,7 @@ class EtcdClient:
                 endpoint = next(order)
                 task = asyncio.create_task(self.attempt(endpoint, method, request, answer, seconds_left))
                 open_attempts[task] = endpoint
-                attempts_sent += 1
+                possible_deliveries += 1
 
                 done, _ = await asyncio.wait(
                     open_attempts,
@@ -144,16 +144,16 @@ class EtcdClient:
                     if not isinstance(answer_or_reason, str):
                         self._preferred = endpoints.index(endpoint)
                         self._last_call_failed = False
-                        return EtcdAnswer(answer_or_reason, repeated=attempts_sent > 1)
+                        return EtcdAnswer(answer_or_reason, repeated=possible_deliveries > 1)
                     failures[endpoint] = answer_or_reason
                     if _NOT_CONNECTED.search(answer_or_reason):
-                        attempts_sent -= 1
+                        possible_deliveries -= 1
                     attempts_failed += 1
 
                 # If all members fail, they may be electing a leader. That is not worth waiting for if no
                 # member could be reached, or if the last call has already waited in vain.
                 all_have_failed = len(failures) == len(endpoints) and not open_attempts
-                waiting_is_useless = self._last_call_failed or not attempts_sent
+                waiting_is_useless = self._last_call_failed or not possible_deliveries
                 if all_have_failed and waiting_is_useless:
                     break
                 if done and attempts_failed % len(endpoints) == 0:

@@ -117,7 +117,7 @@ async def _examine_member(
     endpoint, header = next(iter(headers.items()))
     probe = _Probe(client, endpoint)
     unchecked = [_RIGHTS, _HISTORY, _MEMBERS, _SPACE, _ALARMS]
-    why = "etcd denies that request to this machine's certificate"
+    why_unchecked = "etcd denies that request to this machine's certificate"
     try:
         facts = replace(facts, confined=await probe.is_confined())
         facts = replace(facts, authenticates=facts.confined or await probe.authenticates())
@@ -149,8 +149,8 @@ async def _examine_member(
             unchecked.remove(_ALARMS)
     except ClusterStoreUnreachableError as error:  # what was learnt until then is worth showing
         log_dropped(error)
-        why = f"the member at {endpoint} did not answer every question"
-    return replace(facts, unchecked=dict.fromkeys(unchecked, why))
+        why_unchecked = f"the member at {endpoint} did not answer every question"
+    return replace(facts, unchecked=dict.fromkeys(unchecked, why_unchecked))
 
 
 @dataclass(frozen=True, slots=True)

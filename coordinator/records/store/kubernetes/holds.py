@@ -122,7 +122,7 @@ class KubernetesHolds:
                 self._leave(session, write_id, unreleased=name if lease_may_exist else None)
 
     def _take(
-        self, key: str, who: str, old: KubernetesObject | None, session: _LeaseSession, write: str
+        self, key: str, who: str, old: KubernetesObject | None, session: _LeaseSession, write_id: str
     ) -> str:
         """Create a hold's Lease, or replace the `old` one that nobody holds. Return the new version."""
         # With an owner, Kubernetes' garbage collector deletes the holds of a session that has ended.
@@ -138,7 +138,7 @@ class KubernetesHolds:
             version = old.version
             metadata["uid"] = old.uid  # without the uid, replacing a Lease that is gone would create it
         spec = {"holderIdentity": session.lease.name}
-        return self._leases.put(key, spec, version, write, **metadata).version
+        return self._leases.put(key, spec, version, write_id, **metadata).version
 
     def _release(self, name: str, version: str | None = None) -> bool:
         """Delete a Lease unless it has changed. Return whether the server has answered."""
@@ -151,7 +151,7 @@ class KubernetesHolds:
 
     # -- our own session ----------------------------------------------------------------
 
-    def _join(self, write: str) -> _LeaseSession:
+    def _join(self, write_id: str) -> _LeaseSession:
         """Add a hold, by the id of its write, to our session. Begin a session if we have none."""
         with self._session_lock:
             session = self._session
@@ -164,16 +164,16 @@ class KubernetesHolds:
                 lease = self._leases.put(key, spec, None, labels={_ROLE: "session"})
                 session = self._session = _LeaseSession(lease, started_at)
                 threading.Thread(target=self._keep_alive, args=(session,), name="holds", daemon=True).start()
-            session.writes.add(write)
+            session.writes.add(write_id)
             return session
 
-    def _leave(self, session: _LeaseSession, write: str, unreleased: str | None) -> None:
+    def _leave(self, session: _LeaseSession, write_id: str, unreleased: str | None) -> None:
         """Remove a hold from our session, and end the session if that was its last hold.
 
         :param unreleased: the name of the hold's Lease, if that may still exist.
         """
         with self._session_lock:
-            session.writes.discard(write)
+            session.writes.discard(write_id)
             if unreleased:
                 session.unreleased.add(unreleased)
             if session.writes:
@@ -231,9 +231,9 @@ class KubernetesHolds:
             has_ended = own_session.ended.is_set() or hold.write not in own_session.writes
             if has_ended:
                 return False
-        return bool(name) and self._lives(name)
+        return bool(name) and self._judge_session(name)
 
-    def _lives(self, name: str) -> bool:
+    def _judge_session(self, name: str) -> bool:
         """Return whether a session lives. An overdue one is watched until it is renewed or deleted."""
         first_reading: KubernetesObject | None = None
         while True:
