@@ -98,7 +98,9 @@ class PolicyMetrics:
 
     def update(self, job_states: dict[str, PolicyJobState], watched: set[str]) -> None:
         """Recompute the metrics of the watched jobs, and publish them."""
-        families = [*_families({job: job_states[job] for job in sorted(watched)}, self._recoverable())]
+        families = [
+            *_snapshot_families({job: job_states[job] for job in sorted(watched)}, self._recoverable())
+        ]
         families += _healing_families(self._supervisors)
         families.append(_obstacle_family({job: job_states[job].stats for job in watched}, self._supervisors))
         families += _expiry_families(self._expiries())
@@ -118,7 +120,9 @@ class PolicyMetrics:
         yield from self._families
 
 
-def _families(job_states: dict[str, PolicyJobState], recoverable: dict[str, float]) -> Iterator[Metric]:
+def _snapshot_families(
+    job_states: dict[str, PolicyJobState], recoverable: dict[str, float]
+) -> Iterator[Metric]:
     gauges = {
         name: GaugeMetricFamily(f"cw_snapshot_{name}", text, labels=_JOB) for name, text in _GAUGES.items()
     }
@@ -260,7 +264,8 @@ def _healing_families(supervisors: Iterable[JobSupervisor]) -> Iterator[Metric]:
         has_anything_to_show = supervisor.whole or supervisor.issues or supervisor.lost
         if not has_anything_to_show and supervisor.state.watched is None:
             continue  # the job has ended
-        if supervisor.rules.term and not supervisor.open:
+        has_term_ended = supervisor.rules.term and not supervisor.open
+        if has_term_ended:
             continue  # another runner may export them by now
         for name, labels, value in _healing_samples(supervisor):
             family = name.removesuffix("_total")
@@ -300,6 +305,11 @@ def _healing_samples(supervisor: JobSupervisor) -> Iterator[tuple[str, dict[str,
             "link": straggler.link,
         }
         yield "straggler", {label: "" if value is None else str(value) for label, value in culprit.items()}, 1
+    yield from _rail_samples(supervisor)
+
+
+def _rail_samples(supervisor: JobSupervisor) -> Iterator[tuple[str, dict[str, str], float]]:
+    """Yield the metrics of each RDMA port ("rail") that the job uses, summed over its ranks."""
     totals: Counter[tuple[str, str, str]] = Counter()
     for use in supervisor.rails:
         totals["rail_connections", use.node, use.nic] += use.lanes_up

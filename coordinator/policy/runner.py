@@ -153,8 +153,12 @@ class PolicyRunner:
 
     path: Path
     deps: RunnerDeps
+
+    # The policy file.
     _document: PolicyDocument = field(init=False)
     _stamp: tuple[int, int, int] | None = field(init=False)
+
+    # The jobs and their planned work.
     _tables: dict[PolicyTask, Timetable] = field(init=False)
     _job_states: dict[str, PolicyJobState] = field(default_factory=dict)
     """By job id, when the job's takes, verifications and drills last ran, and their statistics. Holds the
@@ -164,6 +168,8 @@ class PolicyRunner:
     """By job id, where that state was loaded from and is saved."""
     _rules: dict[str, JobRules] = field(default_factory=dict)
     _executor: TaskExecutor = field(init=False)
+
+    # The main loop, and what signals have asked of it.
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
     _woken: asyncio.Event = field(default_factory=asyncio.Event)
     _polling: bool = False
@@ -176,6 +182,8 @@ class PolicyRunner:
     _ending: bool = False
     _begun: float = field(init=False)
     """When the runner started, on the monotonic clock."""
+
+    # What one poll or take remembers for the next.
     _has_early_notice: bool = False
     """Whether a preemption notice arrived before the runner had first listed the running jobs. If so, it is
     handled as soon as that list is there.
@@ -200,6 +208,14 @@ class PolicyRunner:
         self._tables[PolicyTask.TAKE].parallel = self._document.parallel
         self.deps.state_store.documents.delete_old()
         self._begun = self.deps.now().ticks
+
+    @property
+    def _has_polled(self) -> bool:
+        return self._next_poll != 0
+
+    def _protected_jobs(self) -> set[str]:
+        """Return the ids of the running jobs that a policy selects."""
+        return set(self._tables[PolicyTask.TAKE].jobs)
 
     async def run(self) -> None:
         """Apply the policies until SIGTERM or SIGINT. Then abort the takes in progress, which resumes their
@@ -237,7 +253,7 @@ class PolicyRunner:
     # -- what others ask for --------------------------------------------------------------------
 
     def shut_down(self) -> None:
-        if self._ending:
+        if self._ending:  # a second signal also aborts the takes before a preemption
             self._cancel_tasks(lambda _: True)
         self._ending = True
         self._woken.set()
@@ -251,7 +267,7 @@ class PolicyRunner:
         """Handle a preemption notice for this node: make a take due at once for each job whose policy has the
         trigger `on_signal`.
         """
-        self._has_early_notice = self._next_poll == 0  # the jobs are not known yet
+        self._has_early_notice = not self._has_polled
         if self._has_early_notice:
             return
         jobs_to_take = self._tables[PolicyTask.TAKE].notice(self.deps.now())
@@ -325,7 +341,7 @@ class PolicyRunner:
             log_unexpected(error)
             problems.append(f"jobs can't be listed: {error}")
         try:
-            self.deps.metrics(self._job_states, set(self._tables[PolicyTask.TAKE].jobs))
+            self.deps.metrics(self._job_states, self._protected_jobs())
         except Exception as error:
             log_unexpected(error)
             problems.append(f"metrics can't be written: {error}")
@@ -352,7 +368,7 @@ class PolicyRunner:
         """Match the running jobs to their policies, and update the queues of planned takes, verifications,
         drills and prunes.
         """
-        protected_before = set(self._tables[PolicyTask.TAKE].jobs)
+        protected_before = self._protected_jobs()
         local_documents = self.deps.state_store.documents
         leader_documents = self.deps.election.documents if self.deps.election else local_documents
         # Set only while this runner leads a cluster that has a store.
@@ -374,7 +390,7 @@ class PolicyRunner:
                 plan, shared_documents or local_documents, now, for_all_runners=bool(shared_documents)
             )
         self._apply_plan(plan, protected_before, now, log)
-        for name in sorted(protected_before - set(self._tables[PolicyTask.TAKE].jobs) - handed_over):
+        for name in sorted(protected_before - self._protected_jobs() - handed_over):
             self.deps.log(f"{name}: no longer protected; the job is down, or no policy selects it")
         self._forget_unused_jobs()
 
@@ -408,18 +424,18 @@ class PolicyRunner:
         rules_in_use = rules_of(self._document) if for_all_runners else self._rules
         with_retention = [rules for rules in rules_in_use.values() if rules.retention]
         if with_retention:
+            # The prune is scheduled like a job whose id is `REPOSITORY`.
             self._load_state(REPOSITORY, documents, now)
             self._rules[REPOSITORY] = with_retention[0]
             hourly = JobTiming(every=PRUNE_INTERVAL.total_seconds(), start_after=0.0)
-            plan.jobs[PolicyTask.PRUNE][REPOSITORY] = ScheduledJob(REPOSITORY, 0, 0.0, hourly)
+            plan.jobs[PolicyTask.PRUNE][REPOSITORY] = ScheduledJob(
+                REPOSITORY, incarnation=0, begun=0.0, timing=hourly
+            )
 
     def _apply_plan(
-        self, plan: _TaskPlan, before: set[str], now: Instant, log: Callable[[str], None]
+        self, plan: _TaskPlan, protected_before: set[str], now: Instant, log: Callable[[str], None]
     ) -> None:
-        """Fill the queues, and save the schedules that have changed.
-
-        :param before: the jobs that had takes planned until now.
-        """
+        """Fill the queues, and save the schedules that have changed."""
         for task, table in self._tables.items():
             last_runs = {
                 job: job_state.last_runs[task]
@@ -427,7 +443,7 @@ class PolicyRunner:
                 if task in job_state.last_runs
             }
             table.set_jobs(plan.jobs[task], last_runs, now, log)
-        newly_protected = set(self._tables[PolicyTask.TAKE].jobs) - before
+        newly_protected = self._protected_jobs() - protected_before
         for name in sorted(newly_protected):
             self.deps.log(f"{name}: protected by policy {self._rules[name].policy}")
         for name, schedule in plan.schedules.items():
@@ -497,7 +513,8 @@ class PolicyRunner:
                 if task is PolicyTask.TAKE:
                     self._warn_if_queueing(start, now)
                 # Save first, so that the next runner repeats the task if this one dies.
-                if not self._save(start.job, now):
+                is_still_ours = self._save(start.job, now)
+                if not is_still_ours:
                     table.finish_run(start.job, RunOutcome.GONE, now)
                     continue
                 task_name = _LAST_TAKE if start.why in URGENT_REASONS else None

@@ -163,7 +163,7 @@ class CommandTaskExecutor(TaskExecutor):
         """Send an event about a job to its policy's webhook. For an error event, also run the policy's
         `on_error` hooks.
         """
-        run = _TaskRun(why, job, rules, why, JobStats())
+        run = _TaskRun(task=why, job=job, rules=rules, why=why, stats=JobStats())
         await self._notify(run, run.event(event, **more))
         if event == "error":
             await self._on_error(run, run.event(event, **more))
@@ -188,32 +188,34 @@ class CommandTaskExecutor(TaskExecutor):
         if completed.code < 0:  # the take was killed, perhaps with its guard, so the job may be left stopped
             await asyncio.to_thread(recover_dead_operations)
         if completed.code != ExitCode.OK or not completed.document.get("snapshot"):
-            if completed.error in _JOB_GONE or completed.error == "busy":
-                busy = completed.error == "busy"
-                what = "another operation is under way; trying again soon" if busy else completed.message
-                self._log(f"{job}: {what}")
-                if rules.hooks.before:  # what these hooks started still has to be ended
-                    await self._on_error(
-                        run, run.event("error", code=completed.error, message=completed.message)
-                    )
-                return RunOutcome.BUSY if busy else RunOutcome.GONE
-            await self._report_failure(run, completed.error, completed.message)
-            return RunOutcome.HARMED if completed.code == ExitCode.HARMED else RunOutcome.FAILED
+            return await self._after_failed_take(run, completed)
+
         await self._after_take(run, completed.document, begun_at)
-        if self._must_repeat(job, completed.document):
+        self._count_takes_in_saves(job, completed.document)
+        if 0 < self._takes_in_saves.get(job, 0) <= REPEATS_IN_SAVE:
             self._log(f"{job}: it was in the middle of a save, so it is taken again soon")
             return RunOutcome.IN_SAVE  # without retention: an older snapshot may be the only good one
         if rules.retention is not None:
             await self._apply_retention(run, rules.retention)
         return RunOutcome.GOOD
 
-    def _must_repeat(self, job: str, report: Mapping[str, Any]) -> bool:
-        """Return whether to repeat a take because it has caught the job with half-written files."""
+    async def _after_failed_take(self, run: _TaskRun, completed: CommandResult) -> RunOutcome:
+        """Report a take that has made no snapshot. A job that is busy or gone counts as no failure."""
+        busy = completed.error == "busy"
+        if busy or completed.error in _JOB_GONE:
+            what = "another operation is under way; trying again soon" if busy else completed.message
+            self._log(f"{run.job}: {what}")
+            if run.rules.hooks.before:  # what these hooks started still has to be ended
+                await self._on_error(run, run.event("error", code=completed.error, message=completed.message))
+            return RunOutcome.BUSY if busy else RunOutcome.GONE
+        await self._report_failure(run, completed.error, completed.message)
+        return RunOutcome.HARMED if completed.code == ExitCode.HARMED else RunOutcome.FAILED
+
+    def _count_takes_in_saves(self, job: str, report: Mapping[str, Any]) -> None:
+        """Count a take that has caught the job with half-written files. Any other resets the count."""
         earlier_count = self._takes_in_saves.pop(job, 0)
-        if all(finding["code"] != HALF_WRITTEN for finding in report.get("findings", [])):
-            return False
-        self._takes_in_saves[job] = earlier_count + 1
-        return earlier_count < REPEATS_IN_SAVE
+        if any(finding["code"] == HALF_WRITTEN for finding in report.get("findings", [])):
+            self._takes_in_saves[job] = earlier_count + 1
 
     async def _after_take(self, run: _TaskRun, report: Mapping[str, Any], begun: float) -> None:
         stats = run.stats
@@ -294,6 +296,7 @@ class CommandTaskExecutor(TaskExecutor):
         message = "; ".join(completed.document.get("problems", [])) or completed.message
         is_newest = snapshot and snapshot == stats.newest
         if is_newest and run.task == PolicyTask.VERIFY.value:
+            # The job no longer counts as safe up to this snapshot.
             stats.newest = ""
             stats.newest_at = 0.0
         is_snapshot_bad = (
@@ -359,10 +362,12 @@ class CommandTaskExecutor(TaskExecutor):
         """
         run.stats.record_success(run.task)
         always = run.rules.notify is not None and run.rules.notify.always
+        is_take = bool(more)
         if run.task in run.stats.told:
-            if await self._notify(run, run.event("recovered", **more)):
+            is_delivered = await self._notify(run, run.event("recovered", **more))
+            if is_delivered:
                 run.stats.told.remove(run.task)
-        elif more and always:
+        elif is_take and always:
             await self._notify(run, run.event("after", **more))
 
     async def _hooks(self, hooks: Sequence[HookCommand], run: _TaskRun, event: Mapping[str, Any]) -> str:

@@ -100,19 +100,18 @@ class Phase(StrEnum):
     """Undo the operation. It may be sent at any time, and belongs to no sequence of phases."""
 
 
-TAKE = (Phase.OPEN, Phase.STOP, Phase.SKELETON, Phase.SHADOW, Phase.GO, Phase.PAGES)
-GPU_TAKE = (Phase.PLAN, Phase.LOCK, Phase.HOLD, *TAKE[:-1], Phase.RELEASE, Phase.PAGES)
-NCCL_TAKE = (Phase.PLAN, Phase.CUT, Phase.DOWN, *GPU_TAKE[1:-1], Phase.UP, Phase.PAGES)
+_TAKE_UNTIL_GO = (Phase.OPEN, Phase.STOP, Phase.SKELETON, Phase.SHADOW, Phase.GO)
+_WHILE_GPUS_LOCKED = (Phase.LOCK, Phase.HOLD, *_TAKE_UNTIL_GO, Phase.RELEASE)
+TAKE = (*_TAKE_UNTIL_GO, Phase.PAGES)
+GPU_TAKE = (Phase.PLAN, *_WHILE_GPUS_LOCKED, Phase.PAGES)
+NCCL_TAKE = (Phase.PLAN, Phase.CUT, Phase.DOWN, *_WHILE_GPUS_LOCKED, Phase.UP, Phase.PAGES)
 RESTORE = (Phase.PLAN, Phase.FETCH, Phase.SKELETON, Phase.PAGES, Phase.GO, Phase.COMPLETE)
 MIGRATION_PLAN = (Phase.PLAN, Phase.AHEAD)
-MIGRATION = (
-    *(*MIGRATION_PLAN, Phase.OPEN, Phase.STOP, Phase.SKELETON, Phase.REBUILD, Phase.YIELD),
-    *(Phase.WENT, Phase.SWITCH, Phase.GO, Phase.COMPLETE),
-)
-GPU_MIGRATION = (
-    *(*MIGRATION_PLAN, Phase.CUT, Phase.DOWN, Phase.LOCK, Phase.HOLD),
-    *(*MIGRATION[len(MIGRATION_PLAN) : -1], Phase.UP, Phase.COMPLETE),
-)
+_PAUSE_GPUS = (Phase.CUT, Phase.DOWN, Phase.LOCK, Phase.HOLD)
+_PREPARE = (Phase.OPEN, Phase.STOP, Phase.SKELETON, Phase.REBUILD, Phase.YIELD)
+_COMMIT = (Phase.WENT, Phase.SWITCH, Phase.GO)
+MIGRATION = (*MIGRATION_PLAN, *_PREPARE, *_COMMIT, Phase.COMPLETE)
+GPU_MIGRATION = (*MIGRATION_PLAN, *_PAUSE_GPUS, *_PREPARE, *_COMMIT, Phase.UP, Phase.COMPLETE)
 PAUSING = frozenset({*NCCL_TAKE, *GPU_TAKE, *MIGRATION} - {*MIGRATION_PLAN, Phase.PAGES})
 """The phases of a take or migration during which the job may be paused."""
 ENDINGS = (Phase.ABORT, Phase.SETTLE)
@@ -276,14 +275,17 @@ class BarrierParticipant:
         waits for that.
         """
         if command.epoch != self.epoch:
-            return Vote(command.epoch, self.node, command.phase, False, f"the epoch here is {self.epoch}")
+            return Vote(
+                command.epoch, self.node, command.phase, yes=False, why=f"the epoch here is {self.epoch}"
+            )
         if command.phase in ENDINGS:
             return self._end("the coordinator gave up", aborted=command.phase is Phase.ABORT)
         # A node that has ended early says no even to a phase that it had finished (invariant 3).
-        if self.over and self.why:
-            return Vote(self.epoch, self.node, command.phase, False, self.why)
+        has_ended_early = self.over and self.why
+        if has_ended_early:
+            return Vote(self.epoch, self.node, command.phase, yes=False, why=self.why)
         if command.phase in self.done_phases:
-            return Vote(self.epoch, self.node, command.phase, True)
+            return Vote(self.epoch, self.node, command.phase, yes=True)
         if self.over or self._busy:
             return None
         if command.phase is not self._phases[self._next_index]:
@@ -298,14 +300,14 @@ class BarrierParticipant:
         """
         self._busy = False
         if self.over:  # aborted during the phase, so undo it now
-            return (self._ending, Vote(self.epoch, self.node, phase, False, self.why))
+            return (self._ending, Vote(self.epoch, self.node, phase, yes=False, why=self.why))
         if why_not:
-            reaction = self._end(why_not)
-            vote = Vote(self.epoch, self.node, phase, False, why_not)
-            return (reaction, vote) if reaction else (vote,)
+            cleanup = self._end(why_not)
+            vote = Vote(self.epoch, self.node, phase, yes=False, why=why_not)
+            return (cleanup, vote) if cleanup else (vote,)
         self._next_index += 1
         self.over = self._next_index == len(self._phases)
-        return (Vote(self.epoch, self.node, phase, True),)
+        return (Vote(self.epoch, self.node, phase, yes=True),)
 
     def lose_coordinator(self, why: str) -> Reaction | None:
         """End the operation on this node because the coordinator is unreachable, or has not sent the next

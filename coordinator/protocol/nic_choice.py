@@ -75,6 +75,10 @@ class _Ring:
     """
     faults: list[str] = field(default_factory=list)
 
+    @property
+    def has_chosen(self) -> bool:
+        return not self.nics
+
     def pairs(self) -> Iterator[tuple[_RankGroup, _RankGroup]]:
         return zip(self.groups, self.groups[1:] + self.groups[:1], strict=True)
 
@@ -84,25 +88,26 @@ class _Ring:
             token = following.report["token"]
             group.targets = {nic: (*listeners[nic], token) for nic in self.nics if nic in listeners}
 
-    def evaluate(self) -> bool:
+    def advance(self) -> bool:
         """Evaluate a round of test connections, in which each group of ranks connects to the next in a ring.
         Choose for NCCL a NIC on which all succeeded, or else pick the NICs to test next. Return False if no
         NIC is left to test.
         """
+        if self.has_chosen:
+            return True
         for nic in self.nics:
             if all(nic in group.reached for group in self.groups):
                 self.nics = ()
                 for group in self.groups:
                     group.nic = nic
                 return True
-        if not self.nics:  # a NIC was chosen in an earlier round
-            return True
 
         for nic in self.nics:
             for group, following in self.pairs():
                 if nic not in group.reached:
                     self.faults.append(_describe_fault(group, following, nic))
-        if DEFAULT_NIC not in self.nics:  # this was the second round, which has tried all other NICs
+        has_tried_other_nics = DEFAULT_NIC not in self.nics
+        if has_tried_other_nics:
             return False
 
         reports = [group.report for group in self.groups]
@@ -159,7 +164,7 @@ def _rings(groups: Mapping[str, Sequence[_RankGroup]], unchecked: Mapping[str, S
     rings: dict[str, _Ring] = {}
     for name, comms, group in members:
         if comms:
-            ring = rings.setdefault(root(comms[0]), _Ring([], []))
+            ring = rings.setdefault(root(comms[0]), _Ring(groups=[], unchecked=[]))
             if group is None:
                 ring.unchecked.append(name)
             else:
@@ -191,23 +196,29 @@ class QuiesceRounds:
             return self._probe(reports)
         if any("seeking" in report for report in reports.values()):
             return self._replies(reports, self._seek(reports, now))
-        if not any("reached" in report for report in reports.values()):
-            return self._search(reports, now)
+        if any("reached" in report for report in reports.values()):
+            return self._answer_probe_results(reports)
+        return self._search(reports, now)
 
-        # The reports have the results of a round of test connections.
+    def _answer_probe_results(self, reports: Mapping[str, QuiesceReport]) -> dict[str, QuiesceReply]:
+        """Answer a round of test connections: refuse, bind to the NICs that work, or probe the others."""
         for participant, groups in self._groups.items():
             for group, reached in zip(groups, reports[participant]["reached"], strict=True):
                 group.reached = reached
-        failed_rings = [ring for ring in self._rings if not ring.evaluate()]
+        failed_rings = []
+        for ring in self._rings:
+            has_nic_left = ring.advance()
+            if not has_nic_left:
+                failed_rings.append(ring)
+
         if failed_rings:
             why = [fault for ring in failed_rings for fault in ring.faults][:_MAX_REASONS]
             return self._replies(
                 reports, {participant: FailureReply(step="refuse", why=why) for participant in self._groups}
             )
-        some_ring_is_undecided = any(ring.nics for ring in self._rings)
-        if some_ring_is_undecided:
-            return self._probe(reports)
-        return self._replies(reports, self._bindings())
+        if all(ring.has_chosen for ring in self._rings):
+            return self._replies(reports, self._bindings())
+        return self._probe(reports)
 
     def _seek(self, reports: Mapping[str, QuiesceReport], now: float) -> dict[str, QuiesceReply]:
         """Answer one round of the search for the end of a training step."""

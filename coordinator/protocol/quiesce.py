@@ -52,6 +52,8 @@ CallCounts = dict[str, int]
 _TRIES = 4
 _MAX_REASONS = 8
 _UNREACHABLE = 1 << 64
+_NO_COUNT = -1
+"""Stands for the position of a count that a process does not report, since it has made no such call yet."""
 
 
 def raise_targets(targets: Mapping[str, int], statuses: Iterable[RankStatus]) -> CallCounts:
@@ -123,17 +125,17 @@ class _TreeKeys:
         self._keys: list[str] = []
         """The key of each count in the flat list."""
         self._positions: list[dict[str, int]] = []
-        """For each process and relevant key, the position of its count; -1 before its first such call."""
+        """For each process and relevant key, the position of its count, or `_NO_COUNT`."""
         for status, keys in zip(statuses, relevant, strict=True):
             position_of = {
                 key: position for position, key in enumerate(sorted(status["counts"]), len(self._keys))
             }
             self._keys += map(sys.intern, position_of)
-            self._positions.append({sys.intern(key): position_of.get(key, -1) for key in keys})
+            self._positions.append({sys.intern(key): position_of.get(key, _NO_COUNT) for key in keys})
         self._uncounted: list[str] = []
         """The relevant keys on which some process has made no call yet."""
         for positions in self._positions:
-            self._uncounted += [key for key, position in positions.items() if position < 0]
+            self._uncounted += [key for key, position in positions.items() if position == _NO_COUNT]
 
     def stands_at(self, targets: CallCounts, counts: list[int]) -> bool:
         """Return whether no process is behind its targets, or ahead of them."""
@@ -151,7 +153,7 @@ class _TreeKeys:
 
     def unreached(self, targets: CallCounts, counts: Sequence[int]) -> list[CallCounts]:
         """Return what `unreached_targets` would for the whole statuses."""
-        padded = [*counts, 0]  # so that position -1 reads as no calls
+        padded = [*counts, 0]  # `_NO_COUNT` indexes this last element
         return [
             {key: targets[key] for key, position in positions.items() if padded[position] < targets[key]}
             for positions in self._positions
@@ -159,7 +161,7 @@ class _TreeKeys:
 
     def count_of(self, process: int, key: str, counts: Sequence[int]) -> int:
         position = self._positions[process][key]
-        return counts[position] if position >= 0 else 0
+        return 0 if position == _NO_COUNT else counts[position]
 
 
 class _JobLayout:
@@ -211,7 +213,9 @@ class QuiesceSearch:
         self._layout = _JobLayout({})
         self._last: dict[str, BriefStatuses] = {}
         """The reports of this try's last round."""
-        self._try_began_at = self._last_progress_at = self._last_nudge_at = 0.0
+        self._try_began_at = 0.0
+        self._last_progress_at = 0.0
+        self._last_nudge_at = 0.0
 
     def learn(self, trees: Mapping[str, list[RankStatus]]) -> bool:
         """Remember these participants' whole statuses, which are needed to read their later brief ones.
@@ -253,20 +257,29 @@ class QuiesceSearch:
         is_overdue = now - self._try_began_at > self._longest
         if is_stuck or is_overdue:
             return self._retry_or_fail()
-        quiet_seconds = now - max(self._last_progress_at, self._last_nudge_at)
-        if layout.incomplete and quiet_seconds > self._patience / 8:
-            # A communicator may lack ranks because those have destroyed it, and no longer report their
-            # counts. Nudge the other ranks on by one call, so that they can get to destroy it too.
-            self._targets |= {comm: self._targets[comm] + 1 for comm in layout.incomplete}
-            self._last_nudge_at = now
+        self._nudge_if_quiet(now)
         if layout.incomplete or not all_at_targets:
             return {name: RankReply(step="target", values=self._unreached(name)) for name in briefs}
         return {**self._prepare_or_arm(reports)}
 
+    def _nudge_if_quiet(self, now: float) -> None:
+        """Raise the target of each communicator that lacks ranks by one call, if nothing has happened lately.
+
+        The missing ranks may have destroyed it, and so no longer report their counts. The nudge lets the
+        other ranks get to destroy it too.
+        """
+        incomplete = self._layout.incomplete
+        quiet_seconds = now - max(self._last_progress_at, self._last_nudge_at)
+        if incomplete and quiet_seconds > self._patience / 8:
+            self._targets |= {comm: self._targets[comm] + 1 for comm in incomplete}
+            self._last_nudge_at = now
+
     def _note_round(self, briefs: dict[str, BriefStatuses], now: float, *, has_changed: bool) -> None:
         is_first_round_of_try = not self._last
         if is_first_round_of_try:
-            self._try_began_at = self._last_progress_at = self._last_nudge_at = now
+            self._try_began_at = now
+            self._last_progress_at = now
+            self._last_nudge_at = now
         elif has_changed and not self._layout.incomplete:  # or our own nudges would count as progress
             self._last_progress_at = now
         self._last = briefs

@@ -129,12 +129,16 @@ def _matching(names: Sequence[str], wanted: str, record_of: _RecordReader) -> Se
     if wanted == "latest":
         return names[-1:]
     if wanted.startswith(LATEST):
-        return _latest(names, record_of, *parse_latest(wanted))
+        job, owner = parse_latest(wanted)
+        return _latest(names, record_of, job, owner)
     job, slash, snapshot = wanted.partition("/")
     if slash:  # a snapshot as commands print it; its take has the same id
         return [name for name in names if name == snapshot and record_of(name).get("job") == job]
-    matches = [name for name in names if wanted and name.startswith(wanted)]
-    return [wanted] if wanted in matches else matches
+    if not wanted:
+        return []
+    if wanted in names:
+        return [wanted]
+    return [name for name in names if name.startswith(wanted)]
 
 
 def _latest(names: Sequence[str], record_of: _RecordReader, job: str, owner: str | None) -> list[str]:

@@ -26,6 +26,8 @@ HOUR = 3600.0
 _DAY = 24 * HOUR
 _WATCH_REFRESH_SECONDS = 300.0
 """Seconds between saves of the timestamp that says that a policy runner still watches a job for node loss."""
+_MAX_UNWATCHED_SECONDS = HOUR + _WATCH_REFRESH_SECONDS
+"""A job whose saved timestamp is older than this is not recovered: it may have ended since."""
 _FIRST_RETRY_SECONDS = 10.0
 _LONGEST_RETRY_SECONDS = 600.0
 _FIXES = {
@@ -215,7 +217,7 @@ def recovery_blocker(
         return Blocker("not-watched", "it was not running under this policy when it lost its nodes")
     if state.tries >= rules.tries:
         return Blocker("out-of-tries", f"it has used its {rules.tries} recovery tries without staying up")
-    if now - state.watched_at > HOUR + _WATCH_REFRESH_SECONDS:
+    if now - state.watched_at > _MAX_UNWATCHED_SECONDS:
         return Blocker("not-watched", "no runner has watched it for over an hour; it may have ended since")
     return None
 
@@ -224,9 +226,8 @@ def reserves_nodes(state: HealingState, now: float) -> bool:
     """Return whether a job's nodes must be kept free, because the job may yet be recovered on them. Once its
     ranks have crashed the nodes look idle, and could be chosen as spares for another job.
     """
-    return (
-        state.watched is not None or state.unfinished
-    ) and now - state.watched_at <= HOUR + _WATCH_REFRESH_SECONDS
+    is_watched = state.watched is not None or state.unfinished
+    return is_watched and now - state.watched_at <= _MAX_UNWATCHED_SECONDS
 
 
 def retry_at(state: HealingState) -> float:
@@ -298,14 +299,14 @@ def end_migration(state: HealingState, attempt: MigrationAttempt, result: str, n
     """
     escaped_issues = [] if result == "failed" else attempt.issues
     slow_nodes = {issue.node for issue in escaped_issues if issue.sign == "slow"}
-    sick_nodes = [
-        issue.node for issue in escaped_issues if issue.sign != "drain"
-    ]  # the scheduler says when a drain ends
+    # Drained nodes need no quarantine: the scheduler says when a drain ends.
+    sick_nodes = [issue.node for issue in escaped_issues if issue.sign != "drain"]
+    moved_slow_trees = {tree: now for tree, node in attempt.trees.items() if node in slow_nodes}
+    earlier_moves = state.moves[:-1]  # the last is this attempt's start, which its end replaces
     return replace(
         quarantine(state, sick_nodes, now).with_count(f"migrate:{result}"),
-        moves=[*state.moves[:-1], now],
-        slow_trees=state.slow_trees
-        | {tree: now for tree, node in attempt.trees.items() if node in slow_nodes},
+        moves=[*earlier_moves, now],
+        slow_trees=state.slow_trees | moved_slow_trees,
         attempt=None,
     )
 

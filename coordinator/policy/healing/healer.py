@@ -2,7 +2,8 @@
 
 It finds the jobs by reading their records. The runner's own list of jobs would not do: building it waits for
 dead nodes, and it drops a job once its surviving ranks crash. Each job has its own asyncio loops, so no take,
-health check or other job delays a recovery. Of several runners, only the leader watches.
+health check or other job delays a recovery. Of several runners, only the leader watches. Its time as the
+leader is a "term"; without a cluster store there is no election, and the term is "".
 
 The records of finished jobs stay for ever. So of the jobs that it does not know to be running, the healer
 asks about only a few at a time. It ignores a job that has ended until the job's record changes.
@@ -56,7 +57,8 @@ class Healer:
         self._settings = settings
         self._shared = shared
         self._election = election
-        self.pods = shared.pods = PodHealing(settings, shared.log)
+        self.pods = PodHealing(settings, shared.log)
+        shared.pods = self.pods
         self._woken = asyncio.Event()
         self._recent_records = RecentRecords()
         self._policy: tuple[PolicyDocument, CommandTaskExecutor] | None = None
@@ -115,28 +117,34 @@ class Healer:
             while True:
                 self._woken.clear()
                 with dropping(Exception):  # the runner reports that jobs can't be listed
-                    if self._follow_election():
+                    leads = self._follow_election()
+                    if leads:
                         await self._update_supervisors()
                 with dropping(TimeoutError):
                     async with asyncio.timeout(_LIST_INTERVAL.total_seconds()):
                         await self._woken.wait()
         finally:
             sweep.cancel()
-            for supervisor in self._shared.supervisors.values():
-                supervisor.open = False
+            self._close_supervisors()
             await asyncio.gather(*self._tasks)
 
+    def _close_supervisors(self) -> None:
+        for supervisor in self._shared.supervisors.values():
+            supervisor.open = False
+
     def _follow_election(self) -> bool:
-        """Return whether this runner heals jobs. If its term has ended, end the loops of that term: another
-        leader may have changed their state, which they can no longer save.
+        """Switch to the election's present term, and return whether this runner leads.
+
+        The loops of an earlier term end: another leader may have changed their state, which they can no
+        longer save.
         """
         state_store = self._shared.state_store
         documents = self._election.documents if self._election else state_store.documents
-        if documents is not state_store.documents:
+        has_term_changed = documents is not state_store.documents
+        if has_term_changed:
             self._dropped_jobs = None
             self._recent_records = RecentRecords()
-            for supervisor in self._shared.supervisors.values():
-                supervisor.open = False
+            self._close_supervisors()
             if documents:
                 state_store = HealingStateStore(documents, state_store.boot)
                 self._shared = replace(self._shared, state_store=state_store)
@@ -169,14 +177,8 @@ class Healer:
             if any(bool(job.shared) != bool(term) for job in jobs):
                 return  # the election has yet to see that the cluster file has gained or lost its store
             records = {job.id: job.shared for job in jobs}
-            in_pods = {job.id for job in jobs if job.namespace}
-            if in_pods:
-                jobs = await asyncio.to_thread(self.pods.annotate, jobs)
-            for job, rules in assign_rules(document, jobs).items():
-                # Kubernetes replaces a lost pod, and the standbys restore the job.
-                job_rules = replace(rules, recover=None) if job in in_pods else rules
-                if job_rules.heals_jobs:
-                    rules_by_job[job] = job_rules
+            rules_by_job = await self._healing_rules(document, jobs)
+
         for job in supervisors.keys() - rules_by_job.keys():
             supervisors[job].open = False
             supervisors[job].released = True
@@ -184,6 +186,19 @@ class Healer:
             self._apply_rules(job, rules, executor, records[job], term)
         self._mark_unsupervised(dropped_jobs - supervisors.keys())
         self._dropped_jobs -= dropped_jobs
+
+    async def _healing_rules(self, document: PolicyDocument, jobs: list[RunningJob]) -> dict[str, JobRules]:
+        """Return, by job id, the rules of those jobs that a policy recovers or migrates."""
+        in_pods = {job.id for job in jobs if job.namespace}
+        if in_pods:
+            jobs = await asyncio.to_thread(self.pods.annotate, jobs)
+        rules_by_job = {}
+        for job, rules in assign_rules(document, jobs).items():
+            # Kubernetes replaces a lost pod, and the standbys restore the job.
+            job_rules = replace(rules, recover=None) if job in in_pods else rules
+            if job_rules.heals_jobs:
+                rules_by_job[job] = job_rules
+        return rules_by_job
 
     def _saved_jobs(self) -> tuple[set[str], set[str]]:
         """Return the jobs that an earlier runner was watching, and those of them that were down.
@@ -313,7 +328,7 @@ async def _repeat(
             was_seen_running = supervisor.whole or supervisor.state.watched is not None
             should_announce = is_new and why and was_seen_running
             if should_announce:
-                supervisor.announce_error(why, blocker, ())
+                supervisor.announce_error(why, blocker, evidence=())
             await asyncio.sleep(_AFTER_ERROR.total_seconds())
         with dropping(TimeoutError):
             await asyncio.wait_for(wake.wait(), _POLL_INTERVAL.total_seconds())

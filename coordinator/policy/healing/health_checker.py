@@ -122,14 +122,19 @@ class HealthChecker:
         self._read_at = read_at
         self._jobs = ClusterJobStore.of(settings)
         self._leftovers = CommandLeftovers(self._jobs, self._cluster)
-        self._open = ExitStack()
         self._kept = KeptConnections()
+
+        # For `liveness`.
+        self._open = ExitStack()
+        """Closes `_clients`, the connections on which the trees are polled."""
         self._clients: dict[str, AgentClient] = {}
         self._tree_facts: dict[int, wire.JobFacts] = {}
         """The state of each tree at the last poll."""
         self._tree_watch: TreeWatch | None = None
         self.on_change: Callable[[], object] = lambda: None
         """Called, on another thread, when `liveness` may have news about a job that was whole."""
+
+        # For the health checks.
         self._straggler_monitor: tuple[object, StragglerMonitor] | None = None
         """The job's placement (its incarnation and nodes), and the monitor that was made for it."""
         self._placement_without_rdma: object = None
@@ -209,7 +214,8 @@ class HealthChecker:
         return Liveness(ended=True) if has_ended else liveness
 
     def _if_down(self, job: ClusterJob, cluster: Cluster) -> Liveness | None:
-        """Ask the job's own nodes, and return its state if a recovery has anything to do.
+        """Ask the job's own nodes, and return its state if it has lost nodes or was stopped, otherwise None.
+        Such a stop is written into the job's record.
 
         :raises CwError: an agent is too old to answer.
         """
@@ -230,13 +236,20 @@ class HealthChecker:
         if self.find_job(job.id) != job:  # the record has changed during the survey
             return None
 
-        causes = dict.fromkeys(knowledge.loss.suspects, "silent")
-        # During a start, migration or restore, trees are missing for a good reason.
-        if not self._jobs.is_changing(job.id):
-            causes = loss_causes(survey, knowledge.loss) | causes
-            if stop_unconfirmed:
-                causes = {node: "silent" if node in survey.silent else "vanished" for node in job.nodes}
+        causes = self._causes_by_node(job, survey, knowledge, stop_unconfirmed=stop_unconfirmed)
         return Liveness(lost=[*causes], causes=causes, stop_unconfirmed=stop_unconfirmed) if causes else None
+
+    def _causes_by_node(
+        self, job: ClusterJob, survey: JobSurvey, knowledge: Knowledge, *, stop_unconfirmed: bool
+    ) -> dict[str, str]:
+        """Return the nodes that count as lost, each with its cause."""
+        suspects = dict.fromkeys(knowledge.loss.suspects, "silent")
+        # During a start, migration or restore, trees are missing for a good reason.
+        if self._jobs.is_changing(job.id):
+            return suspects
+        if stop_unconfirmed:
+            return {node: "silent" if node in survey.silent else "vanished" for node in job.nodes}
+        return loss_causes(survey, knowledge.loss) | suspects
 
     def is_watched(self, job: ClusterJob) -> bool:
         """Return whether all trees of the job run, as their agents keep confirming. Asks no node."""
@@ -331,20 +344,22 @@ class HealthChecker:
                 report.without_nvml.add(node)
             self._has_gpus |= bool(readings.gpus) and node in job.nodes
         if "drain" in rules.on and nodes:
-            try:
-                states = scheduler_of(job, self._settings).states(nodes)
-            except CwError as error:
-                report.problems.append(error.message)
-                report.failed = True
-            else:
-                report.issues += [
-                    HealthIssue(
-                        node, "drain", f"the scheduler drains it: {state.reason or 'no reason given'}"
-                    )
-                    for node, state in states.items()
-                    if state.draining and not state.off
-                ]
+            self._add_drains(report, job, nodes)
         return report
+
+    def _add_drains(self, report: HealthReport, job: ClusterJob, nodes: Sequence[str]) -> None:
+        """Add an issue to the report for each node that the job's scheduler drains."""
+        try:
+            states = scheduler_of(job, self._settings).states(nodes)
+        except CwError as error:
+            report.problems.append(error.message)
+            report.failed = True
+            return
+        report.issues += [
+            HealthIssue(node, "drain", f"the scheduler drains it: {state.reason or 'no reason given'}")
+            for node, state in states.items()
+            if state.draining and not state.off
+        ]
 
     def _read_sensors(
         self, nodes: Sequence[str], rules: MigrateConfig, listen: Collection[str] = ()

@@ -159,7 +159,8 @@ def unchecked_warnings(readings: SensorReadings, rules: MigrateConfig) -> Iterat
     without_temperature = ", ".join(str(gpu.index) for gpu in gpus if gpu.no_temperature)
     if without_temperature:
         yield f"the heat of GPU {without_temperature} is not checked: NVML gives no temperature"
-    without_limit = ", ".join(str(gpu.index) for gpu in gpus if not (gpu.no_temperature or gpu.slowdown))
+    with_temperature = [gpu for gpu in gpus if not gpu.no_temperature]
+    without_limit = ", ".join(str(gpu.index) for gpu in with_temperature if not gpu.slowdown)
     if without_limit and not rules.gpu_temperature:
         yield f"the heat of GPU {without_limit} is not checked: NVML gives no limit; set `gpu_temperature`"
 
@@ -175,15 +176,16 @@ def _gpu_issues(
 ) -> Iterator[tuple[str, bool]]:
     """Yield the evidence of each issue of a GPU, and whether the issue is fatal.
 
-    :param job_has_failed: the job has failed. A fault that needs a reset then counts as fatal.
+    :param job_has_failed: a fault that needs a reset then counts as fatal.
     """
     if gpu.lost:
         yield "the driver has lost the GPU", True
     nvlink_faults_matter = job_has_failed or gpu.action in _ACTIONS
     for xid in gpu.xids:
-        meaning = _FATAL_XIDS.get(xid) or _WARNING_XIDS.get(xid)
-        if meaning:
-            yield f"Xid {xid}, {meaning}", xid in _FATAL_XIDS
+        if xid in _FATAL_XIDS:
+            yield f"Xid {xid}, {_FATAL_XIDS[xid]}", True
+        elif xid in _WARNING_XIDS:
+            yield f"Xid {xid}, {_WARNING_XIDS[xid]}", False
         elif xid in _RESET_XIDS:
             yield f"Xid {xid}, {_RESET_XIDS[xid]}", job_has_failed
         elif xid in _NVLINK_XIDS and nvlink_faults_matter:
@@ -251,8 +253,8 @@ class SlowStreak:
 
     def extended(self, node: str | None, now: float) -> SlowStreak:
         if node != self.node:
-            return SlowStreak(node, now, now, 1)
-        return SlowStreak(node, self.first, now, self.count + 1)
+            return SlowStreak(node, first=now, last=now, count=1)
+        return SlowStreak(node, first=self.first, last=now, count=self.count + 1)
 
     def is_persistent(self, rules: MigrateConfig) -> bool:
         return self.count >= _MIN_SLOW_REPORTS and self.last - self.first >= rules.slow_for.total_seconds()

@@ -44,12 +44,15 @@ class AutoMigration:
         """By node and health signal: when a faulty link between switches last explained that signal. Such a
         node is "excused": the job is not migrated away from it.
         """
-        self._poll_at = self._sick_at = 0.0
-        self._was_whole = self._waits_for_lock = False
+        self._poll_at = 0.0
+        """When the next check is due."""
+        self._sick_at = 0.0
+        """When a check last found an issue."""
+        self._was_whole = False
+        self._waits_for_lock = False
+        """Whether the latest check has left a migration waiting for the job's lock. Takes wait behind it."""
         self._recheck_when_unlocked = False
-        """Whether a migration had to wait because another operation holds the job's lock. If so, the nodes
-        are checked again as soon as the lock is free.
-        """
+        """Whether to check the nodes as soon as the job's lock is free, even before `_poll_at`."""
 
     async def poll(self) -> None:
         """Check the job's nodes if a check is due, and migrate the job if one is unhealthy."""
@@ -60,7 +63,8 @@ class AutoMigration:
             )
             if not has_lock_become_free:
                 return
-        self._waits_for_lock = self._recheck_when_unlocked = False
+        self._waits_for_lock = False
+        self._recheck_when_unlocked = False
         try:
             await self._check_nodes()
         finally:
@@ -145,7 +149,7 @@ class AutoMigration:
             supervisor.reset_log_topics(UNEXAMINED)
 
     async def _track_straggler(self, job: ClusterJob, rules: MigrateConfig) -> list[HealthIssue]:
-        """Return an issue for the node that has slowed the job down for `rules.slow_for`, if there is one."""
+        """Update the streak of checks that blame one node. Return an issue once it lasts `rules.slow_for`."""
         supervisor = self._supervisor
         if "slow" not in rules.on:
             supervisor.straggler = None
@@ -235,18 +239,27 @@ class AutoMigration:
         elif job.in_containers:
             blocker = await self._migrate_containers(job, sources, rules)
         else:
-            spares, blocker = await supervisor.choose_spares(job, len(sources))
-            if not self._is_unchanged(job):
-                return
-            # `migrate` would notice the lock too, but only after asking Slurm for nodes.
-            if spares and supervisor.checker.is_locked(supervisor.job):
-                blocker = self._note_lock_wait()
-                self._recheck_when_unlocked = True
-            elif spares:
-                with supervisor.reserve(spares):
-                    blocker = await self._migrate(job, dict(zip(sources, spares, strict=False)), rules)
+            blocker = await self._migrate_to_spares(job, sources, rules)
         if blocker:
             supervisor.alert(_REASON, "not migrated", blocker, evidence)
+
+    async def _migrate_to_spares(
+        self, job: ClusterJob, sources: Sequence[str], rules: MigrateConfig
+    ) -> Blocker | None:
+        """Migrate from as many of `sources` as there are spare nodes for."""
+        supervisor = self._supervisor
+        spares, shortage = await supervisor.choose_spares(job, len(sources))
+        if not self._is_unchanged(job):
+            return None
+        if not spares:
+            return shortage
+        # `migrate` would notice the lock too, but only after asking Slurm for nodes.
+        if supervisor.checker.is_locked(supervisor.job):
+            blocker = self._note_lock_wait()
+            self._recheck_when_unlocked = True
+            return blocker
+        with supervisor.reserve(spares):
+            return await self._migrate(job, dict(zip(sources, spares, strict=False)), rules)
 
     async def _migrate_containers(
         self, job: ClusterJob, sources: Sequence[str], rules: MigrateConfig
@@ -321,10 +334,7 @@ class AutoMigration:
     async def _migrate(
         self, job: ClusterJob, target_by_source: Mapping[str, str], rules: MigrateConfig
     ) -> Blocker | None:
-        """Run one migration, and count its result. Return why it has failed, if that needs an alert.
-
-        :param target_by_source: the target of each source node.
-        """
+        """Run one migration, and count its result. Return why it has failed, if that needs an alert."""
         supervisor = self._supervisor
         earlier_moves = self._supervisor.state.moves
         issues = [issue for issue in supervisor.issues if issue.node in target_by_source]

@@ -81,7 +81,15 @@ class AutoRecovery:
     def __init__(self, supervisor: JobSupervisor) -> None:
         self._supervisor = supervisor
         self._job: ClusterJob | None = None
-        self._alive_at = self._poll_at = self._slow_checks_at = 0.0
+        self._witnesses = WitnessWatch(supervisor)
+
+        # When the next checks are due.
+        self._poll_at = 0.0
+        self._slow_checks_at = 0.0
+
+        # What the checks have found.
+        self._has_run = False
+        self._alive_at = 0.0
         self._state_known_at = 0.0
         """When the job's state was last known, or an operation was changing it."""
         self._faults: list[HealthIssue] = []
@@ -89,8 +97,8 @@ class AutoRecovery:
         agents answer.
         """
         self._gpus_unread_since: float | None = None
-        self._has_run = False
-        self._witnesses = WitnessWatch(supervisor)
+
+        # Why `recover` has refused.
         self._unproven: tuple[float, Blocker] | None = None
         """When `recover` last gave up waiting for proof of death, and its reason."""
         self._spares_were_refused = False
@@ -110,16 +118,20 @@ class AutoRecovery:
         if job is None:
             job = supervisor.checker.find_job(supervisor.job)
         elif job != self._job or not quiet:
-            job = supervisor.listed = await supervisor.in_thread(supervisor.checker.find_job, supervisor.job)
+            job = await supervisor.in_thread(supervisor.checker.find_job, supervisor.job)
+            supervisor.listed = job
         if job != self._job:
             self._job = job
-            self._alive_at = self._state_known_at = supervisor.ticks
+            self._alive_at = supervisor.ticks
+            self._state_known_at = self._alive_at
             self._poll_at = 0.0
-            self._gpus_unread_since = self._unproven = self._cannot_stay = None
+            self._gpus_unread_since = None
+            self._unproven = None
+            self._cannot_stay = None
             supervisor.nodes = job.nodes if job else ()
         return job
 
-    async def _liveness(self, job: ClusterJob, rules: RecoverConfig | None) -> Liveness:
+    async def _update_liveness(self, job: ClusterJob, rules: RecoverConfig | None) -> Liveness:
         supervisor = self._supervisor
         # Old jobs on dead nodes must not take the threads that the watched ones need.
         is_urgent = supervisor.whole or self._watches(job)
@@ -142,7 +154,7 @@ class AutoRecovery:
         job = await self._refresh_job()
         if job is None or supervisor.ticks < self._poll_at:
             return
-        liveness = await self._liveness(job, rules)
+        liveness = await self._update_liveness(job, rules)
         watched = self._watches(job)
         now = supervisor.ticks
         # An older release's record does not say whether its job has ended long ago.
@@ -177,7 +189,8 @@ class AutoRecovery:
         is_news = (job.should_run or self._watches(job)) and not liveness.lost
         if not (finding and is_news):
             return
-        if self._supervisor.log_once(finding.code, str(finding), gist=job.started):
+        is_first_report = self._supervisor.log_once(finding.code, str(finding), gist=job.started)
+        if is_first_report:
             blocker = Blocker(finding.code, finding.what, finding.fix)
             self._supervisor.announce_error(_REASON, blocker, [finding.evidence])
 
@@ -261,7 +274,8 @@ class AutoRecovery:
     def _on_all_running(self, job: ClusterJob, rules: RecoverConfig, now: float) -> None:
         supervisor = self._supervisor
         outage = self._supervisor.state.outage
-        self._unproven = self._cannot_stay = None
+        self._unproven = None
+        self._cannot_stay = None
         was_restored_since = outage and job.incarnation > outage.incarnation and job.restored_from
         if outage and was_restored_since:
             self._report_unseen_recovery(job, outage)
@@ -316,8 +330,8 @@ class AutoRecovery:
         return True
 
     async def _conclude_migration(self, job: ClusterJob, liveness: Liveness) -> RecoverConfig | None:
-        """Return the recovery rules that apply after a migration attempt, or None if the job is not to be
-        recovered.
+        """End the job's state `moving` once the migration's result is known. Return the recovery rules that
+        apply now, or None if the job is not to be recovered.
 
         A refused migration falls back to stopping and restoring the job. If that has left the job down, it is
         recovered even if its policy does not ask for recovery.
@@ -392,11 +406,7 @@ class AutoRecovery:
             blocker = Blocker("stop-unconfirmed", what, fix)
         elif blocker is None:
             supervisor.save_state(decisions.refresh_watch(state, supervisor.ticks))
-            if supervisor.ticks >= decisions.retry_at(supervisor.state):
-                blocker = self._cannot_stay or await self._recheck_proof(job)
-                blocker = blocker or await self._recover(job, evidence, rules)
-            else:
-                blocker = self._unexplained_wait(job)
+            blocker = await self._recover_if_due(job, evidence, rules)
             state = supervisor.state
         else:
             by_hand = " ".join(["cw-snapshot recover", job.id, *self._broken_option()])
@@ -412,6 +422,19 @@ class AutoRecovery:
             supervisor.alert(_REASON, "not recovered", blocker, evidence)
         else:  # an old job is no reason to wake anybody
             supervisor.log_once(_REASON, f"not recovered ({blocker.code}): {blocker.text}")
+
+    async def _recover_if_due(
+        self, job: ClusterJob, evidence: Sequence[str], rules: RecoverConfig
+    ) -> Blocker | None:
+        """Run `recover`, unless it is too early or the last refusal still holds. Return what to report."""
+        if self._supervisor.ticks < decisions.retry_at(self._supervisor.state):
+            return self._unexplained_wait(job)
+        if self._cannot_stay:
+            return self._cannot_stay
+        refusal = await self._recheck_proof(job)
+        if refusal:
+            return refusal
+        return await self._recover(job, evidence, rules)
 
     def _unexplained_wait(self, job: ClusterJob) -> Blocker | None:
         """Return why the job waits long for its next try, if no alert says so. Only the runner that has made
@@ -504,15 +527,7 @@ class AutoRecovery:
         is_transient = outcome.error in (*_TRANSIENT_REFUSALS, *STORE_FAULTS)
         costs_no_try = outcome.code == 0 or outcome.error == "busy" or is_transient
         if not recovered and costs_no_try:
-            supervisor.save_state(
-                replace(
-                    supervisor.state,
-                    tries=state_before.tries,
-                    tried_at=state_before.tried_at,
-                    recovering=state_before.recovering or outcome.error in STORE_FAULTS,
-                    attempt=state_before.attempt,
-                )
-            )
+            self._take_back_try(state_before, outcome.error)
             return blocker if is_transient and not chooses_again else None
 
         supervisor.reset_log_topics("try", _REASON)
@@ -524,6 +539,17 @@ class AutoRecovery:
         state = decisions.quarantine(state.with_count("recover:ok"), self._broken_nodes, supervisor.ticks)
         self._report(state, outcome.document, evidence, waited)
         return None
+
+    def _take_back_try(self, state_before: HealingState, error_code: str) -> None:
+        self._supervisor.save_state(
+            replace(
+                self._supervisor.state,
+                tries=state_before.tries,
+                tried_at=state_before.tried_at,
+                recovering=state_before.recovering or error_code in STORE_FAULTS,
+                attempt=state_before.attempt,
+            )
+        )
 
     def _remember_refusal(self, refusal: Blocker, spares: Sequence[str]) -> None:
         supervisor = self._supervisor
@@ -544,7 +570,11 @@ class AutoRecovery:
         supervisor = self._supervisor
         state = self._supervisor.state
         report = RecoverReport(
-            job.id, True, outage.nodes, snapshot=job.restored_from, incarnation=job.incarnation
+            job.id,
+            recovered=True,
+            lost_nodes=outage.nodes,
+            snapshot=job.restored_from,
+            incarnation=job.incarnation,
         )
         report.trees = [
             {"tree": tree, "from": outage.trees.get(str(tree), node), "to": node}

@@ -120,6 +120,8 @@ class JobSupervisor:
     """With a cluster's store, the job's record in the last listing of all jobs. It saves a request at each
     poll, but may be stale: read the record again before acting on it.
     """
+
+    # What the job's loops have last found, and what they are doing.
     nodes: Sequence[str] = ()
     whole: bool = False
     """Whether the job ran on all its nodes at the last poll."""
@@ -138,6 +140,8 @@ class JobSupervisor:
     """How many more witnesses of the job's lease may die; None without a lease."""
     failed_on: dict[str, float] = field(default_factory=dict)
     """For each spare node, when a recovery or migration to it last failed. Such nodes are chosen last."""
+
+    # What has been reported, or is yet to be.
     events: asyncio.Queue[tuple[str, str, dict[str, Any]]] = field(default_factory=asyncio.Queue)
     """The queue of this job's recovery and migration events that are yet to be sent to the policy's hooks and
     webhook, each as (event name, cause, further fields). A separate loop sends them, so that this never
@@ -221,7 +225,8 @@ class JobSupervisor:
         """
         if blocker.code == NotLeaderError.code:
             return
-        if self.report_obstacle(topic=why, why=why, what=what, blocker=blocker):
+        is_new = self.report_obstacle(topic=why, why=why, what=what, blocker=blocker)
+        if is_new:
             self.announce_error(why, blocker, evidence)
 
     @property
@@ -247,16 +252,20 @@ class JobSupervisor:
             self.shared.pods.report_obstacle(self.job, f"{self.job}: {line}")
         if topic not in self._obstacles:  # its details may change at every poll
             self._obstacles[topic] = obstacle
-            self.save_state(self.state)
+            self._save_obstacles()
         return is_new
 
     def clear_obstacles(self, *topics: str) -> None:
         has_changed = False
         for topic in topics:
-            if self._obstacles.pop(topic, None):
+            if topic in self._obstacles:
+                del self._obstacles[topic]
                 has_changed = True
         if has_changed:
-            self.save_state(self.state)
+            self._save_obstacles()
+
+    def _save_obstacles(self) -> None:
+        self.save_state(self.state)  # each save includes the present obstacles
 
     def keep_obstacles(self, actions: Collection[str]) -> None:
         """Keep only the obstacles to these kinds of healing. The policy no longer asks for the others."""
@@ -274,7 +283,8 @@ class JobSupervisor:
         The outage is saved, so a new leader does not repeat the event. An old job that no runner has seen
         running is no reason to wake anybody.
         """
-        if self.state.outage and not self.state.outage_is_unannounced:
+        is_announced = self.state.outage and not self.state.outage_is_unannounced
+        if is_announced:
             return
         self.state = replace(self.state, outage_is_unannounced=not self.lost)
         if self.lost:
@@ -286,6 +296,7 @@ class JobSupervisor:
         Return the new `state` with the event, so that another runner sends it if this one dies first.
         """
         outage = self.state.outage
+        # Only `report_success` passes a state with a new unsent event, and that event is `healed`.
         is_healed = state.unsent is not None and state.unsent is not self.state.unsent
         if outage is None or is_healed:
             return state
@@ -331,9 +342,8 @@ class JobSupervisor:
                 state = self.note_healed(state, job)
         fields = {"evidence": list(evidence), command: report}
         moved = [tree for tree in report.get("trees", ()) if tree["from"] != tree["to"]]
-        brief_fields = fields | {
-            command: {**report, "trees": moved, "notes": []}
-        }  # a job has thousands of trees
+        # A job may have thousands of trees, so the saved event lists only those that have moved.
+        brief_fields = fields | {command: {**report, "trees": moved, "notes": []}}
         self.save_state(replace(state, outage=None, unsent=(why, brief_fields)))
         self.events.put_nowait(("healed", why, fields))
 

@@ -1,7 +1,7 @@
 """Gives a job its lease, and watches the lease's witnesses.
 
 The job may run only while a majority of the witnesses renews its lease. So the runner warns when the death of
-one more witness would end the job.
+one more witness would end the job. To "arm" a lease is to give it to a running job that has none.
 """
 
 from __future__ import annotations
@@ -79,19 +79,25 @@ class WitnessWatch:
                 if supervisor.listed:  # or the new lease goes unwatched until the record is next read
                     supervisor.listed = await supervisor.in_thread(supervisor.checker.find_job, job.id)
         except CwError as error:
-            if not self._is_transient(error, rules.lease.total_seconds()):
+            if error.code == "lease-held":
+                is_transient = self._track_old_lease(rules.lease.total_seconds())
+            else:
+                is_transient = error.code in ("busy", *STORE_FAULTS)
+            if not is_transient:
                 supervisor.alert(
                     "lease", "its lease can't be armed", blocker_from_error(error), error.evidence
                 )
         else:
             supervisor.log_once("lease", "its lease is armed")
 
-    def _is_transient(self, error: CwError, term: float) -> bool:
-        if error.code != "lease-held":
-            return error.code in ("busy", *STORE_FAULTS)
-        # A witness that has restarted counts the job's earlier lease as alive for one more term.
+    def _track_old_lease(self, term: float) -> bool:
+        """Note when the job's earlier lease must end, and return whether that time is still ahead.
+
+        A witness that has restarted counts that lease as alive for one more term.
+        """
         now = self._supervisor.ticks
-        self._old_lease_ends_at = self._old_lease_ends_at or now + remaining(term, 0)
+        if not self._old_lease_ends_at:
+            self._old_lease_ends_at = now + remaining(term, 0)
         return now < self._old_lease_ends_at
 
     async def _send_missed_lease(self, job: ClusterJob) -> None:
@@ -113,7 +119,8 @@ class WitnessWatch:
         if warning:
             self._warned = True
             code = "no-majority" if health.margin < 0 else "last-witnesses"
-            if supervisor.log_once(_TOPIC, f"warning: {warning}", code):
+            is_new = supervisor.log_once(_TOPIC, f"warning: {warning}", gist=code)
+            if is_new:
                 fields = {"code": code, "message": warning, "evidence": list(health.failing)}
                 supervisor.events.put_nowait(("warning", "lease", fields))
         elif self._warned:

@@ -83,6 +83,7 @@ def running_jobs(
     :param log: called with the error of any one job; the search continues.
     :param pods: remembers the Kubernetes API server's answers between calls.
     :param takes: tells which snapshots are only in the agents' caches, to mark the jobs restored from one.
+    :param over: the jobs that are known to have ended; each is left out until its record changes.
     :param seen_running: tells whether a job is known to run, so that its nodes need not be asked.
     :param seen_findings: returns what the checks of such a job have found.
     """
@@ -136,7 +137,9 @@ def healable_jobs(
         with isolate_job_errors(job.id, lambda _: None):  # the runner's poll reports it
             may_be_watched = not job.stopped or job.id in even_if_stopped
             if may_be_watched and over.get(job.id) != job:
-                running_job = RunningJob(job.id, job.incarnation, 0.0, job.labels, hosts=tuple(job.nodes))
+                running_job = RunningJob(
+                    job.id, job.incarnation, begun=0.0, labels=job.labels, hosts=tuple(job.nodes)
+                )
                 shared = job if store.shared else None
                 healable.append(
                     sanitize_job(replace(running_job, namespace=namespace_of(job.owner), shared=shared))
@@ -218,6 +221,7 @@ def _cluster_jobs(
             findings: list[Finding] = []
             if seen_running(job):
                 findings = seen_findings(job)
+            # `may_run` asks the job's nodes, and adds what their checks have found to `findings`.
             elif not may_run(store, job, cluster, note_error, findings.extend):
                 continue
             begun = now.ticks_at(datetime.fromisoformat(job.started).timestamp())

@@ -165,7 +165,7 @@ class LastRun(NamedTuple):
 
     @classmethod
     def initial(cls, job: ScheduledJob, now: Instant) -> LastRun:
-        return cls(job.incarnation, now.wall, now.ticks)
+        return cls(job.incarnation, cursor=now.wall, seen=now.ticks)
 
 
 class DueRun(NamedTuple):
@@ -202,27 +202,33 @@ def next_run(job: ScheduledJob, last_run: LastRun, now: Instant) -> DueRun | Non
     if urgent is not None and urgent.why is RunReason.NOTICE:
         return urgent
 
+    ordinary = _ordinary_run(job, last_run, now)
+    if urgent is None:
+        return ordinary
+    if ordinary is None or urgent.ticks <= ordinary.ticks:
+        return urgent
+    return ordinary
+
+
+def _ordinary_run(job: ScheduledJob, last_run: LastRun, now: Instant) -> DueRun | None:
+    """Return the next run, apart from those before a preemption or the job's time limit."""
     ticks = _by_schedule(job, last_run, now)
-    due = None if ticks is None else DueRun(ticks, RunReason.SCHEDULE)
-    if last_run.retry is not None:
-        if due is None or last_run.retry < due.ticks:
-            due = DueRun(last_run.retry, RunReason.RETRY)
-    elif job.unskippable_step and last_run.begun is not None:
-        # The gap keeps a job that saves very often from being taken all the time.
-        soonest = last_run.begun + max(_FIRST_RETRY, (job.timing.every or 0) / 10)
-        if due is not None and soonest < due.ticks:
-            due = DueRun(soonest, RunReason.UNSKIPPABLE_STEP)
+    scheduled = None if ticks is None else DueRun(ticks, RunReason.SCHEDULE)
 
     if job.healed is not None:
         was_taken_since = last_run.begun is not None and last_run.begun >= job.healed
         if not was_taken_since:
-            due = DueRun(job.healed, RunReason.HEALED)
+            return DueRun(job.healed, RunReason.HEALED)
 
-    if urgent is None:
-        return due
-    if due is None or urgent.ticks <= due.ticks:
-        return urgent
-    return due
+    if last_run.retry is not None:
+        if scheduled is None or last_run.retry < scheduled.ticks:
+            return DueRun(last_run.retry, RunReason.RETRY)
+    elif job.unskippable_step and last_run.begun is not None:
+        # The gap keeps a job that saves very often from being taken all the time.
+        soonest = last_run.begun + max(_FIRST_RETRY, (job.timing.every or 0) / 10)
+        if scheduled is not None and soonest < scheduled.ticks:
+            return DueRun(soonest, RunReason.UNSKIPPABLE_STEP)
+    return scheduled
 
 
 def _by_schedule(job: ScheduledJob, last_run: LastRun, now: Instant) -> float | None:
@@ -300,19 +306,24 @@ def end_run(
         retry = now.ticks + _AFTER_SAVE * 2 ** (min(failures, REPEATS_IN_SAVE) - 1)
     elif outcome is RunOutcome.BUSY:
         retry = now.ticks + _BUSY_RETRY
-    noticed = last_run.noticed
-    tries = last_run.tries
+
+    is_still_urgent = last_run.noticed
+    urgent_tries = last_run.tries
     if why in URGENT_REASONS:
         if outcome is RunOutcome.FAILED:
-            tries += 1
-        has_quick_tries = tries < _NOTICE_TRIES
-        noticed = outcome in (RunOutcome.BUSY, RunOutcome.FAILED) and (
-            has_quick_tries or urgent_for < job.grace
-        )
-        if noticed:
+            urgent_tries += 1
+        has_quick_tries = urgent_tries < _NOTICE_TRIES
+        may_try_again = has_quick_tries or urgent_for < job.grace
+        is_still_urgent = outcome in (RunOutcome.BUSY, RunOutcome.FAILED) and may_try_again
+        if is_still_urgent:
             retry = now.ticks + (_NOTICE_RETRY if has_quick_tries else _BUSY_RETRY)
     return last_run._replace(
-        cursor=cursor, ended=now.ticks, failures=failures, retry=retry, noticed=noticed, tries=tries
+        cursor=cursor,
+        ended=now.ticks,
+        failures=failures,
+        retry=retry,
+        noticed=is_still_urgent,
+        tries=urgent_tries,
     )
 
 
@@ -339,7 +350,8 @@ def after_runner_death(last_run: LastRun, now: Instant) -> LastRun:
     """Schedule an immediate repeat of a take, verification or drill that the runner's death interrupted,
     since its outcome is unknown.
     """
-    if last_run.begun is None or last_run.ended is not None:
+    was_in_progress = last_run.begun is not None and last_run.ended is None
+    if not was_in_progress:
         return last_run
     return last_run._replace(ended=last_run.begun, retry=now.ticks)
 

@@ -118,21 +118,23 @@ class StepAdopter:
         :param active: the ids of our jobs that the cluster's store lists as active.
         """
         record = selected.record
-        running = {step.step: step.id for step in record.running}
+        job_id_by_step = {step.step: step.id for step in record.running}
         finished = {
             step.step for step in record.steps if (step.attempt, step.state) == (record.attempt, "finished")
         }
         # One more than the limit, so that the excess gets reported.
         steps = dict(list(selected.steps.items())[: reasons.MOST_STEPS_AT_ONCE + 1])
-        if running.keys() <= {BATCH}:
+        has_adopted_srun_step = any(step != BATCH for step in job_id_by_step)
+        if not has_adopted_srun_step:
             steps[BATCH] = selected.job.batch_host
         for step, hostlist in steps.items():
+            if step in finished or job_id_by_step.get(step) in active:
+                continue
             reason = record.reasons.get(step)
             is_urgent = selected.job.preempted and not record.save
             is_due = is_urgent or f"{record.number}.{step}" not in self._asked_at
-            is_settled = reason and not (reason.code in _TRANSIENT_REASONS and is_due)
-            needs_no_question = is_settled or step in finished or running.get(step) in active
-            if not needs_no_question:
+            may_be_protectable = not reason or (reason.code in _TRANSIENT_REASONS and is_due)
+            if may_be_protectable:
                 yield step, hostlist
 
     def _review(
@@ -198,22 +200,22 @@ class StepAdopter:
 
         digests = step_digests(step, first_task["folder"], first_task["command"], selected.job.nodes)
         protected_step = ProtectedStep(
-            job_id,
-            step,
-            selected.job.attempt,
-            first_task["size"],
-            digests,
-            runtime.time(),
-            first_task["folder"],
-            survey.layout if gpu else "",
-            first_task["variables"],
+            id=job_id,
+            step=step,
+            attempt=selected.job.attempt,
+            size=first_task["size"],
+            digests=digests,
+            adopted=runtime.time(),
+            folder=first_task["folder"],
+            layout=survey.layout if gpu else "",
+            variables=first_task["variables"],
         )
         record = ClusterJob(
-            job_id,
-            0,
-            survey.nodes,
-            first_task["command"],
-            now_text(),
+            id=job_id,
+            incarnation=0,
+            nodes=survey.nodes,
+            command=first_task["command"],
+            started=now_text(),
             labels=labels,
             owner=owner,
             kind="containers",

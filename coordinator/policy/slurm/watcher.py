@@ -1,6 +1,7 @@
 """The leading runner's loops over Slurm's queue: adopt new steps, save preempted jobs, and send the rules.
 
-A look is one poll of the queue. It asks Slurm twice, however many jobs there are.
+The rules (a `FleetDocument`) tell our Slurm plugin on each node which jobs the policies select. A look is one
+poll of the queue. It asks Slurm twice, however many jobs there are.
 """
 
 from __future__ import annotations
@@ -59,14 +60,20 @@ class SlurmWatcher:
         self._logged: set[str] = set()
         self._tracker = AttemptTracker(self._documents, self._jobs, self._problems.append)
         self._adopter = StepAdopter(self._documents, self._jobs, self._tracker, self._problems.append)
+
+        # The plugin's rules.
         self._fleet: FleetDocument | None = None
         self._renewed_at = -math.inf
-        self._looked_at = -math.inf
         self._cluster_name = ""
         self._rules_sent: dict[str, FleetDocument] = {}
         """The rules that each node has accepted, by node."""
+
+        # The result of the last look.
+        self._looked_at = -math.inf
         self.queue: dict[str, SqueueJob] = {}
         self._records: dict[int, SlurmJobRecord] = {}
+
+        # The saves in progress, by Slurm's job number.
         self._saves: dict[int, asyncio.Task[None]] = {}
         self._save_slots = asyncio.Semaphore(_SAVES_AT_ONCE)
 
@@ -76,6 +83,9 @@ class SlurmWatcher:
         self._rules = rules_of(document)
         self._settings = settings
         self._executor = executor
+        self._mark_rules_stale()
+
+    def _mark_rules_stale(self) -> None:
         self._renewed_at = -math.inf
 
     async def run(self, on_change: Callable[[], None]) -> None:
@@ -120,12 +130,12 @@ class SlurmWatcher:
         return self._election.leads and runtime.monotonic() - self._looked_at < 2 * _IDLE_LOOK_SECONDS
 
     async def _repeat(self, failure: str, work: Callable[[], Awaitable[None]], seconds: float) -> None:
-        def leads() -> bool:
+        def follow_election() -> bool:
             if not self._election.leads:
-                self._renewed_at = -math.inf  # publish the rules as soon as this runner leads again
+                self._mark_rules_stale()  # publish them as soon as this runner leads again
             return self._election.leads
 
-        await repeat(failure, work, seconds, leads, self._log)
+        await repeat(failure, work, seconds, follow_election, self._log)
 
     def _cluster(self) -> Cluster:
         if self._settings.cluster is None:
@@ -143,7 +153,10 @@ class SlurmWatcher:
                 self._documents.publish(fleet)
             self._fleet = fleet
             # This runs on a thread, so the policy file may have been reloaded meanwhile.
-            self._renewed_at = runtime.monotonic() if policy is self._policy else -math.inf
+            if policy is self._policy:
+                self._renewed_at = runtime.monotonic()
+            else:
+                self._mark_rules_stale()
         return self._fleet
 
     def _send_rules(self) -> None:
@@ -154,8 +167,10 @@ class SlurmWatcher:
             return
         # The nodes of a cluster that has never had such a policy get no rules file and no socket.
         if fleet.rules or self._documents.fleet():
-            nodes_to_update = publishing.send_rules(fleet, cluster.only(nodes_to_update))
-        self._rules_sent |= dict.fromkeys(nodes_to_update, fleet)
+            up_to_date_nodes = publishing.send_rules(fleet, cluster.only(nodes_to_update))
+        else:
+            up_to_date_nodes = nodes_to_update
+        self._rules_sent |= dict.fromkeys(up_to_date_nodes, fleet)
 
     def _expire(self) -> None:
         def open_audited() -> Repository:

@@ -76,6 +76,7 @@ class _AnswerBatcher:
         self._batch = FromRelay()
         self._size = 0
         self._timer: asyncio.TimerHandle | None = None
+        """Sends the batch even if its round stays incomplete. It runs whenever the batch is not empty."""
         self._round_of: dict[int, set[int]] = {}
         """For each call that owes an answer, all calls of its round that still do."""
 
@@ -85,7 +86,8 @@ class _AnswerBatcher:
 
     def add_message(self, number: int, message: wire.FromNode) -> None:
         serialized = message.SerializeToString()
-        messages = self._batch_with_room(len(serialized)).messages
+        self._reserve_room(len(serialized))
+        messages = self._batch.messages
         # Equal messages in a row, such as the same vote from many nodes, are sent once.
         if messages and messages[-1].message == serialized:
             messages[-1].numbers.append(number)
@@ -98,19 +100,20 @@ class _AnswerBatcher:
             self._flush()
 
     def add_end(self, end: RelayedEnd) -> None:
-        self._batch_with_room(len(end.reply)).ends.append(end)
+        self._reserve_room(len(end.reply))
+        self._batch.ends.append(end)
         self._note_answer(end.number)
-        if end.code:
+        has_failed = bool(end.code)
+        if has_failed:
             self._flush()
 
-    def _batch_with_room(self, size: int) -> FromRelay:
-        """Return the batch to which `size` more bytes may be added, and make sure that it is sent in time."""
+    def _reserve_room(self, size: int) -> None:
+        """Make room for `size` more bytes in the batch, and make sure that it is sent in time."""
         if self._size + size > service.BATCH_BYTES:
             self._flush()
         self._size += size
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(service.HOLD.total_seconds(), self._flush)
-        return self._batch
 
     def _note_answer(self, number: int) -> None:
         unanswered_calls = self._round_of.pop(number, set())
@@ -193,7 +196,8 @@ class _Forwarder:
     async def _call(self, call: RelayedCall, begin_by: float) -> RelayedEnd:
         channel = self._channel(call)
         # Connect first: the coordinator may repeat any call that is known not to have begun.
-        if not agent_service.is_unary(call.method) or not await _connect_by(channel, begin_by):
+        may_begin = agent_service.is_unary(call.method) and await _connect_by(channel, begin_by)
+        if not may_begin:
             return RelayedEnd(code="UNAVAILABLE", details="no connection in time", not_begun=True)
         request = agent_service.parse_request(call.method, call.request)
         method = agent_service.call(channel, call.method, call.service)

@@ -55,11 +55,14 @@ class RelayLink:
         """The numbers of the calls that this failure has ended. They say nothing about their own nodes."""
         self.is_closed = False
         self._opened = asyncio.Event()
+        """Set once the relay has proven itself, and also if it has failed to."""
+
         self._numbers = count()
         self._on_end: dict[int, Callable[[RelayedEnd], None]] = {}
         """The calls that are still open, by number, each with the callback for its end."""
         self._on_message: dict[int, tuple[OnMessage, str]] = {}
         """The callback and the name of each open `Operate` stream, by number."""
+
         self._unsent: deque[ToRelay] = deque()
         # The size of the last unsent batch, and the part of their first message that its calls share.
         self._last_batch_size = 0
@@ -116,14 +119,14 @@ class RelayLink:
         if not still_open:
             return
         if message is None:
-            self._batch_with_room(0).closed.extend(still_open)
+            self._reserve_in_batch(size=0).closed.extend(still_open)
             return
         serialized = message.SerializeToString()
-        self._batch_with_room(len(serialized)).messages.add(numbers=still_open, message=serialized)
+        self._reserve_in_batch(len(serialized)).messages.add(numbers=still_open, message=serialized)
 
     def cancel(self, number: int) -> None:
         if number in self._on_end:
-            self._batch_with_room(0).cancelled.append(number)
+            self._reserve_in_batch(size=0).cancelled.append(number)
 
     def _begin(self, call: RelayedCall, on_end: Callable[[RelayedEnd], None], shared: bytes = b"") -> int:
         """Add a call to the next batch, and return the number that identifies it on this link."""
@@ -133,7 +136,7 @@ class RelayLink:
         if shared != self._last_batch_shared:
             self._last_batch_shared = shared
             self._begin_batch()
-        batch = self._batch_with_room(len(call.request))
+        batch = self._reserve_in_batch(len(call.request))
         if not batch.calls:
             batch.shared = shared
             # This deadline is on the relay's clock. The relay begins none of these calls after it.
@@ -141,7 +144,8 @@ class RelayLink:
         batch.calls.append(call)
         return call.number
 
-    def _batch_with_room(self, size: int) -> ToRelay:
+    def _reserve_in_batch(self, size: int) -> ToRelay:
+        """Reserve `size` bytes in the last unsent batch, or in a new one. Return that batch."""
         if not self._unsent or self._last_batch_size + size > service.BATCH_BYTES:
             self._begin_batch()
         self._last_batch_size += size
@@ -178,7 +182,7 @@ class RelayLink:
     async def _use(self, stream: Any) -> None:
         """Challenge the relay to prove its key, and then handle its batches until the stream ends."""
         challenge = runtime.token_bytes(_CHALLENGE_BYTES)
-        self._batch_with_room(0).challenge = challenge
+        self._reserve_in_batch(size=0).challenge = challenge
         writer_task = asyncio.create_task(self._write_until_idle(stream))
         try:
             batch = await asyncio.wait_for(stream.read(), service.PATIENCE.total_seconds())

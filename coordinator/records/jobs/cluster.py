@@ -458,7 +458,7 @@ class ClusterJobStore:
 
     def active(self, log: Callable[[str], None] = lambda _: None) -> list[ClusterJob]:
         """Return the records of the multi-node jobs that are not known to have ended. Asks no node, and reads
-        no record of an ended job.
+        no record of an ended job. A job that turns out to have ended is removed from the index.
 
         :param log: gets the error of each damaged record.
         """
@@ -673,7 +673,8 @@ class JobRecords(JobStore):
         has since been reused for a job on this node alone. Such a job needs no store.
         """
         # `read_records` yields nothing if the local record is missing or damaged.
-        if any(view.runs for view in read_records([job], self.find)):
+        runs_locally = any(view.runs for view in read_records([job], self.find))
+        if runs_locally:
             return None
         try:
             cluster_job = self.cluster.find(job)
@@ -681,7 +682,10 @@ class JobRecords(JobStore):
             if self.knows(job):
                 return None
             raise
+        if cluster_job is None:
+            return None
         with dropping(JobNotFoundError):
-            if cluster_job is not None and self.find(job).record.started > cluster_job.started:
+            is_local_job_newer = self.find(job).record.started > cluster_job.started
+            if is_local_job_newer:
                 return None
         return cluster_job

@@ -138,9 +138,8 @@ def describe_outcome(record: OperationRecord) -> str:
 
 
 @contextmanager
-def _open_command(folder: Path) -> Iterator[tuple[int, bool]]:
-    """Yield a pidfd of the process that coordinates an operation, and True. If the operation has ended, yield
-    -1 and False.
+def _open_command(folder: Path) -> Iterator[int | None]:
+    """Yield a pidfd of the process that coordinates an operation, or None if the operation has ended.
 
     :raises OperationElsewhereError, OperationPartError, OperationDiedError: that process is on another
         machine, the folder is only a participant's record, or the process died without recording an outcome.
@@ -148,25 +147,32 @@ def _open_command(folder: Path) -> Iterator[tuple[int, bool]]:
     record = read_record(folder)
     if is_node_part(folder.name):
         raise OperationPartError(operation=folder.name, whole=folder.name.partition(".")[0])
-    fd = -1
-    if status_of(record) == RUNNING:
-        command = record["command"]
-        try:
-            fd = os.pidfd_open(command["pid"])
-        except ProcessLookupError as error:
-            log_dropped(error)
-            fd = -1
-        # Open the pidfd before checking, so that it refers to the process we check.
-        if fd >= 0 and not process_alive(**command):
-            os.close(fd)
-            fd = -1
+    pidfd = _open_pidfd(record)
+    if pidfd is None:
+        _final_record(folder)  # raises unless the operation has an outcome
+        yield None
+        return
     try:
-        if fd < 0:
-            _final_record(folder)  # raises unless the operation has an outcome
-        yield fd, fd >= 0
+        yield pidfd
     finally:
-        if fd >= 0:
-            os.close(fd)
+        os.close(pidfd)
+
+
+def _open_pidfd(record: OperationRecord) -> int | None:
+    """Open a pidfd of an operation's command. Return None unless the operation runs here."""
+    if status_of(record) != RUNNING:
+        return None
+    command = record["command"]
+    try:
+        pidfd = os.pidfd_open(command["pid"])
+    except ProcessLookupError as error:
+        log_dropped(error)
+        return None
+    # Open the pidfd before checking, so that it refers to the process we check.
+    if process_alive(**command):
+        return pidfd
+    os.close(pidfd)
+    return None
 
 
 def _final_record(folder: Path) -> OperationRecord:
@@ -243,8 +249,8 @@ def _wait_remote(operation: RemoteOperation) -> OperationRecord:
 
 
 def _abort_here(folder: Path) -> OperationRecord:
-    with _open_command(folder) as (pidfd, runs):
-        if not runs:
+    with _open_command(folder) as pidfd:
+        if pidfd is None:
             raise OperationEndedError(operation=folder.name, outcome=describe_outcome(read_record(folder)))
         with dropping(ProcessLookupError):  # it is already exiting
             signal.pidfd_send_signal(pidfd, signal.SIGTERM)
@@ -279,12 +285,14 @@ def abort_takes_and_migrations(state_dir: Path, job: str, patience: timedelta) -
     """
     aborted_names = []
     for folder in operations_by_age(state_dir):
-        record = {} if is_node_part(folder.name) else read_record(folder)
+        if is_node_part(folder.name):
+            continue
+        record = read_record(folder)
         if _is_running_take_or_migration(record, job):
             aborted_names.append(folder.name)
-            with dropping(OperationDiedError, ProcessLookupError), _open_command(folder) as (pidfd, runs):
+            with dropping(OperationDiedError, ProcessLookupError), _open_command(folder) as pidfd:
                 steps = recovery_signals(record["command"]["pid"], patience.total_seconds())
-                if runs:
+                if pidfd is not None:
                     _signal_until_exit(pidfd, steps)
     return aborted_names
 
@@ -307,8 +315,8 @@ def wait(operation: Path | RemoteOperation) -> OperationRecord:
     """
     if isinstance(operation, RemoteOperation):
         return _wait_remote(operation)
-    with _open_command(operation) as (pidfd, runs):
-        if runs:
+    with _open_command(operation) as pidfd:
+        if pidfd is not None:
             _wait_for_exit(operation, pidfd)
     return _final_record(operation)
 

@@ -89,22 +89,28 @@ class _Publisher:
         self, shared: SharedOperations, settings: Settings, operation: str, phase: Callable[[], str]
     ) -> None:
         state_dir = settings.state_dir
-        self._quiet_seconds = min(_QUIET_SECONDS, settings.pause_limit.total_seconds())
         self._shared = shared
         self._state_dir = state_dir
         self._id = operation
-        self._phase = phase
         self._folder = operations_dir(state_dir) / operation
+
+        # When to leave the store alone.
+        self._quiet_seconds = min(_QUIET_SECONDS, settings.pause_limit.total_seconds())
+        self._phase = phase
         self._pauses_job = read_record(self._folder).get("kind") in ("take", "migrate")
         self._last_phase = ""
         self._last_phase_since = 0.0
         """When the thread first saw `_last_phase`."""
+
+        # What the store has from us.
         self._hold_stack = ExitStack()
         """Closing it releases `_hold`."""
         self._hold: Hold | None = None
         self._saved_document: Document = {}
         self._saved_at = 0.0
         self._unanswered_since: float | None = None
+
+        # The operation's end.
         self._aborted = False
         self._ended = runtime.new_event()
         self._signal_lock = runtime.new_lock()
@@ -122,18 +128,18 @@ class _Publisher:
         since = self._unanswered_since or runtime.monotonic()
         self._thread.join(max(0.0, since + _PATIENCE_SECONDS - runtime.monotonic()))
 
-    def _in_short_pause(self) -> bool:
+    def _note_phase(self, phase: str, now: float) -> None:
+        if phase != self._last_phase:
+            self._last_phase = phase
+            self._last_phase_since = now
+
+    def _in_short_pause(self, now: float) -> bool:
         """Return whether the job may be paused, in a phase that has just begun.
 
         Later in the phase, the store must be polled for an abort again. The pages of containers and GPUs are
         sent during the pause, which can then outlast a pod's grace period.
         """
-        phase = self._phase()
-        now = runtime.monotonic()
-        if phase != self._last_phase:
-            self._last_phase = phase
-            self._last_phase_since = now
-        may_be_paused = self._pauses_job and phase in (*PAUSING, "pause")
+        may_be_paused = self._pauses_job and self._last_phase in (*PAUSING, "pause")
         return may_be_paused and now - self._last_phase_since < self._quiet_seconds
 
     @contextmanager
@@ -148,22 +154,34 @@ class _Publisher:
         with dropping(Exception), self._hold_stack:
             while not self._ended.is_set():
                 with dropping(Exception):
-                    for step in (self._keep_hold, self._publish, self._handle_abort_request):
-                        if not (self._ended.is_set() or self._in_short_pause()):
-                            step()
+                    self._poll_store()
                 self._ended.wait(POLL_SECONDS)
+            self._publish_outcome()
 
-            final_document = shorten(summary(self._folder))
-            self._shared.save(final_document)
-            # The record still says `running` if the disk was too full for the outcome.
-            if final_document["standing"] != RUNNING:
-                self._marker.unlink(missing_ok=True)
-            self._hold_stack.close()
-            publish_outcomes(self._shared, self._state_dir)
-            # Deleting old operations needs a costly list of all. So only one operation in 16 does it, chosen
-            # by the random hex digit with which its id ends.
-            if self._id.endswith("0"):
-                self._shared.delete_old()
+    def _poll_store(self) -> None:
+        for step in (self._keep_hold, self._publish, self._handle_abort_request):
+            if self._ended.is_set():
+                return
+            phase = self._phase()
+            now = runtime.monotonic()
+            self._note_phase(phase, now)
+            if not self._in_short_pause(now):
+                step()
+
+    def _publish_outcome(self) -> None:
+        """Write the final summary and release the hold. Then tidy up after earlier operations."""
+        final_document = shorten(summary(self._folder))
+        self._shared.save(final_document)
+        # The record still says `running` if the disk was too full for the outcome.
+        if final_document["standing"] != RUNNING:
+            self._marker.unlink(missing_ok=True)
+        self._hold_stack.close()
+
+        publish_outcomes(self._shared, self._state_dir)
+        # Deleting old operations needs a costly list of all. So only one operation in 16 does it, chosen by
+        # the random hex digit with which its id ends.
+        if self._id.endswith("0"):
+            self._shared.delete_old()
 
     def _keep_hold(self) -> None:
         """Get the hold that shows that this command is alive, or get it again if it has expired."""

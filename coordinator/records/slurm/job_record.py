@@ -196,26 +196,33 @@ class SlurmJobRecord:
         """
         if number in self.starts:
             return
-        claimed_ids = {start.id for start in self.starts.values()}
-        candidates = [step for step in self.resumable if step.id not in claimed_ids and step.size == size]
-        # The same number is preferred, but not required: background steps get their numbers in any order.
-        candidates.sort(key=lambda step: step.step != number)
-        matches = [step for step in candidates if step.digests.exact == digests.exact]
-        # If the job has only ever had step 0, there is no other to confuse it with. So its command may then
-        # differ in a date or time, as in the name of the run.
-        recorded_numbers = {step.step for step in self.steps if step.step.isdecimal()}
-        if number == "0" and recorded_numbers == {"0"}:
-            matches += [step for step in candidates if step.digests.without_times == digests.without_times]
-        matches = [step for step in matches if not self._may_be_another(step, number, variables)]
-
-        if matches:
-            has_old_time = matches[0].digests.exact != digests.exact
-            self.starts[number] = StepStartDecision("waiting", matches[0].id, has_old_time=has_old_time)
+        saved = self._best_saved_step(number, size, digests, variables)
+        if saved:
+            has_old_time = saved.digests.exact != digests.exact
+            self.starts[number] = StepStartDecision("waiting", saved.id, has_old_time=has_old_time)
         elif any(step.step == number for step in self.resumable):
             why = f"step {number} has another command, folder, environment or size than before the requeue"
             self.starts[number] = StepStartDecision("anew", why=why)
         else:
             self.starts[number] = StepStartDecision("anew")
+
+    def _best_saved_step(
+        self, number: str, size: int, digests: CommandDigests, variables: str
+    ) -> ProtectedStep | None:
+        claimed_ids = {start.id for start in self.starts.values()}
+        candidates = [step for step in self.resumable if step.id not in claimed_ids and step.size == size]
+        # The same number is preferred, but not required: background steps get their numbers in any order.
+        candidates.sort(key=lambda step: step.step != number)
+        matches = [step for step in candidates if step.digests.exact == digests.exact]
+
+        # If the job has only ever had step 0, there is no other to confuse it with. So its command may then
+        # differ in a date or time, as in the name of the run.
+        recorded_numbers = {step.step for step in self.steps if step.step.isdecimal()}
+        if number == "0" and recorded_numbers == {"0"}:
+            matches += [step for step in candidates if step.digests.without_times == digests.without_times]
+
+        certain_matches = [step for step in matches if not self._may_be_another(step, number, variables)]
+        return certain_matches[0] if certain_matches else None
 
     def _may_be_another(self, saved: ProtectedStep, number: str, variables: str) -> bool:
         """Return whether a waiting step with a saved one's command may be another step of the script."""

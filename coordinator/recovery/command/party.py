@@ -168,8 +168,8 @@ class RecoverCommand(Party):
             # dead yet.
             can_settle = is_undecided and not knowledge.loss.dead_by_lease
             if migration and can_settle:
-                awake = self.cluster.only(latest.survey.awake)
-                settle(self.jobs, migration, awake, assume_dead=knowledge.loss.proofs)
+                awake_cluster = self.cluster.only(latest.survey.awake)
+                settle(self.jobs, migration, awake_cluster, assume_dead=knowledge.loss.proofs)
                 self.report.notes.append(f"settled the interrupted migration {migration.operation}")
             elif knowledge.loss.suspects and self.jobs.find(self.job) == record_before:
                 return None
@@ -233,11 +233,12 @@ class RecoverCommand(Party):
             refused_by_snapshot.append(refused)
             self.report.notes.append(f"the newer {commit.snapshot} can't be restored: {refused[0]}")
 
-        evidence = list(refused_by_snapshot[0])
+        refused_in_newest = refused_by_snapshot[0]
+        evidence = list(refused_in_newest)
         for commit, refused in zip(self.commits[1:], refused_by_snapshot[1:], strict=True):
             evidence.append(f"nor can {commit.snapshot} be restored: {refused[0]}")
         evidence.append("the job's surviving trees were not touched")
-        raise FilesDifferError(count=len(refused_by_snapshot[0]), evidence=evidence)
+        raise FilesDifferError(count=len(refused_in_newest), evidence=evidence)
 
     @property
     def ended_by(self) -> float | None:
@@ -258,7 +259,10 @@ class RecoverCommand(Party):
         """
         earlier_survey = self.latest.survey
         new_survey = survey_nodes(self.job, self.cluster, earlier_survey.awake)
-        if {tree.identity for tree in new_survey.seen} - {tree.identity for tree in earlier_survey.seen}:
+        new_trees = {tree.identity for tree in new_survey.seen} - {
+            tree.identity for tree in earlier_survey.seen
+        }
+        if new_trees:
             raise JobChangedError
         on_silent_nodes = [tree for tree in earlier_survey.seen if tree.node not in new_survey.awake]
         self.running = [tree for tree in (*new_survey.seen, *on_silent_nodes) if tree.runs]
@@ -266,10 +270,11 @@ class RecoverCommand(Party):
     def kill(self, trees: Sequence[TreeRecord]) -> None:
         """Kill these trees at once. Their nodes must answer."""
         nodes = [tree.node for tree in trees]
+        no_grace = timedelta()
         epoch = fence_nodes(self.jobs, self.job, self.cluster, nodes)
         with self.cluster.connect(nodes) as clients:
             kill_calls = {
-                tree: clients[tree.node].end_call(self.job, tree.tree, timedelta(), tree.incarnation, epoch)
+                tree: clients[tree.node].end_call(self.job, tree.tree, no_grace, tree.incarnation, epoch)
                 for tree in trees
             }
             answers_of(ask_all(kill_calls))

@@ -51,6 +51,8 @@ _INDEX = "active-jobs"
 REBUILT_MARKS = "rebuilt-jobs"
 """The folder in which `cluster import` marks the records that it has rebuilt."""
 _SWEEP = "job-expiry.json"
+_ALL_JOBS = ""
+"""Stands for a job's id where an outage concerns a listing of jobs."""
 _HOLDS: tuple[HoldKind, ...] = ("returning", "lock")
 _entries_of = cache(JobEntries)
 """Returns this process's one `JobEntries` for a store and a state directory."""
@@ -68,7 +70,7 @@ class SharedJobDocuments(JobDocuments):
         self._epochs: dict[str, int] = {}
         """The epoch of each job that this object holds."""
         self._outages: dict[str, ClusterStoreUnreachableError] = {}
-        """By job, the store's error if the last read failed. The key "" is for the last listing of jobs."""
+        """By job or `_ALL_JOBS`, the store's error if the last read failed."""
 
     def _read(self, job: str) -> JobEntry:
         """Return a job's entry, or its local copy while the store is away. Note which it was for `outage`."""
@@ -112,9 +114,10 @@ class SharedJobDocuments(JobDocuments):
         """A job is added to the index before its record is written, in case we die, and again afterwards, in
         case a reader has dropped it in between.
         """
-        to_list = set[str]()  # `change_entry` adds the job if its new record says that it may run
+        was_indexed = False
 
         def change_entry(entry: JobEntry) -> JobEntry:
+            nonlocal was_indexed
             old = entry.documents.get(kind)
             new = change(old)
             if new is old:
@@ -122,14 +125,15 @@ class SharedJobDocuments(JobDocuments):
             job_may_run = kind == "record" and new and not new.get("stopped")
             if job_may_run:
                 self._add_to_index(job)
-                to_list.add(job)
+                was_indexed = True
             merged = {**entry.documents, kind: new}
             documents = {name: document for name, document in merged.items() if document}
             changed_at = runtime.time() if kind == "record" else entry.changed
             return replace(entry, documents=documents, changed=changed_at)
 
         self._write(job, change_entry)
-        self.list_again(to_list)
+        if was_indexed:
+            self.list_again([job])
 
     def revise_migration(self, job: str, migration: Document) -> None:
         """Save the migration on this machine, and send it to the store without waiting."""
@@ -170,9 +174,9 @@ class SharedJobDocuments(JobDocuments):
             with self._entries.reaching() as store:
                 listing = store.list(folder)
         except ClusterStoreUnreachableError as error:
-            self._outages[""] = error
+            self._outages[_ALL_JOBS] = error
             return None
-        self._outages.pop("", None)
+        self._outages.pop(_ALL_JOBS, None)
         return {PurePosixPath(key).stem: stored.document for key, stored in listing.items()}
 
     def claim_sweep(self, period: timedelta) -> bool:
@@ -211,7 +215,7 @@ class SharedJobDocuments(JobDocuments):
                 # so the command must finish.
                 if not self._tokens:
                     require_term(store)
-            self._raise_epoch(job, 0, add_holder)
+            self._raise_epoch(job, above=0, change=add_holder)
             self._tokens[job, kind] = token
             stack.callback(self._release, job, kind)
             yield
@@ -248,7 +252,7 @@ class SharedJobDocuments(JobDocuments):
     def is_held(self, job: str, kind: HoldKind) -> bool:
         with dropping(ClusterStoreUnreachableError), self._entries.reaching() as store:
             return store.holder(_hold_key(job, kind)) is not None
-        return True
+        return True  # the store is away, so somebody may hold it
 
     def epoch(self, job: str) -> int:
         return self._epochs.get(job, 0)

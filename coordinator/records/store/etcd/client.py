@@ -121,7 +121,7 @@ class EtcdClient:
         order = cycle((*endpoints[self._preferred :], *endpoints[: self._preferred]))
         open_attempts: dict[asyncio.Task[_M | str], str] = {}
         failures: dict[str, str] = {}
-        possible_deliveries = 0  # counts only those that may have reached etcd
+        possible_deliveries = 0  # the attempts that may have reached etcd
         attempts_failed = 0
         try:
             while True:
@@ -156,14 +156,16 @@ class EtcdClient:
                 waiting_is_useless = self._last_call_failed or not possible_deliveries
                 if all_have_failed and waiting_is_useless:
                     break
-                if done and attempts_failed % len(endpoints) == 0:
+                has_round_failed = done and attempts_failed % len(endpoints) == 0
+                if has_round_failed:
                     await asyncio.sleep(_PAUSE_SECONDS)
             # These members were silent until the deadline. Their connections may be dead.
             for endpoint in open_attempts.values():
                 self._disconnect(endpoint)
         finally:
             for task in open_attempts:
-                if not task.cancel():
+                was_pending = task.cancel()
+                if not was_pending:
                     task.exception()  # asyncio logs an exception that nobody has retrieved
         self._last_call_failed = True
         raise self.outage({endpoint: failures.get(endpoint, _SILENT) for endpoint in endpoints})

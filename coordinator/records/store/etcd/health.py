@@ -96,12 +96,12 @@ async def examine(client: EtcdClient) -> EtcdFacts:
         )
         answers = dict(zip(endpoints, await asyncio.gather(*reads), strict=True))
     except ClusterStoreUnreachableError as error:
-        return EtcdFacts(endpoints, error)
+        return EtcdFacts(endpoints, error=error)
     # In place of an answer, a failed attempt returns its reason as a string.
     down = {endpoint: why for endpoint, why in answers.items() if isinstance(why, str)}
     headers = {endpoint: answer.header for endpoint, answer in answers.items() if not isinstance(answer, str)}
     if not headers:
-        return EtcdFacts(endpoints, client.outage(down))
+        return EtcdFacts(endpoints, error=client.outage(down))
     facts = EtcdFacts(endpoints, down=down, clusters=len({header.cluster for header in headers.values()}))
     return await _examine_member(client, facts, headers, key=permitted_read.key)
 
@@ -120,6 +120,7 @@ async def _examine_member(
     why_unchecked = "etcd denies that request to this machine's certificate"
     try:
         facts = replace(facts, confined=await probe.is_confined())
+        # Only an etcd with authentication can confine us, so then there is no need to ask.
         facts = replace(facts, authenticates=facts.confined or await probe.authenticates())
         unchecked.remove(_RIGHTS)
 
@@ -140,7 +141,8 @@ async def _examine_member(
             facts = replace(facts, leader=leader, database_bytes=status.database_bytes)
         elif "etcd_mvcc_db_total_size_in_bytes" in metrics:
             facts = replace(facts, database_bytes=int(metrics["etcd_mvcc_db_total_size_in_bytes"]))
-        if metrics and facts.database_bytes is not None:
+        is_quota_known = bool(metrics)
+        if is_quota_known and facts.database_bytes is not None:
             unchecked.remove(_SPACE)
 
         alarms = await probe.alarms(status, metrics)

@@ -117,8 +117,9 @@ class KubernetesHolds:
             finally:
                 # Without a version we can't delete the Lease here. But unless our write was refused, it may
                 # have created one. `_leave` then notes it for `_release_late`.
-                if version is not None and self._release(name, version):
-                    lease_may_exist = False
+                if version is not None:
+                    is_released = self._release(name, version)
+                    lease_may_exist = not is_released
                 self._leave(session, write_id, unreleased=name if lease_may_exist else None)
 
     def _take(
@@ -162,7 +163,8 @@ class KubernetesHolds:
                 started_at = time.monotonic()
                 spec = {"holderIdentity": this_process(), "leaseDurationSeconds": TERM.seconds, **_renewal()}
                 lease = self._leases.put(key, spec, None, labels={_ROLE: "session"})
-                session = self._session = _LeaseSession(lease, started_at)
+                session = _LeaseSession(lease, renewed=started_at)
+                self._session = session
                 threading.Thread(target=self._keep_alive, args=(session,), name="holds", daemon=True).start()
             session.writes.add(write_id)
             return session
@@ -191,7 +193,8 @@ class KubernetesHolds:
 
     def _renew(self, session: _LeaseSession) -> None:
         started_at = time.monotonic()
-        if self._leases.patch(session.lease.name, _renewal()):
+        still_exists = self._leases.patch(session.lease.name, _renewal())
+        if still_exists:
             session.renewed = started_at
         else:
             session.ended.set()
@@ -238,7 +241,10 @@ class KubernetesHolds:
         first_reading: KubernetesObject | None = None
         while True:
             session = self._leases.get(name)
-            if not session or self._end_if_unchanged(session):
+            if not session:
+                break
+            was_deleted = self._end_if_unchanged(session)
+            if was_deleted:
                 break
             was_renewed = first_reading is not None and session.version != first_reading.version
             if _seems_fresh(session) or was_renewed:
@@ -247,8 +253,9 @@ class KubernetesHolds:
                 first_reading = session
                 self._sweep()  # time all overdue sessions now, or each dead one would cost its own TERM
             time.sleep(_WATCH_INTERVAL.total_seconds())
-        if first_reading:
-            self._sweep()
+        has_watched = first_reading is not None
+        if has_watched:
+            self._sweep()  # the other overdue sessions have been timed meanwhile
         return False
 
     def _sweep(self) -> None:
@@ -266,7 +273,9 @@ class KubernetesHolds:
                 version: seen_at for version, seen_at in self._first_seen.items() if seen_at > oldest
             }
             since = self._first_seen.setdefault((session.name, session.version), now)
-        return now - since >= TERM.total_seconds() and self._leases.remove(session.name, session.version)
+        if now - since < TERM.total_seconds():
+            return False
+        return self._leases.remove(session.name, session.version)
 
 
 def _session_of(hold: KubernetesObject) -> str:
