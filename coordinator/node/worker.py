@@ -309,15 +309,15 @@ class OperationWorker:
                     if not pending:  # no later vote would report it
                         self.refuse(Phase.ABORT, undo_error)
             else:
-                why_not = ""
+                why_failed = ""
                 self._progress_due = 0.0
                 try:
                     result = self._run_phase(participant, reaction.phase)
                 except Exception as error:
                     log_unexpected(error)
                     self._error = error
-                    why_not = error.message if isinstance(error, CwError) else repr(error)
-                pending = [*self._barrier.done(reaction.phase, why_not), *pending]
+                    why_failed = error.message if isinstance(error, CwError) else repr(error)
+                pending = [*self._barrier.done(reaction.phase, why_failed), *pending]
         if undone:  # only after the vote, from which the other nodes learn that they must undo too
             self._finish_undo(participant)
 

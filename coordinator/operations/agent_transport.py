@@ -74,7 +74,7 @@ class AgentTransport(Transport):
         """What waits to be sent, by participant. None closes the sending side of the stream."""
         self._ended: set[str] = set()
         self._shared_begin = wire.ToNode(begin=shared).SerializeToString()
-        self._routes = relays_for(clients.values())
+        self._relays = relays_for(clients.values())
         self._tasks: set[asyncio.Task[None]] = set()
         self._inputs: Mapping[str, JsonObject] = {}
         participant_of_tree = {begin.tree: name for name, begin in begins.items()}
@@ -141,8 +141,8 @@ class AgentTransport(Transport):
 
     async def _start(self, clients: Mapping[str, AgentClient], begins: Mapping[str, wire.Begin]) -> None:
         links = {}
-        if self._routes:
-            links = await self._routes.links_of({name: client.node for name, client in clients.items()})
+        if self._relays:
+            links = await self._relays.links_of({name: client.node for name, client in clients.items()})
         for participant, client in clients.items():
             self._open_stream(participant, client, begins[participant], links.get(participant))
 
@@ -220,7 +220,7 @@ class AgentTransport(Transport):
             done = BytesDone(message.progress.done_bytes, message.progress.total_bytes)
             self.inbox.put(InboxMessage(participant, done))
         elif kind == "question":
-            report = _report_in(message.question, participant)
+            report = _parse_report(message.question, participant)
             self.inbox.put(InboxMessage(participant, RoundReport(report)))
         elif kind == "claims_port":
             # The first tree of a group announces the port at which it answers the others' claims.
@@ -232,7 +232,7 @@ class AgentTransport(Transport):
             self._outboxes[participant].put_nowait(wire.ToNode(claims=claims))
 
 
-def _report_in(text: str, participant: str) -> QuiesceReport:
+def _parse_report(text: str, participant: str) -> QuiesceReport:
     """Parse and check a report in one pass, since this is most of what a large job sends in its pause."""
     try:
         return msgspec.json.decode(text, type=QuiesceReport)

@@ -72,13 +72,13 @@ def raise_if_harmed(done: OperationResult, snapshot: str) -> None:
     """Raise if a node reports that a take has killed or harmed the job's processes, which can happen after
     the pause even though the snapshot is durable.
     """
-    harm = _harm(done)
+    harm = _merge_harm_errors(done)
     if harm is not None:
         harm.evidence.append(f"the snapshot {snapshot} is durable")
         raise harm
 
 
-def _harm(done: OperationResult) -> CwError | None:
+def _merge_harm_errors(done: OperationResult) -> CwError | None:
     """Return one error that combines the nodes' reports of killed or harmed processes of the job, or None."""
     errors = [error for error in done.errors.values() if error.exit_code is ExitCode.HARMED]
     if not errors:
@@ -93,7 +93,7 @@ def take_error(done: OperationResult) -> CwError:
     """Combine the nodes' errors of a failed take into one for the user. What it says about the job, such as
     that it runs on or was harmed, follows the most severe of them.
     """
-    harm = _harm(done)
+    harm = _merge_harm_errors(done)
     if harm is not None:
         return harm
     barrier = done.barrier
@@ -152,7 +152,7 @@ def migration_error(done: OperationResult) -> Exception:
     """Return the error for an aborted migration. A refusal, or an error that says the job was harmed, is
     returned unchanged; any other is wrapped as the cause of the abort.
     """
-    harm = _harm(done)
+    harm = _merge_harm_errors(done)
     if harm is not None:
         return harm
     if done.raised is not None and not isinstance(done.raised, InterruptedBySignalError):

@@ -121,7 +121,7 @@ def plan_take(request: TakeRequest, executor: Executor) -> TakePlan:
     without stopping it.
     """
     with executor.session("plan", request.job, None, NoProgress()):
-        driver = _phase_driver(request, executor, None, ChunkIndex(()))
+        driver = _send_requests(request, executor, None, ChunkIndex(()))
         done = driver.run_to_end(executor.before_phase, lambda _: False, deadlines.GIVE_UP)
         executor.raise_take_failure(done, "")
         repository_refusals = executor.repository_findings()
@@ -134,7 +134,7 @@ def plan_take(request: TakeRequest, executor: Executor) -> TakePlan:
     return TakePlan(request.job, plans, executor.tree_report)
 
 
-def _phase_driver(
+def _send_requests(
     request: TakeRequest,
     executor: Executor,
     repository: Repository | None,
@@ -206,7 +206,7 @@ def _take(
         # `why_not` is the reason why this snapshot can't be cached, or empty.
         bypasses_caches = caches.why_not or request.stop
         cache_entry = "" if bypasses_caches else caches.entry
-    driver = _phase_driver(request, executor, repository, index, cache_entry, groups, previous)
+    driver = _send_requests(request, executor, repository, index, cache_entry, groups, previous)
     report.local = executor.tree_report
     attempt.conducted = driver.result
 

@@ -39,7 +39,7 @@ class CounterHistory:
 
     def __init__(self) -> None:
         self._last: tuple[float, int] | None = None
-        self._steps: deque[tuple[float, int]] = deque()
+        self._increases: deque[tuple[float, int]] = deque()
         """For each increase, oldest first: the time of the reading before it, and its size."""
 
     def growth(self, value: int, now: float, window: float) -> int:
@@ -49,11 +49,15 @@ class CounterHistory:
         if self._last is not None:
             last_time, last_value = self._last
             if value > last_value:
-                self._steps.append((last_time, value - last_value))
+                self._increases.append((last_time, value - last_value))
         self._last = now, value
-        while self._steps and self._steps[0][0] < now - _HISTORY_SECONDS:
-            self._steps.popleft()
-        return sum(step for after, step in self._steps if after >= now - window)
+        while self._increases and self._increases[0][0] < now - _HISTORY_SECONDS:
+            self._increases.popleft()
+        return sum(
+            increase
+            for previous_reading_at, increase in self._increases
+            if previous_reading_at >= now - window
+        )
 
 
 class NvmlProcess:

@@ -67,7 +67,7 @@ def look(state_dir: Path, nic: str, disable: bool | None = None) -> NicUseAnswer
     jobs = _jobs_by_pid(state_dir)
     rails = disabled_nics.rails()
     interfaces = {name for _, name in socket.if_nameindex()}
-    plugins = _plugins(jobs)
+    plugins = _plugin_stats_by_pid(jobs)
     known_names = {*rails, *interfaces, *disabled_nics.marked()}
     for stats in plugins.values():
         if _is_rdma(stats):
@@ -117,7 +117,7 @@ def _jobs_by_pid(state_dir: Path) -> dict[int, str]:
     return jobs
 
 
-def _plugins(jobs: Collection[int]) -> dict[int, dict[str, Any]]:
+def _plugin_stats_by_pid(jobs: Collection[int]) -> dict[int, dict[str, Any]]:
     """Return the statistics of each plugin on this node, by pid. Its job need not be one of ours."""
     pids = sorted({*jobs, *plugin_control.processes_here()})
     with ThreadPoolExecutor(_ASKED_AT_ONCE) as pool:  # each that is stopped takes seconds
@@ -165,13 +165,13 @@ def _other_users(
             addresses.update(interface_addresses)
     # Connections to these ports don't count: peers keep dialing them, and are refused.
     plugin_ports = {stats.get("port") for stats in plugins.values()}
-    sockets = set()
+    uncounted_sockets = set()
     for connection in socket_peers.tcp_connections(threading.get_native_id()):
         local_host, local_port = connection.local
         remote_host, _ = connection.remote
         crosses_nic = local_host in addresses and remote_host != local_host
         if crosses_nic and local_port not in plugin_ports:
-            sockets.add(f"socket:[{connection.inode}]")
+            uncounted_sockets.add(f"socket:[{connection.inode}]")
 
     devices = tuple(disabled_nics.device_files(names))
     # Forks of these processes have copies of the plugin's device descriptors, and don't count either.
@@ -181,12 +181,12 @@ def _other_users(
             open_files = {descriptor.target for descriptor in procfs.descriptors(pid)}
             # Only the end of a path is compared, because a container has another root.
             has_device = any(target.endswith(devices) for target in open_files)
-            count = len(open_files & sockets)
+            count = len(open_files & uncounted_sockets)
             if has_device and rdma_plugin_pids.isdisjoint([pid, *procfs.ancestors(pid)]):
                 yield NicUserJson(job=job, pid=pid, cause="other-rdma", count=0)
             elif count:
                 yield NicUserJson(job=job, pid=pid, cause="other-tcp", count=count)
-            sockets -= open_files
+            uncounted_sockets -= open_files
 
 
 def copy_to_containers(state_dir: Path) -> None:

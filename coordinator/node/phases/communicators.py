@@ -139,7 +139,7 @@ class TreeCommunicators:
         self._find_tree = find_tree
         self._limit = self._up_limit = limit
         self._lease = deadlines.nccl_lease(limit)
-        self._alone = confer is None
+        self._is_whole_job = confer is None
         rounds = QuiesceRounds(QuiesceSearch(*deadlines.quiesce_limits(limit)), step_wait)
 
         def confer_locally(report: QuiesceReport) -> QuiesceReply:
@@ -164,8 +164,8 @@ class TreeCommunicators:
         """Preflight's findings that apply only if the communicators turn out not to be kept."""
         self._step_end = TreeStepEnd()
         self._destroying = False
-        self._lost: NcclLostError | None = None
-        self._cause: list[str] = []
+        self._lost_error: NcclLostError | None = None
+        self._cause_evidence: list[str] = []
         self._lease_renewal = ExitStack()
 
     def _find_ranks(self) -> NcclRanks:
@@ -296,7 +296,7 @@ class TreeCommunicators:
         :param verify: prove that nothing of them is left that would keep the tree from being dumped.
         """
         self._destroying = True
-        statuses = self._await_down("down")
+        statuses = self._send_until_down("down")
         new_pids = set(self._find_ranks().pids) - set(self.ranks.pids)
         if new_pids:
             raise NcclFailedError(
@@ -318,12 +318,12 @@ class TreeCommunicators:
         self.check_down()
         if not self.keeps:
             return
-        self._await_down("release" if dumped else "release imports=0")
+        self._send_until_down("release" if dumped else "release imports=0")
         if dumped:
             self._verify(nccl_findings.after_release, timedelta(), force=force)
         self.marks["down"] = runtime.monotonic()
 
-    def _await_down(self, command: str) -> list[NcclStatus]:
+    def _send_until_down(self, command: str) -> list[NcclStatus]:
         for _ in polls(self._limit):
             statuses = self.ranks.send(command)
             if all(status["state"] != "going-down" for status in statuses):
@@ -366,7 +366,7 @@ class TreeCommunicators:
     def note_cause(self, error: BaseException | None) -> None:
         """Keep the error that ended the operation, as evidence in case the ranks don't come up."""
         if isinstance(error, CwError) and not isinstance(error, NcclLostError):
-            self._cause = [f"before that: {error.message}", *error.evidence]
+            self._cause_evidence = [f"before that: {error.message}", *error.evidence]
 
     def resume(self, *, aborted: bool) -> list[Finding]:
         """Have the ranks recreate their communicators, and wait for that. A failure is only noted here and
@@ -375,14 +375,14 @@ class TreeCommunicators:
         :param aborted: the coordinator has sent ABORT, so we know every phase that others were told to run.
         """
         # The ranks can simply go on only if no rank of the job has begun to destroy its communicators.
-        others_may_be_down = not self._alone and "cut" in self.marks and not aborted
+        others_may_be_down = not self._is_whole_job and "cut" in self.marks and not aborted
         if not (self._destroying or others_may_be_down):
             self.ranks.try_send("thaw")
         not_up = self.ranks.resume(deadlines.nccl_resumed(self._up_limit))
         notes = []
         if any(status["state"] == "lost" for status in not_up):
             self._keep_frozen()  # a job that learns of the loss exits, and takes its shadows along
-            self._lost = NcclLostError(job=self._job, evidence=describe_statuses(not_up))
+            self._lost_error = NcclLostError(job=self._job, evidence=describe_statuses(not_up))
         elif not_up:
             what = "ranks have not confirmed that NCCL works again"
             fix = "check that the job makes steps"
@@ -397,14 +397,14 @@ class TreeCommunicators:
         """
         notes = self.resume(aborted=aborted)
         self._lease_renewal.close()
-        lost = self._lost
-        self._lost = None
+        lost = self._lost_error
+        self._lost_error = None
         if lost is not None:
             with dropping(CwError):
                 tree = self._find_tree()
                 if tree:
                     trees.kill(tree.members)
-            lost.evidence += self._cause
+            lost.evidence += self._cause_evidence
             raise lost
         return notes
 

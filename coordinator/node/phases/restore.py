@@ -121,7 +121,7 @@ def _staged_families(reader: TreeReader) -> dict[str, int]:
     }
 
 
-def _reported(decisions: list[FileDecision]) -> list[dict[str, Any]]:
+def _changes_to_report(decisions: list[FileDecision]) -> list[dict[str, Any]]:
     """Return all changes to open files, and the first `_MOST_REPORTED` to folders and closed files."""
     changes = [decision for decision in decisions if decision.act is not FileAction.USE]
     # Only a file that the job has open or mapped has an id in criu's images.
@@ -144,17 +144,17 @@ class RestoreParticipant(Participant):
         self._reader: TreeReader | None = None
         self._parallel: ParallelRestore | None = None
         self._prefetcher: Prefetcher | None = None
-        self._prefetch: Callable[[list[str]], Prefetcher] | None = None
+        self._new_prefetcher: Callable[[list[str]], Prefetcher] | None = None
         """Starts a prefetcher for the named streams; None if this restore does not prefetch."""
         self._incarnation_folder: Path | None = None
         self._saved_record: JobRecord | None = None
         self._log = Path()
-        self._table = old_addresses.table_name(request.job)
+        self._nft_table = old_addresses.table_name(request.job)
         self._addresses_translated = False
-        self._lease: FetchInput | None = None
+        self._lease_input: FetchInput | None = None
         self._later_files: PostSnapshotFiles | None = None
         self._later_input: PostSnapshotInput = {"later_entries": ""}
-        self._move_notes: list[str] = []
+        self._set_aside_notes: list[str] = []
         self._start_findings: list[dict[str, Any]] = []
         self._lease_guard: LeaseGuardProcess | None = None
         self._previous_record: JobRecord | None = None
@@ -166,7 +166,7 @@ class RestoreParticipant(Participant):
 
     def receive_input(self, data: FetchInput | PostSnapshotInput) -> None:
         if "lease" in data:
-            self._lease = data
+            self._lease_input = data
         elif "later_entries" in data:
             self._later_input = data
 
@@ -269,13 +269,13 @@ class RestoreParticipant(Participant):
         if not request.plan_only:
             threads = prefetch_threads(repository.backend, self._settings.threads)
             if threads:
-                self._prefetch = partial(reader.prefetch, threads=threads, memory=memory.prefetch)
+                self._new_prefetcher = partial(reader.prefetch, threads=threads, memory=memory.prefetch)
             self._parallel.start_workers(
                 name for name in reader.streams if name.startswith(("pages/", "gpu/"))
             )
             self._start_prefetch(list(_staged_families(reader)))
 
-        later = self._find_later_entries()
+        later = self._put_back_and_find_later_entries()
         findings, decisions = tree_restore.plan(
             request.files, request.redirect_to, self._settings.ignore_cpu_flags
         )
@@ -292,11 +292,11 @@ class RestoreParticipant(Participant):
             "uids": uids_of(as_tree_metadata(reader.metadata)),
             "findings": [finding.to_json() for finding in findings],
             "start_findings": self._start_findings,
-            "files": _reported(decisions),
+            "files": _changes_to_report(decisions),
             "later": later,
         }
 
-    def _find_later_entries(self) -> PostSnapshotEntries:
+    def _put_back_and_find_later_entries(self) -> PostSnapshotEntries:
         """Find what the job has made after the snapshot. First put back what earlier restores have set aside
         and this snapshot needs.
         """
@@ -327,13 +327,13 @@ class RestoreParticipant(Participant):
         :param families: the streams to fetch; if empty, those of the processes' private pages.
         """
         assert self._parallel is not None
-        if self._prefetch:
+        if self._new_prefetcher:
             _, reader = self._restoring
             streams = reader.streams
             process_streams = [
                 name for name in streams if name.startswith("pages/") and not self._parallel.is_large(name)
             ]
-            self._prefetcher = self._prefetch(families or process_streams)
+            self._prefetcher = self._new_prefetcher(families or process_streams)
 
     def _fetch(self) -> None:
         tree_restore, reader = self._restoring
@@ -369,11 +369,11 @@ class RestoreParticipant(Participant):
             tree_restore.reset(external_by_tree[0])
         else:
             tree_restore.reset(self._record.get("outside", ()))
-        if self._lease:
+        if self._lease_input:
             assert tree_restore.launched is not None
             self._lease_guard = LeaseGuardProcess(
-                self._lease["lease"],
-                self._lease["node"],
+                self._lease_input["lease"],
+                self._lease_input["node"],
                 self._store,
                 self._request.tree,
                 tree_restore.launched.init,
@@ -402,7 +402,7 @@ class RestoreParticipant(Participant):
         # The later checkpoints are set aside as late as possible, but before any tree runs.
         # The coordinator asks for that by sending `other_jobs`, whose folders must be left alone.
         if self._later_files and "other_jobs" in self._later_input:
-            self._move_notes = self._later_files.set_aside(self._later_input["other_jobs"])
+            self._set_aside_notes = self._later_files.set_aside(self._later_input["other_jobs"])
         if self._lease_guard:
             self._lease_guard.confirm()
         self.stopped_since = runtime.monotonic()  # time spent writing pages does not count
@@ -443,9 +443,9 @@ class RestoreParticipant(Participant):
                 all_tcp = False
             except remembered.UnavailableError as error:
                 tree_restore.notes.append(remembered.limits_note(error))
-        old_addresses.reset(self._table, targets, all_tcp=all_tcp)
+        old_addresses.reset(self._nft_table, targets, all_tcp=all_tcp)
         try:
-            reserved_ports.reserve(self._table, old_addresses.single_ports(targets), local_addresses)
+            reserved_ports.reserve(self._nft_table, old_addresses.single_ports(targets), local_addresses)
         except reserved_ports.NotReservedError as error:
             tree_restore.notes.append(str(error))
 
@@ -513,7 +513,7 @@ class RestoreParticipant(Participant):
             raise RestoredTreeEndedError(evidence=[f"pid {record.init}", f"log {record.log}"])
         if self._later_files:
             self._later_files.moves.finish(job_runs=True)
-            tree_restore.notes += self._move_notes
+            tree_restore.notes += self._set_aside_notes
         try:
             tree_restore.end()
         except OSError as error:  # no reason to kill a job that runs
@@ -569,7 +569,7 @@ class RestoreParticipant(Participant):
             self._later_files.moves.finish(job_runs=False)
         if self._addresses_translated:
             with dropping(procfs.ProcessGoneError), self._network():
-                old_addresses.remove(self._table)
+                old_addresses.remove(self._nft_table)
         if self._saved_record is not None and self._previous_record is not None:
             self._store.save(self._previous_record)
         elif self._saved_record is not None:

@@ -95,7 +95,7 @@ from cw_snapshot.storage.write.writer import TreeWriter
 _log = logging.getLogger(__name__)
 
 
-def _without_group(why: str) -> Finding:
+def _group_trouble_finding(why: str) -> Finding:
     fix = "let the nodes reach every TCP port of each other's agent address"
     return Finding(
         "claims-link",
@@ -130,7 +130,7 @@ class TakeParticipant(Participant):
         self._upload: TreeUpload | None = None
         self._budget: ShadowBudget | None = None
         self._pause_end = 0.0
-        self._stored_in_pause = 0.0
+        self._store_seconds_in_pause = 0.0
         """Seconds spent storing pages during the pause."""
         self._criu_died = False
         self.pause_limit = context.settings.pause_limit.total_seconds()
@@ -314,7 +314,9 @@ class TakeParticipant(Participant):
                 ]
             tree_take, predicted = self._inspect(predictor)  # again, since collapsing may have taken long
         if not self._request.stop:
-            refuse_if_too_long(predicted, self._settings.pause_limit, [*evidence, *self._why_longer()])
+            refuse_if_too_long(
+                predicted, self._settings.pause_limit, [*evidence, *self._why_stored_in_pause()]
+            )
 
         assert self._budget is not None
         self._writer.allow_more(self._budget.spare_bytes)
@@ -360,9 +362,9 @@ class TakeParticipant(Participant):
         previous_take = self._request.previous
         if previous_take is None:  # some agent is too old, so the coordinator looks up earlier takes' chunks
             return self._context.broker
-        previous = None
+        previous_manifest = None
         if previous_take:  # empty if the tree has no earlier take
-            previous = ManifestRef(
+            previous_manifest = ManifestRef(
                 previous_take["manifest"],
                 previous_take["size"],
                 locations=previous_take["locations"],
@@ -372,13 +374,13 @@ class TakeParticipant(Participant):
         history = TreeHistory(
             request.job,
             request.tree,
-            previous,
+            previous_manifest,
             request.group.trees if request.group else (),
             previous_take.get("group_number"),
         )
         return KnownChunks(repository, history, self._context.broker)
 
-    def _why_longer(self) -> list[str]:
+    def _why_stored_in_pause(self) -> list[str]:
         """Return why pages are expected to be stored within the pause; empty if they are not."""
         return list(map(str, self._budget.findings(goes_on=True))) if self._budget else []
 
@@ -425,17 +427,17 @@ class TakeParticipant(Participant):
         assert self._upload is not None
         tree_take = self._tree_take
         started_at = runtime.monotonic()
-        if not self._why_longer():  # at preflight, the shadows still seemed to fit
+        if not self._why_stored_in_pause():  # at preflight, the shadows still seemed to fit
             tree_take.notes.append(GROWN)
         try:
             self._upload.store_until_shadows_fit(
                 budget, tree_take.times.begin + self._settings.pause_limit.total_seconds()
             )
         except CwError as error:
-            error.evidence += self._why_longer()
+            error.evidence += self._why_stored_in_pause()
             raise
         tree_take.times.mark("shadowed")
-        self._stored_in_pause = runtime.monotonic() - started_at
+        self._store_seconds_in_pause = runtime.monotonic() - started_at
 
     def _go(self) -> PauseEndResult:
         if not self._request.stop:
@@ -463,19 +465,19 @@ class TakeParticipant(Participant):
         if self._context.repeats:
             self._context.repeats.job_runs = not self._request.stop
         started_at = runtime.monotonic()
-        reported_notes = len(tree_take.notes)
+        reported_note_count = len(tree_take.notes)
         group = self._context.group
         if group:
             group.wait_until_connected()
         manifest = self._upload.finish()
         if group and group.trouble:
-            tree_take.notes.append(_without_group(group.trouble))
+            tree_take.notes.append(_group_trouble_finding(group.trouble))
         report.findings += tree_take.notes
         report.stats = writer.stats
         report.extra_memory_bytes = tree_take.extra_memory_bytes
         self._note_time()
 
-        findings = self._connections.unmatched_findings() + tree_take.notes[reported_notes:]
+        findings = self._connections.unmatched_findings() + tree_take.notes[reported_note_count:]
         result: PagesResult = {
             "manifest": manifest.digest,
             "size": manifest.size,
@@ -514,7 +516,7 @@ class TakeParticipant(Participant):
 
     def _note_time(self) -> None:
         now = runtime.monotonic()
-        self.report.store_seconds = now - self._pause_end + self._stored_in_pause
+        self.report.store_seconds = now - self._pause_end + self._store_seconds_in_pause
         self.report.durable_seconds = now - self._context.begun
 
     def finish(self, *, durable: bool) -> None:

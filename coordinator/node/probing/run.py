@@ -84,7 +84,7 @@ class NodeProbeRun:
         self._counters = [
             ArrivalCounter({flow["id"] ^ 1: flow["peer"] for flow in nic["flows"]}) for nic in plan["nics"]
         ]
-        self._receivers = {
+        self._counter_and_sender = {
             flow["id"] ^ 1: (counter, flow["node"])
             for nic, counter in zip(plan["nics"], self._counters, strict=True)
             for flow in nic["flows"]
@@ -120,7 +120,7 @@ class NodeProbeRun:
             interfaces = self._interfaces()
             # After a driver's reload, the sockets are bound to a NIC that no longer exists.
             while self._interfaces().items() <= interfaces.items():
-                without_traces, with_traces = self._requests(time.monotonic())
+                without_traces, with_traces = self._schedule_requests(time.monotonic())
                 if with_traces != without_traces:
                     self._ask(with_traces)
                     time.sleep(_TRACE_STEP)
@@ -173,9 +173,15 @@ class NodeProbeRun:
             ]
             columns = {"id": [flow["id"] for flow in self._flows], "epoch": [self._prober.epoch] * len(ages)}
             columns |= {"sent": self._sent, "age": ages, "revision": [tracer.revision for tracer in tracers]}
-            plan = hashlib.sha256(self._plan["key"].encode()).hexdigest()[:16]
+            plan_digest = hashlib.sha256(self._plan["key"].encode()).hexdigest()[:16]
             answer = ProbeReadAnswer(
-                plan=plan, seconds=asked_at - since, nics=[], flows=columns, addresses=[], routes=[], lines=[]
+                plan=plan_digest,
+                seconds=asked_at - since,
+                nics=[],
+                flows=columns,
+                addresses=[],
+                routes=[],
+                lines=[],
             )
             opposite_ages = question["ages"]
             if opposite_ages is not None:
@@ -185,22 +191,22 @@ class NodeProbeRun:
                     if age != ABSENT
                 }
                 # What we sent is counted for our routes' ages, and what arrived for those of the senders.
-                columns["recent"], *_ = self._counted(ages, since, asked_at)
-                _, *arrival_columns = self._counted(opposite_ages, since, asked_at)
+                columns["recent"], *_ = self._growth_of_totals(ages, since, asked_at)
+                _, *arrival_columns = self._growth_of_totals(opposite_ages, since, asked_at)
                 columns |= dict(zip(COUNTS, arrival_columns, strict=True))
                 self._add_details(answer)
             return answer
 
-    def _counted(self, ages: Sequence[int], since: float, now: float) -> list[list[int]]:
+    def _growth_of_totals(self, ages: Sequence[int], since: float, now: float) -> list[list[int]]:
         """Return by how much each column of `_totals` has grown after `since`, or within a flow's age."""
         totals = self._totals()
         samples = sorted([*self._early_history, *self._history, (math.inf, totals)], key=itemgetter(0))
-        before = []
+        start_rows = []
         for row, age in enumerate(ages):
             start = since if age < 0 else max(since, now - age / 1e3)
             _, totals_at_start = samples[bisect_left(samples, start, key=itemgetter(0))]
-            before.append(totals_at_start[row])
-        columns: list[list[int]] = (totals - np.array(before)).T.tolist()
+            start_rows.append(totals_at_start[row])
+        columns: list[list[int]] = (totals - np.array(start_rows)).T.tolist()
         return columns
 
     def _retrace(self, ids: Collection[int]) -> None:
@@ -223,7 +229,7 @@ class NodeProbeRun:
                 lambda: not any(self._tracers[index].urgent for index in indexes), _PATIENCE
             )
 
-    def _requests(self, now: float) -> tuple[bytes, bytes]:
+    def _schedule_requests(self, now: float) -> tuple[bytes, bytes]:
         """Return the prober's next request without traces, and with them.
 
         A request has a byte for each flow: 0 to probe as usual, `MUTE` to send nothing, or a TTL to trace.
@@ -262,23 +268,23 @@ class NodeProbeRun:
             self._state_condition.notify_all()
 
     def _count(self, report: ProberReport, now: float) -> None:
-        skipped = set()
+        draining_counters = set()
         for index, counter in enumerate(self._counters):
             if report.drops[index] != self._drops[index]:
                 self._full_at[index] = time.monotonic()  # the answer may have taken long
             # What a full socket has kept is not counted: it takes a while to read, and a gap follows it.
             if self._reported_at < self._full_at[index] + _DRAINING_SECONDS:
                 counter.forget_numbers()
-                skipped.add(counter)
+                draining_counters.add(counter)
                 self._disturbed_at[index] = now
         self._sent = report.sent
         self._drops = report.drops
         for arrival in report.arrivals:
-            receiver = self._receivers.get(arrival.flow)
+            receiver = self._counter_and_sender.get(arrival.flow)
             if receiver:
                 counter, node = receiver
                 self._heard_at[node] = now
-                if counter not in skipped:
+                if counter not in draining_counters:
                     counter.count(arrival)
 
     def _totals(self) -> NDArray[np.uint32]:

@@ -34,7 +34,7 @@ _LONGEST_RETRY = 2.0
 _TRIES = 16
 _COUNTED_LATER = 2.0
 """The seconds for which the receiver may still count late probes of the route before."""
-_VARYING = 2
+_CHANGES_IF_VARYING = 2
 """A flow whose route changes so often within one pass has no fixed route."""
 _BURST = 16
 _SILENT_PER_SECOND = 8
@@ -95,8 +95,8 @@ class FlowTracer:
         :param urgent: a verdict waits for the answers.
         """
         count = MAX_HOPS if length < 0 else min(length, MAX_HOPS)
-        self._ask_for(count, 2 if self.varying or not self.hops else 1, urgent=urgent)
-        self.varying = self._changes >= _VARYING
+        self._replace_questions(count, 2 if self.varying or not self.hops else 1, urgent=urgent)
+        self.varying = self._changes >= _CHANGES_IF_VARYING
         self._changes = 0
 
     @property
@@ -188,13 +188,13 @@ class FlowTracer:
             self._doubted.clear()
             self.revision += 1
             self._changes += 1
-            self.varying = self.varying or self._changes >= _VARYING
-            self._ask_for(0 if self._changes >= _VARYING else length, answers=2)
+            self.varying = self.varying or self._changes >= _CHANGES_IF_VARYING
+            self._replace_questions(0 if self._changes >= _CHANGES_IF_VARYING else length, answers=2)
             return
         if not question.answers or question.tries == _TRIES:
             del self._questions[ttl]
 
-    def _ask_for(self, count: int, answers: int, *, urgent: bool = False) -> None:
+    def _replace_questions(self, count: int, answers: int, *, urgent: bool = False) -> None:
         self._questions = {ttl: _Question(answers, urgent=urgent) for ttl in range(1, count + 1)}
 
 

@@ -177,8 +177,8 @@ def rescue(_node: str, settings: Settings, question: messages.RescueQuestion) ->
             # The job wrote this. Unchecked, a wrong report would cost the answer of the whole node.
             check(reply, RescueReport, "Its report")
             report = cast(RescueReport, reply)
-            mirrored = int(report["mirrored"]["rank"])
-            (folder.path / f"mirror-of-{rank.rank}").rename(folder.path / f"mirror-{mirrored}")
+            mirrored_rank = int(report["mirrored"]["rank"])
+            (folder.path / f"mirror-of-{rank.rank}").rename(folder.path / f"mirror-{mirrored_rank}")
             if question.get("digests"):
                 _digest_fingerprints(report)
             answer["reports"].append(report)
@@ -314,32 +314,34 @@ def replay(_node: str, settings: Settings, question: messages.ReplayQuestion) ->
     view = _view(settings, question["job"], tree)
     folder = RescueFolder(settings.state_dir, question["job"], stored_plan["number"])
     ranks, _ = _ranks(view)
-    present = folder.names()
+    present_names = folder.names()
     parts = parts_of(stored_plan, [rank.rank for rank in ranks])
     if stored_plan["plan"].get("mirrored"):
         # The rescue has checked them, but a fetch and a whole restore lie between.
-        versions = sorted({f"tensors-{rank.rank}" for rank in ranks}.intersection(present))
+        versions = sorted({f"tensors-{rank.rank}" for rank in ranks}.intersection(present_names))
         require_undamaged([folder.path / name for name in versions])
     for rank in ranks:
         part = parts[rank.rank]
         # `sources` names the group that supplies each parameter. It is empty if the rank's own supplies all.
         groups = sorted(set(part["sources"])) or [part["group"]]
         journal_name = f"journal-{rank.rank}"
-        if journal_name not in present:  # use the copy that another rank has kept
+        if journal_name not in present_names:  # use the copy that another rank has kept
             journal_name = f"mirror-{rank.rank}"
-        names = [
+        names_and_modes = [
             (journal_name, "rb"),
             (f"progress-{tree}-{view.record.incarnation}-{rank.rank}", "w+b"),
             *((f"tensors-{group}", "rb") for group in groups),
         ]
-        missing = [name for name, mode in names if mode == "rb" and name not in present]
+        missing = [name for name, mode in names_and_modes if mode == "rb" and name not in present_names]
         if missing:
             raise FileNotFoundError(f"the rescue has lost its file {missing[0]}")
-        order: dict[str, Any] = {"sources": part["sources"], "groups": groups}
-        order["steps"] = [stored_plan["plan"]["start"], stored_plan["plan"]["target"]]
+        replay_arguments: dict[str, Any] = {"sources": part["sources"], "groups": groups}
+        replay_arguments["steps"] = [stored_plan["plan"]["start"], stored_plan["plan"]["target"]]
         with ExitStack() as opened:
-            files: list[Any] = [opened.enter_context((folder.path / name).open(mode)) for name, mode in names]
-            ask_hook(rank.pid, "replay", files, number=stored_plan["number"], **order)
+            files: list[Any] = [
+                opened.enter_context((folder.path / name).open(mode)) for name, mode in names_and_modes
+            ]
+            ask_hook(rank.pid, "replay", files, number=stored_plan["number"], **replay_arguments)
     return {}
 
 

@@ -188,7 +188,9 @@ class ClusterJobHandle(JobHandle):
         # including the destinations of a migration whose outcome is not known.
         required_nodes = partial(jobs.nodes_that_may_run, self._records, record)
         recorded_nodes = record.nodes if record else []
-        trees = jobs.end(self.id, recorded_nodes, self._cluster, grace, assume_dead, epoch, required_nodes)
+        ended_trees = jobs.end(
+            self.id, recorded_nodes, self._cluster, grace, assume_dead, epoch, required_nodes
+        )
         if record is not None:
             # Free the copies of the ranks' state that the nodes keep for a job with `--mirror`.
             mirrors.close(record, {*recorded_nodes} - {*assume_dead}, self._cluster, for_good=True)
@@ -199,16 +201,16 @@ class ClusterJobHandle(JobHandle):
                 outage = error
 
         if outage:
-            ended_on = nodes_text(dict.fromkeys(node for node, _ in trees))
+            ended_on = nodes_text(dict.fromkeys(node for node, _ in ended_trees))
             if not ended_on:
                 raise outage
             raise StopUnrecordedError(job=self.id, nodes=ended_on, evidence=[outage.message])
-        if record is None and not trees:
+        if record is None and not ended_trees:
             # The cluster does not know the id, so it can only be a job of this machine.
             return LocalJobHandle(self.id, self.environment).stop(grace, assume_dead)
         CachedSnapshots(self.environment.settings, self.id).job_stopped()
-        nodes = [node for node, _ in trees]
-        document = {"job": self.id, "nodes": nodes, "exit_codes": [tree.exit_code for _, tree in trees]}
+        nodes = [node for node, _ in ended_trees]
+        document = {"job": self.id, "nodes": nodes, "exit_codes": [tree.exit_code for _, tree in ended_trees]}
         where = nodes_text(dict.fromkeys(nodes)) or "nodes that are assumed dead"
         return JobReport(document, f"{self.id} has ended on {where}")
 
@@ -231,10 +233,10 @@ class ClusterJobHandle(JobHandle):
         """
         state_dir = self.environment.settings.state_dir
         self._records.mark_stop_requested(self._record())
-        restoring = running_restore(state_dir, self.id)
-        if restoring:
+        restore_id = running_restore(state_dir, self.id)
+        if restore_id:
             with dropping(CwError):  # it has just ended
-                abort(operations_dir(state_dir) / restoring)
+                abort(operations_dir(state_dir) / restore_id)
             # The first mark may have gone to the record that the restore was about to replace.
             self._records.mark_stop_requested(self._record())
         jobs.end(self.id, self._record().nodes, self._cluster, deadlines.STOP_GRACE)

@@ -245,7 +245,7 @@ class ContainerMoves:
         interfaces = dict[str, Interfaces](self._executor.interfaces)
         network_names: dict[tuple[str, ...], str] = {}
 
-        def network_of(node: str, container_interfaces: Interfaces | None, name: str) -> str:
+        def register_network(node: str, container_interfaces: Interfaces | None, name: str) -> str:
             """Return the name of a container's network: the node's name if it uses the node's network."""
             if container_interfaces is None:
                 return node
@@ -260,12 +260,12 @@ class ContainerMoves:
             return name
 
         old_networks = [
-            network_of(node, self._old_containers[tree]["interfaces"], f"container {tree} on {node}")
+            register_network(node, self._old_containers[tree]["interfaces"], f"container {tree} on {node}")
             for tree, node in enumerate(job.nodes)
         ]
         moves: dict[str, str] = {}
         for tree, standby in self.into.items():
-            new_network = network_of(
+            new_network = register_network(
                 standby.node, standby.target.interfaces, f"the new container {tree} on {standby.node}"
             )
             receives_other_network = old_networks[tree] not in moves and new_network in moves.values()

@@ -282,7 +282,7 @@ class _Migration:
         self._done = self._driver.result
         """The participants' results and errors so far. The driver fills this object as the phases run."""
         self._findings: list[Finding] = []
-        self._unchecked: list[str] = []
+        self._untested_path_notes: list[str] = []
         """Notes on the network paths that could not be tested."""
 
     def _node_requests(self, facts: Mapping[str, wire.NodeFacts]) -> list[NodeMigrationRequest]:
@@ -385,7 +385,7 @@ class _Migration:
         elif self._done.barrier.outcome is not BarrierOutcome.DONE:
             self._raise_abort(job)
         if self._plan_only:
-            self._report.findings += self._too_slow()
+            self._report.findings += self._long_pause_refusals()
             return
 
         # With `--mirror`, nodes keep copies of each other's training state. That moves to the new nodes.
@@ -508,7 +508,7 @@ class _Migration:
         sockets = {tree: plan["outline"]["sockets"] for tree, plan in plans.items()}
         self._findings = self._rerouting.findings(sockets, resets_idle=self._request.resets_idle)
         if self._containers:
-            flow_refusals, self._unchecked = self._containers.check_flows(self._rerouting, sockets)
+            flow_refusals, self._untested_path_notes = self._containers.check_flows(self._rerouting, sockets)
             self._findings += flow_refusals
         what = "the job's connections would be mixed up with another program's"
         fix = "choose another node"
@@ -547,7 +547,7 @@ class _Migration:
     def _before_pause(self) -> None:
         """Make the last checks and writes to the store, while a failure still costs the job nothing."""
         self._update_report()
-        refusals = remaining_refusals(self._too_slow(), force=self._request.force)
+        refusals = remaining_refusals(self._long_pause_refusals(), force=self._request.force)
         if refusals:
             raise MigrationRefusedError(refusals)
         if self._executor.store.cluster.shared:
@@ -577,13 +577,15 @@ class _Migration:
 
         # A node whose table of former addresses matches our digest needs only the changes to that table.
         plans = self._done.results(migration_messages.STAYING_PLAN)
-        sent_digest = (request.tree for request in self._requests if request.former_digest)
-        having_former = {
-            tree for tree in sent_digest if not plans[self._participants_before[tree]].get("lacks_former")
+        trees_with_digest = (request.tree for request in self._requests if request.former_digest)
+        trees_with_table = {
+            tree
+            for tree in trees_with_digest
+            if not plans[self._participants_before[tree]].get("lacks_former")
         }
         inputs: dict[str, RebuildInput] = {}
         for tree, name in enumerate(self._participants_after):
-            routes = self._rerouting.routes(tree, sockets, has_former=tree in having_former)
+            routes = self._rerouting.routes(tree, sockets, has_former=tree in trees_with_table)
             # `unheld` has the connection ends that criu could not dump, and whose peer may be this tree.
             inputs[name] = {"routes": routes, "unheld": [end for end in ends if end.remote in routes["here"]]}
 
@@ -619,7 +621,7 @@ class _Migration:
             tree: facts["sockets"] for tree, facts in self._of_sources(migration_messages.SKELETON).items()
         }
 
-    def _too_slow(self) -> list[Finding]:
+    def _long_pause_refusals(self) -> list[Finding]:
         """Return a refusal if the predicted pause is above its limit."""
         predicted = self._report.predicted_pause_seconds
         allowed = self._executor.settings.pause_limit.total_seconds()
@@ -654,7 +656,7 @@ class _Migration:
                 notes += [(participant, note) for note in answer.get("notes", [])]
         report.findings = findings
         report.notes = merge_notes(notes)
-        report.notes += self._unchecked
+        report.notes += self._untested_path_notes
 
         last_phase = migration_messages.UP if self._request.gpu else migration_messages.GO
         resumed = done.results(last_phase)

@@ -116,7 +116,7 @@ class _PodMigration:
         self._jobs = executor.store.cluster
         self._namespace = namespace_of(job.owner)
         self.old_pods: dict[int, str] = {}
-        """The name of each migrating tree's pod. :meth:`_checked_pods` fills this."""
+        """The name of each migrating tree's pod. :meth:`_load_and_check_old_pods` fills this."""
 
     def report(self, pods: Iterable[str], reason: EventReason, text: str) -> None:
         """Post a Kubernetes Event on each of these pods."""
@@ -125,7 +125,7 @@ class _PodMigration:
 
     def plan(self) -> MigrationReport:
         self._require_rights()
-        self._checked_pods()  # raises the refusals, and fills `old_pods`
+        self._load_and_check_old_pods()  # raises the refusals, and fills `old_pods`
         pods = nodes_text(self.old_pods.values())
         note = f"Kubernetes would replace {pods}. Without the new pods, the job itself is not checked"
         return MigrationReport(self._job.id, notes=[note])
@@ -136,7 +136,7 @@ class _PodMigration:
         self._require_rights()
         # An earlier migration may have died and left its marks.
         settle_pods(self._api, self._jobs, job.id, executor.cluster)
-        pods = self._checked_pods()
+        pods = self._load_and_check_old_pods()
         try:
             for node in self._request.sources:
                 pod_release.taint(self._api, node, job.id)
@@ -167,7 +167,7 @@ class _PodMigration:
         if refusals:
             raise MigrationRefusedError(refusals)
 
-    def _checked_pods(self) -> dict[int, Any]:
+    def _load_and_check_old_pods(self) -> dict[int, Any]:
         """Return the core/v1 Pod of each migrating tree, as the tree's agent names it.
 
         :raises MigrationRefusedError: a pod can't be migrated. --force does not override that.
@@ -217,10 +217,12 @@ class _PodMigration:
         assert settings.cluster is not None
         while True:
             cluster = Cluster.load(settings.cluster)  # an autoscaler may add the node
-            new_pods = {old_pod.tree: self._new_pod(old_pod, cluster) for old_pod in released}
+            new_pods = {old_pod.tree: self._new_pod_or_why_not(old_pod, cluster) for old_pod in released}
             # For a pod that is not ready, we have the reason as a string.
-            waiting = [f"rank {tree}: {why}" for tree, why in new_pods.items() if isinstance(why, str)]
-            if not waiting:
+            reasons_to_wait = [
+                f"rank {tree}: {why}" for tree, why in new_pods.items() if isinstance(why, str)
+            ]
+            if not reasons_to_wait:
                 nodes = [*self._job.nodes, *(pod["spec"]["nodeName"] for pod in new_pods.values())]
                 executor = ClusterExecutor(self._executor.store, settings, nodes, cluster)
                 try:
@@ -229,10 +231,10 @@ class _PodMigration:
                     if runtime.monotonic() - started_at > timeout:
                         raise
             elif runtime.monotonic() - started_at > timeout:
-                raise NoNewPodError(job=self._job.id, seconds=timeout, evidence=waiting)
+                raise NoNewPodError(job=self._job.id, seconds=timeout, evidence=reasons_to_wait)
             runtime.sleep(deadlines.container_poll_seconds(runtime.monotonic() - started_at))
 
-    def _new_pod(self, old_pod: ReleasedPod, cluster: Cluster) -> Any:
+    def _new_pod_or_why_not(self, old_pod: ReleasedPod, cluster: Cluster) -> Any:
         """Return the pod whose standby waits for a tree, or a string that says why there is none yet.
 
         :raises MigrationAbortedError: the old pod or a new one has ended.
@@ -304,8 +306,8 @@ def settle_pods(api: KubernetesApi, jobs: ClusterJobStore, job_id: str, cluster:
     :return: by the name of each such pod, whether its tree has left.
     :raises MigrationUndecidedError: nobody knows yet where the trees are. The pods stay as they are.
     """
-    for node, owner in pod_release.tainted_nodes(api):
-        if owner == job_id:
+    for node, tainting_job in pod_release.tainted_nodes(api):
+        if tainting_job == job_id:
             pod_release.untaint(api, node, job_id)
     pods = [pod for pod in ReleasedPod.find(api, _namespace_of_job(jobs, job_id)) if pod.job == job_id]
     unconfirmed_nodes: Sequence[str] = ()
@@ -318,7 +320,7 @@ def settle_pods(api: KubernetesApi, jobs: ClusterJobStore, job_id: str, cluster:
     jobs.require_store(job_id)
     job = jobs.find(job_id)
     nodes = dict(enumerate(job.nodes if job else ()))
-    outcomes = {}
+    has_left_by_pod = {}
     for pod in pods:
         has_left = nodes.get(pod.tree, pod.node) != pod.node
         # Don't delete the pod yet: a standby that still has its tree would have the whole job stopped.
@@ -328,8 +330,8 @@ def settle_pods(api: KubernetesApi, jobs: ClusterJobStore, job_id: str, cluster:
             pod.delete()
         else:
             pod.put_back()
-        outcomes[pod.name] = has_left
-    return outcomes
+        has_left_by_pod[pod.name] = has_left
+    return has_left_by_pod
 
 
 def settle_abandoned(settings: Settings, api: KubernetesApi, log: Callable[[str], None]) -> None:
@@ -361,7 +363,7 @@ def settle_abandoned(settings: Settings, api: KubernetesApi, log: Callable[[str]
             if jobs.is_changing(job_id):
                 continue
             with jobs.restart_lock(job_id):
-                outcomes = settle_pods(api, jobs, job_id, Cluster.load(settings.cluster))
+                has_left_by_pod = settle_pods(api, jobs, job_id, Cluster.load(settings.cluster))
                 namespace = _namespace_of_job(jobs, job_id)
         except BusyError as error:
             log_dropped(error)
@@ -369,7 +371,7 @@ def settle_abandoned(settings: Settings, api: KubernetesApi, log: Callable[[str]
         except CwError as error:
             log(f"{job_id}: an interrupted migration of its pods can't be cleaned up yet: {error.message}")
             continue
-        for pod, has_left in outcomes.items():
+        for pod, has_left in has_left_by_pod.items():
             what = (
                 "the pod's ranks have moved, and the pod was deleted"
                 if has_left

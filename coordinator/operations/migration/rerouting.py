@@ -94,22 +94,22 @@ class Rerouting:
         """The new address for each one that changes. One that every node has, such as docker0's, stays."""
         for table in self._table_of_source.values():
             self._new_addresses |= {old: new for old, new in table.items() if old != new}
-        self._arriving = self._addresses_of(moves.values())
+        self._destination_addresses = self._addresses_of(moves.values())
         """The addresses of the destinations."""
-        self._retired = sorted(self._arriving & set(job.former_addresses))
+        self._retired = sorted(self._destination_addresses & set(job.former_addresses))
         """The former addresses that a destination has. They can no longer be redirected on all ports."""
         self._former = {
             address: self._new_address(to)
             for address, to in job.former_addresses.items()
-            if address not in self._arriving
+            if address not in self._destination_addresses
         }
         """The table of former addresses after the migration."""
         self._former_changes = former_changes.between(job.former_addresses, self._former)
-        self._former_of: dict[str, list[str]] = {}
+        self._former_leading_to: dict[str, list[str]] = {}
         """The former addresses that lead to each address of a source."""
         for address, to in job.former_addresses.items():
             if to in self._new_addresses:
-                self._former_of.setdefault(to, []).append(address)
+                self._former_leading_to.setdefault(to, []).append(address)
         self._cached_inputs: _RoutingInputs | None = None
         self._listeners: dict[int, Sequence[str]] = {}
         """By tree: ADDRESS:PORT of the listeners given to :meth:`keep_ports`. Older agents report none."""
@@ -142,7 +142,9 @@ class Rerouting:
     def known_at_destinations(self) -> set[int]:
         """The trees that stay, and that the job knows by a destination's address, on all ports or on some."""
         job = self._job
-        redirect_targets = {to for _, address, _, to in job.redirects if address in self._arriving}
+        redirect_targets = {
+            to for _, address, _, to in job.redirects if address in self._destination_addresses
+        }
         staying = (tree for tree, node in enumerate(job.nodes) if node not in self._moves)
         redirected = {
             tree for tree in staying if redirect_targets.intersection(self._addresses[job.nodes[tree]])
@@ -155,7 +157,7 @@ class Rerouting:
 
     def kept_ports(self, sockets: Sockets) -> list[Redirect]:
         """Return the redirects for :meth:`keep_ports`, except for ports that the arriving tree has."""
-        arriving = {
+        arriving_ports = {
             (self._new_addresses[address], port)
             for kind, address, port in self._ports(sockets)
             if kind == "tcp"
@@ -165,7 +167,9 @@ class Rerouting:
             target = self._job.former_addresses[address]
             ports = sorted(listening_ports(self._listeners.get(tree, ()), [target]))
             redirects += [
-                Redirect("tcp", address, port, target) for port in ports if (address, port) not in arriving
+                Redirect("tcp", address, port, target)
+                for port in ports
+                if (address, port) not in arriving_ports
             ]
         return redirects
 
@@ -307,8 +311,10 @@ class Rerouting:
         queued = [end for end in ends if end.queued and not end.empty]
         in_transit.refuse(end for end in queued if end.within_node or end.remote in job_addresses)
         if ends:  # the trees that stay check for themselves
-            moving = {flow.local for flow, _ in _all_flows(sockets)}
-            in_transit.refuse(in_transit.awaited(in_transit.sent_to(ends, moving), _receiving_ports(sockets)))
+            moving_addresses = {flow.local for flow, _ in _all_flows(sockets)}
+            in_transit.refuse(
+                in_transit.awaited(in_transit.sent_to(ends, moving_addresses), _receiving_ports(sockets))
+            )
         outside = [flow for flows in self._inputs(sockets).outside.values() for flow in flows]
         if outside and resets_idle:
             idle = _idle(sockets)
@@ -323,7 +329,7 @@ class Rerouting:
         :param has_former: its node has the job's former addresses, and needs only their changes.
         """
         inputs = self._inputs(sockets)
-        moving = self._job.nodes[tree] in self._moves
+        is_migrating = self._job.nodes[tree] in self._moves
         here = self._addresses[inputs.after.nodes[tree]]
         own_connections = [
             flow._replace(local=self._new_address(flow.local), remote=self._new_address(flow.remote))
@@ -334,7 +340,7 @@ class Rerouting:
         to_translate: list[Flow] = []
         retired = []
         former = self._job.former_addresses
-        if not moving:
+        if not is_migrating:
             for address in here:
                 to_translate += inputs.peers.get(address, ())
             retired = [address for address in self._retired if former[address] not in self._new_addresses]
@@ -426,7 +432,7 @@ class Rerouting:
         new_redirects = []
         first_node_addresses = self._addresses_returned_to()
         for kind, address, port in ports:
-            former_addresses = self._former_of.get(address, [])
+            former_addresses = self._former_leading_to.get(address, [])
             if kind == "udp":
                 new_redirects += [Redirect(kind, former, port, address) for former in former_addresses]
                 continue
@@ -461,7 +467,7 @@ class Rerouting:
         """Return whether a TCP redirect is for a closed listener, at a port that the kernel may give to a
         listener of the arriving tree. That new listener would never be reached.
         """
-        if redirect.address not in self._arriving or redirect.port < FIRST_EPHEMERAL_PORT:
+        if redirect.address not in self._destination_addresses or redirect.port < FIRST_EPHEMERAL_PORT:
             return False
         trees = [tree for tree, node in enumerate(self._job.nodes) if redirect.to in self._addresses[node]]
         if not trees or not all(tree in self._listeners for tree in trees):  # an older agent has not said

@@ -106,8 +106,8 @@ def _missing_prerequisites(policy: JobPolicy, defaults: PolicyOptions) -> Iterat
     needs_takes = (recovers or not migrate) and policy.unchanged_jobs not in ("observe", "ignore")
     is_never_taken = schedule is None and not triggers
     if needs_takes and is_never_taken:
-        replaced = "schedule" in policy.model_fields_set
-        why = "an empty `schedule` replaces the default" if replaced else "the defaults have none"
+        has_empty_schedule = "schedule" in policy.model_fields_set
+        why = "an empty `schedule` replaces the default" if has_empty_schedule else "the defaults have none"
         yield (), f"has neither a schedule nor triggers, and {why}"
 
     recover = policy.recover or defaults.recover

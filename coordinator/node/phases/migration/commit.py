@@ -101,7 +101,7 @@ class PreparedState:
         # A job of one container (`alone`) has its record among the node's own jobs.
         self._store = JobStore(state_dir) if record.container.get("alone") else numbered_store
         self._path = numbered_store.folder(record.job) / PREPARED_FILE
-        self._standby = record.container.get("standby", "")
+        self._standby_key = record.container.get("standby", "")
         self.release_gpus: Callable[[], None] | None = None
         """Set by a destination's worker, whose cw-gpu has started the driver already."""
         self.lost: CwError | None = None
@@ -209,13 +209,15 @@ class PreparedState:
         self._decisions.write(self.record.operation, MigrationOutcome.WENT)
         if self._role is not MigrationRole.SOURCE:
             self._routes.switch(cast(RouteChanges, self.record.routes))
-        elif self._standby:
-            StandbyRegistry(self._state_dir).mark_moved(self._standby, self.record.container.get("to", ""))
+        elif self._standby_key:
+            StandbyRegistry(self._state_dir).mark_moved(
+                self._standby_key, self.record.container.get("to", "")
+            )
             with dropping(CwError, OSError):
                 mark_left(self._store.find(self.record.job).record)
         if self._role is MigrationRole.DESTINATION:
             self.tree.unlock()
-            if self._standby and self._store.knows(self.record.job):
+            if self._standby_key and self._store.knows(self.record.job):
                 mark_arrived(self._store.find(self.record.job).record)
 
     def go(self) -> None:
@@ -229,7 +231,7 @@ class PreparedState:
             if self.record.routes.get("resets"):
                 with dropping(CwError):  # the source must end in any case
                     self.tree.reset_peers(self.record.routes["resets"])
-            self.tree.discard(spare_init=bool(self._standby))
+            self.tree.discard(spare_init=bool(self._standby_key))
         elif self._role is MigrationRole.DESTINATION:
             self.tree.commit_files()
         job = self.record.container.get("job")

@@ -74,7 +74,9 @@ class DestinationParticipant(MigrationParticipant):
         }
 
     def _hand_over(self) -> None:
-        self._footprint.unlink(missing_ok=True)  # the prepared record now lists what the rebuild has created
+        self._footprint_file.unlink(
+            missing_ok=True
+        )  # the prepared record now lists what the rebuild has created
         self._prepared.release_gpus = self._target.gpus.release
         if self._arrival:
             self._arrival.require_waiting()
@@ -85,7 +87,7 @@ class DestinationParticipant(MigrationParticipant):
         return self._tree
 
     @property
-    def _footprint(self) -> Path:
+    def _footprint_file(self) -> Path:
         """The file that lists what the rebuild has created, so that it can be removed if we die."""
         return self._context.store.folder(self._request.job) / FOOTPRINT_FILE
 
@@ -185,7 +187,7 @@ class DestinationParticipant(MigrationParticipant):
         assert self._rerouting is not None
         try:
             self._target.rebuild(
-                lambda footprint: write_json(self._footprint, footprint.to_json(), durable=False)
+                lambda footprint: write_json(self._footprint_file, footprint.to_json(), durable=False)
             )
         except (CwError, OSError) as error:
             # A container that has hit a limit or has ended explains the failure better than the error does.
@@ -279,7 +281,7 @@ class DestinationParticipant(MigrationParticipant):
             self._context.keep_log(self._tree.log, error)
         super().undo(error)
         if self._tree is not None:
-            self._footprint.unlink(missing_ok=True)
+            self._footprint_file.unlink(missing_ok=True)
         if self._saved_record is not None:
             self._store.forget(self._request.job)
         if self._arrival is not None:

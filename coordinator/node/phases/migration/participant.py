@@ -121,7 +121,7 @@ class MigrationParticipant(Participant):
         """None until the phase YIELD."""
         self._guard_dismissed = False
         self.pause_limit = context.settings.pause_limit.total_seconds()
-        self._alarm: runtime.Timer | None = None
+        self._pause_timer: runtime.Timer | None = None
         self._paused_at = 0.0
         self._most_gpu_bytes = 0
         self._resets: list[list[Any]] = []
@@ -138,8 +138,8 @@ class MigrationParticipant(Participant):
             if role is MigrationRole.DESTINATION:
                 return None
             return trees.find(self._store.running(self._request.job).root_pid)
-        moved = self._decisions.outcome(self._request.operation) is MigrationOutcome.WENT
-        discarded_role = MigrationRole.SOURCE if moved else MigrationRole.DESTINATION
+        committed = self._decisions.outcome(self._request.operation) is MigrationOutcome.WENT
+        discarded_role = MigrationRole.SOURCE if committed else MigrationRole.DESTINATION
         return None if role is discarded_role else living_tree(self._state.tree)
 
     @abstractmethod
@@ -200,7 +200,7 @@ class MigrationParticipant(Participant):
                 **migration_messages.UP.run_by(self._up),
             }
         else:
-            common |= {Phase.OPEN: self._reach_decider, Phase.STOP: self._begin_pause}
+            common |= {Phase.OPEN: self._warn_if_decider_unreachable, Phase.STOP: self._begin_pause}
         phase_result: dict[str, object] = {}
         for handlers in (common, self._handlers()):
             if phase in handlers:
@@ -215,7 +215,7 @@ class MigrationParticipant(Participant):
             recover_dead_operations()
             self._decisions.open(request.operation, request.decider.key if request.decides else None)
 
-    def _reach_decider(self) -> None:
+    def _warn_if_decider_unreachable(self) -> None:
         """Warn if the node that records the outcome (the decider) does not answer over UDP."""
         request = self._request
         decider = self._request.decider
@@ -231,11 +231,11 @@ class MigrationParticipant(Participant):
         gc.disable()  # a collection would lengthen the pause, and this process ends soon
         self.stopped_since = self._paused_at = runtime.monotonic()
         too_slow = MigrationTooSlowError(seconds=self.pause_limit, job=self._request.job)
-        self._alarm = runtime.start_timer(self.pause_limit, lambda: self._fail_waits(too_slow))
+        self._pause_timer = runtime.start_timer(self.pause_limit, lambda: self._fail_waits(too_slow))
 
     def _cut(self) -> CutResult:
         """Bring the ranks to a quiesce point. With GPUs, the pause begins here."""
-        self._reach_decider()
+        self._warn_if_decider_unreachable()
         self._findings += self._nccl.choose_nics()
         runs_here = self._request.role is not MigrationRole.DESTINATION
         labels = self._store.running(self._request.job).labels if runs_here else {}
@@ -331,8 +331,8 @@ class MigrationParticipant(Participant):
 
     def _end(self) -> None:
         self.stopped_since = None
-        if self._alarm is not None:
-            self._alarm.cancel()
+        if self._pause_timer is not None:
+            self._pause_timer.cancel()
         self.interrupt("it is over")
         if self._part is not None:
             self._part.end()

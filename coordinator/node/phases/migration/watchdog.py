@@ -62,7 +62,7 @@ class MigrationWatchdog:
         self._decisions = DecisionLog(state_dir)
         self._wake = runtime.new_event()
         self._logged_warnings: set[str] = set()
-        self._applying: set[Path] = set()
+        self._applying_in_threads: set[Path] = set()
 
     def start(self, address: str) -> None:
         """Start the thread that answers UDP questions, and the one that finishes migrations whose worker has
@@ -180,13 +180,13 @@ class MigrationWatchdog:
                     log_unexpected(error)
                     self._warn_once(f"warning: the migration in {path} can't be finished yet: {error}")
             try:
-                routes.maintain(self._containers())
+                routes.maintain(self._container_pids())
             except Exception as error:
                 log_unexpected(error)
                 self._warn_once(f"warning: the routes of migrated jobs can't be checked: {error}")
             self._wake.wait(deadlines.OUTCOME_RETRY.total_seconds() if unfinished else _ROUND_SECONDS)
 
-    def _containers(self) -> Iterator[int]:
+    def _container_pids(self) -> Iterator[int]:
         """Yield the pid of a process in each container in which a tree of this node runs."""
         for store in (JobStore(self._state_dir), *tree_stores(self._state_dir).values()):
             views = read_records(store.index.jobs(), store.find)
@@ -216,8 +216,10 @@ class MigrationWatchdog:
                 os.kill(document["worker"]["pid"], signal.SIGKILL)  # it may hang; we can do the rest
         elif not document.get("gpu"):
             self._apply(path, document["job"])
-        elif path not in self._applying:  # GPUs may need minutes, for which no other tree must wait
-            self._applying.add(path)
+        elif (
+            path not in self._applying_in_threads
+        ):  # GPUs may need minutes, for which no other tree must wait
+            self._applying_in_threads.add(path)
             runtime.start_thread(self._apply_in_thread, path, document["job"], name="apply apart")
 
     def _apply_in_thread(self, path: Path, job: str) -> None:
@@ -227,7 +229,7 @@ class MigrationWatchdog:
             log_unexpected(error)
             self._warn_once(f"warning: the migration in {path} can't be finished yet: {error}")
         finally:
-            self._applying.remove(path)
+            self._applying_in_threads.remove(path)
 
     def _apply(self, path: Path, job: str) -> None:
         from cw_snapshot.coordinator.node.phases.migration.commit import (  # most agents never need it
