@@ -86,6 +86,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 _UNREACHABLE = "the coordinator can't be reached any more"
+_NO_REPLY = ""
 _PARTICIPANT_MODULES = tuple(
     f"cw_snapshot.coordinator.node.phases.{name}"
     for name in (
@@ -119,7 +120,7 @@ class OperationWorker:
         """
         self._inbox: runtime.Queue[Incoming] = runtime.new_queue()
         self._replies: runtime.Queue[str] = runtime.new_queue()
-        """The replies for :meth:`exchange`, as JSON. An empty one means that none will come."""
+        """The replies for :meth:`exchange`, as JSON, or `_NO_REPLY` if none will come."""
         self._error: BaseException | None = None
         self._why_abandoned = ""
         """Why the coordinator will command no more phases: it aborted, or is unreachable. Empty until then.
@@ -143,6 +144,10 @@ class OperationWorker:
     def failure(self) -> BaseException | None:
         """The error with which this node's part of the operation failed; None if it has not failed."""
         return self._error or (NodeGaveUpError(why=self._barrier.why) if self._barrier.why else None)
+
+    @property
+    def _all_phases_succeeded(self) -> bool:
+        return self._barrier.over and not self._barrier.why
 
     def send(self, message: wire.FromNode) -> None:
         self._frames.send(message)
@@ -184,7 +189,7 @@ class OperationWorker:
         """
         self.send(wire.FromNode(question=json.dumps(question)))
         text = self._replies.get()
-        if not text:
+        if text == _NO_REPLY:
             raise NodeGaveUpError(why=self._why_abandoned)
         reply: QuiesceReply = json.loads(text)
         check(reply, QuiesceReply, "The coordinator's reply in the search for a quiesce point")
@@ -236,7 +241,7 @@ class OperationWorker:
         self.broker.disconnect()
         if self._group:
             self._group.close()
-        self._replies.put("")
+        self._replies.put(_NO_REPLY)
         participant.interrupt(why)
 
     def run(self, participant: Participant) -> None:
@@ -255,16 +260,17 @@ class OperationWorker:
                 self._react(participant, self._barrier.lose_coordinator(why))
                 continue
             if isinstance(message, PhaseCommand):
-                participant.aborted |= message == PhaseCommand(self._barrier.epoch, Phase.ABORT)
+                if message == PhaseCommand(self._barrier.epoch, Phase.ABORT):
+                    participant.aborted = True
                 self._react(participant, self._barrier.command(message))
             elif message is None:  # the connection to the agent has closed
                 if not self._barrier.over:
                     self._react(participant, self._barrier.lose_coordinator(_UNREACHABLE))
-                elif not self._barrier.why:  # all phases have succeeded, but we have not heard of a commit
+                elif self._all_phases_succeeded:  # but we have not heard of a commit
                     participant.finish(durable=False)
                 return
             else:  # the coordinator's last message, `Finish`
-                if self._barrier.over and not self._barrier.why:
+                if self._all_phases_succeeded:
                     participant.finish(durable=message.durable)
                 return
 
@@ -273,7 +279,7 @@ class OperationWorker:
         outside any phase.
         """
         self._error = error
-        self._vote(Vote(self._barrier.epoch, self._barrier.node, phase, False), {})
+        self._vote(Vote(self._barrier.epoch, self._barrier.node, phase, yes=False), result={})
 
     def _seconds_left(self, participant: Participant) -> float | None:
         """Return how much longer the stopped tree may wait for the others; None if it is not waiting."""

@@ -65,11 +65,12 @@ class AgentTransport(Transport):
         shared: wire.Begin | None = None,
     ) -> None:
         self.inbox: runtime.Queue[InboxMessage] = runtime.new_queue()
-        self.epoch = next(iter(begins.values())).epoch
+        any_begin = next(iter(begins.values()))
+        self.epoch = any_begin.epoch
         """The operation's number, by which agents refuse the commands of earlier operations on the job."""
         self._broker = broker
         self._begins = begins
-        self._is_migration = next(iter(begins.values())).HasField("move")
+        self._is_migration = any_begin.HasField("move")
         self._outboxes: dict[str, asyncio.Queue[wire.ToNode | None] | RelayedStream] = {}
         """What waits to be sent, by participant. None closes the sending side of the stream."""
         self._ended: set[str] = set()
@@ -82,6 +83,7 @@ class AgentTransport(Transport):
             name: [participant_of_tree[tree] for tree in begin.take.group.trees[1:]]
             for name, begin in begins.items()
         }
+        """By participant: the members of its group other than the first."""
         runtime.wait_for(self._start(clients, begins))
 
     def attach_inputs(self, inputs: Mapping[str, JsonObject]) -> None:
@@ -98,7 +100,8 @@ class AgentTransport(Transport):
 
         inputs = self._inputs
         self._inputs = {}
-        self._send(command(""), {name: command(json.dumps(document)) for name, document in inputs.items()})
+        with_input = {name: command(json.dumps(document)) for name, document in inputs.items()}
+        self._send(command(""), overrides=with_input)
 
     def reply(self, replies: Mapping[str, QuiesceReply]) -> None:
         """Send each participant the reply to its report in one round of the search for a quiesce point."""
@@ -132,7 +135,7 @@ class AgentTransport(Transport):
         """
         relayed: dict[RelayLink, list[int]] = defaultdict(list)
         for participant, outbox in self._outboxes.items():
-            if participant in overrides or isinstance(outbox, asyncio.Queue):
+            if participant in overrides or isinstance(outbox, asyncio.Queue):  # a queue is a direct stream's
                 outbox.put_nowait(overrides.get(participant, message))
             else:
                 relayed[outbox.link].append(outbox.number)
@@ -191,7 +194,7 @@ class AgentTransport(Transport):
         # depends on the participant's role.
         is_shared_vote = message.vote.yes and not self._is_migration
         if participants and is_shared_vote:
-            self._handle_or_end(participants[0], message, participants[1:])
+            self._handle_or_end(participants[0], message, agreeing=participants[1:])
             return
         for participant in participants:
             self._handle_or_end(participant, message)

@@ -271,9 +271,11 @@ class ClusterExecutor(Executor):
         """
         newest_epoch = max(max(facts.newest_epoch, facts.fence) for facts in self._facts.values())
         held_epoch = self.store.cluster.epoch(job)
-        if held_epoch:
-            return held_epoch if held_epoch > newest_epoch else self.store.cluster.confirm(job, newest_epoch)
-        return Epochs(self.settings.state_dir / "epochs.json").next(job, newest_epoch)
+        if not held_epoch:
+            return Epochs(self.settings.state_dir / "epochs.json").next(job, newest_epoch)
+        if held_epoch > newest_epoch:
+            return held_epoch
+        return self.store.cluster.confirm(job, newest_epoch)
 
     def _all_speak(self, protocol: int) -> bool:
         return all(facts.protocol >= protocol for facts in self._facts.values())
@@ -451,7 +453,8 @@ class ClusterExecutor(Executor):
         with dropping(CwError):
             mirrors.close(self.job(job), self.nodes, self.cluster, for_good=True)
         with dropping(HoldLostError):  # the snapshot is durable all the same
-            if jobs.mark_stop_requested(self.job(job)).stop_asked or not jobs.shared:
+            record = jobs.mark_stop_requested(self.job(job))
+            if record.stop_asked or not jobs.shared:
                 return []
         return [
             "the cluster store has not recorded the job's end; "
@@ -464,10 +467,11 @@ class ClusterExecutor(Executor):
             for tree, participant in enumerate(participant_names(self.nodes))
             if participant in done.silent
         }
+        kill_errors = self._kill(job, self.job(job).incarnation, silent_trees)
         return [
             f"the tree on {node} may still run, and continues without the job's other trees: {why}. "
             f"`cw-snapshot stop {job}` ends that tree"
-            for node, why in self._kill(job, self.job(job).incarnation, silent_trees).items()
+            for node, why in kill_errors.items()
         ]
 
     # -- restores -----------------------------------------------------------------------
@@ -507,7 +511,8 @@ class ClusterExecutor(Executor):
 
         # An unreachable agent on some other node must not keep the job down in two cases: we have just ended
         # the incarnation that this one replaces, or the record comes from the cluster's shared store.
-        check_not_running = partial(refuse_if_running, job, patient=not (request.replaces or jobs.shared))
+        may_skip_unreachable = request.replaces or jobs.shared
+        check_not_running = partial(refuse_if_running, job, patient=not may_skip_unreachable)
         if self.op is None:  # a dry run, which reserves nothing
             check_not_running(possible_nodes, cluster, request.assume_dead)
             yield self._place(request, commit, repository)
@@ -515,6 +520,8 @@ class ClusterExecutor(Executor):
 
         operation_id = self.op.id
         required_nodes = [node for node in possible_nodes if node not in request.assume_dead]
+        # `confirm` adds the function that withdraws the lease, and a rollback of the record calls it.
+        withdrawals: list[Callable[[], None]] = []
         try:
             check_not_running(required_nodes, cluster.only(required_nodes), epoch=jobs.epoch(job))
             with runtime.thread_pool(1) as pool:
@@ -543,8 +550,6 @@ class ClusterExecutor(Executor):
                     self._place(request, commit, repository), incarnation=incarnation, confirm=confirm
                 )
                 record = incarnations.new_record(request, commit, placed, lease_term)
-                # `confirm` adds the function that withdraws the lease, and a rollback of the record calls it.
-                withdrawals: list[Callable[[], None]] = []
                 with incarnations.provisional_record(
                     jobs, record, old_record, withdrawals, due=bool(request.replaces)
                 ):
@@ -597,7 +602,9 @@ class ClusterExecutor(Executor):
         outlines = outlines_of_trees(repository, commit)
         old_trees = _old_trees(commit, outlines)
         # A job of one machine has no earlier nodes or addresses.
-        job = ClusterJob.of_commit(commit) or ClusterJob(commit.job, commit.incarnation, [], [], "")
+        job = ClusterJob.of_commit(commit) or ClusterJob(
+            commit.job, commit.incarnation, nodes=[], command=[], started=""
+        )
         management = self._addresses(management=True)
         former_addresses = job.former_addresses
         placement = place_into(
@@ -623,7 +630,7 @@ class ClusterExecutor(Executor):
                 error = PlacementError(nodes=nodes_text(self.nodes), evidence=evidence)
                 error.fix = "end that program, or give each tree the node on which it was started."
                 raise error
-        return RestorePlacement(nodes, 0, placement, gpu, outside=outside)
+        return RestorePlacement(nodes, incarnation=0, placement=placement, gpu=gpu, outside=outside)
 
     def _check_gpu_targets(self, commit: Commit, trees: Sequence[TreeOutline], nodes: Sequence[str]) -> None:
         """Raise if a node that is new to the job lacks a needed GPU check, or splits an NVLink domain."""

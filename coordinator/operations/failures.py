@@ -79,7 +79,9 @@ def raise_if_harmed(done: OperationResult, snapshot: str) -> None:
 
 
 def _merge_harm_errors(done: OperationResult) -> CwError | None:
-    """Return one error that combines the nodes' reports of killed or harmed processes of the job, or None."""
+    """Return the first error that reports killed or harmed processes of the job, or None. The other such
+    errors are added to its evidence.
+    """
     errors = [error for error in done.errors.values() if error.exit_code is ExitCode.HARMED]
     if not errors:
         return None
@@ -148,6 +150,13 @@ def restore_error(job: str, done: OperationResult, left: Mapping[str, str]) -> C
     return RestoreAbortedError(cause=cause, fix=fix, evidence=evidence)
 
 
+def _causing_error(errors: Sequence[CwError]) -> CwError | None:
+    """Return the first of a migration's errors, unless its participant was only told to give up."""
+    if not errors or errors[0].code == "move-called-off":
+        return None
+    return errors[0]
+
+
 def migration_error(done: OperationResult) -> Exception:
     """Return the error for an aborted migration. A refusal, or an error that says the job was harmed, is
     returned unchanged; any other is wrapped as the cause of the abort.
@@ -159,10 +168,7 @@ def migration_error(done: OperationResult) -> Exception:
         return done.raised
     # One participant's failure breaks its partner's page stream, and that may be reported first.
     errors = sorted(done.errors.values(), key=lambda error: error.blames == Blame.OTHER_NODE)
-    main_error = None
-    if errors and not done.raised:
-        # A participant that was only told to give up is not the cause.
-        main_error = None if errors[0].code == "move-called-off" else errors[0]
+    main_error = None if done.raised else _causing_error(errors)
     if main_error and _is_early_refusal_of_migration(main_error, done.barrier.phase):
         return main_error
 

@@ -101,11 +101,12 @@ class LocalTransport(Transport):
             self._undo()
             return
         try:
-            answer = PhaseAnswer(Vote(self.epoch, self._name, phase, True), self.participant.run_phase(phase))
+            phase_result = self.participant.run_phase(phase)
+            answer = PhaseAnswer(Vote(self.epoch, self._name, phase, yes=True), phase_result)
         except Exception as error:
             log_unexpected(error, file_only=True)
             self.error = error
-            answer = PhaseAnswer(Vote(self.epoch, self._name, phase, False, str(error)))
+            answer = PhaseAnswer(Vote(self.epoch, self._name, phase, yes=False, why=str(error)))
         self.inbox.put(InboxMessage(self._name, answer))
 
     def finish(self, *, durable: bool) -> None:
@@ -173,15 +174,15 @@ class LocalExecutor(Executor):
         progress = partial(self.bytes_done, None)
         operation_id = self.op.id if self.op else ""
         context = OperationContext(
-            self.settings,
-            self.store,
-            get_repository,
-            broker,
-            progress,
-            self.op,
-            operation_id,
-            self.stage,
-            self.begun,
+            settings=self.settings,
+            store=self.store,
+            repository=get_repository,
+            broker=broker,
+            progress=progress,
+            op=self.op,
+            name=operation_id,
+            stage=self.stage,
+            begun=self.begun,
         )
         cache = AgentCache.find(self.settings.state_dir) if repository else None
         if repository and cache:
@@ -239,8 +240,8 @@ class LocalExecutor(Executor):
             self.open_transport(
                 self.nodes,
                 [request.node_request(plan_only=True)],
-                None,
-                LocalBroker(ChunkIndex(())),
+                repository=None,
+                broker=LocalBroker(ChunkIndex(())),
                 gpu=False,
             )
             predicted = self._take.plan()["predicted"]
@@ -282,7 +283,8 @@ class LocalExecutor(Executor):
         error = self._transport.error or done.raised
         if error is None:
             return
-        if snapshot:
+        is_durable = bool(snapshot)  # the id is empty until the commit
+        if is_durable:
             reported_error = SystemFailedError(error) if isinstance(error, OSError) else error
             if isinstance(reported_error, CwError):
                 reported_error.evidence += [

@@ -129,7 +129,9 @@ class PhaseDriver:
             try:
                 self.run(before)
                 all_succeeded = self._barrier.outcome is BarrierOutcome.DONE and self.result.raised is None
-                durable = all_succeeded and conclude(self.result)
+                durable = False
+                if all_succeeded:
+                    durable = conclude(self.result)
             finally:
                 defer_signals()
             if all_succeeded:
@@ -137,7 +139,7 @@ class PhaseDriver:
                 self._transport.finish(durable=durable)
         except Exception as error:
             log_unexpected(error)
-            self.result.raised = self._transport.cause = error
+            self._record_own_error(error)
         finally:
             self.result.silent = self.wait_for_participants(settling)
         return self.result
@@ -152,7 +154,7 @@ class PhaseDriver:
         try:
             self._run(before)
         except InterruptedBySignalError as error:
-            self.result.raised = self._transport.cause = error
+            self._record_own_error(error)
             reason = error.message[:1].lower() + error.message[1:].rstrip(".")
             self._abort(f"the command was {reason}")
         except BaseException:
@@ -161,6 +163,10 @@ class PhaseDriver:
         finally:
             gc.enable()
         return self.result
+
+    def _record_own_error(self, error: Exception) -> None:
+        self.result.raised = error
+        self._transport.cause = error
 
     def _abort(self, why: str) -> None:
         _log.info("giving up: %s", why)

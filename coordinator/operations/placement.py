@@ -132,7 +132,8 @@ class Placement:
             for kind, address, port, to in job.redirects
         ]
         addresses_in_use = {address for tree in self.trees for address in tree.own.values()}
-        dialled, listening = _dialled_and_listening(old if migrated_ports or aliases else ())
+        has_migrated_ports = migrated_ports or aliases
+        dialled, listening = _dialled_and_listening(old if has_migrated_ports else ())
         redirects = []
         endpoints = dict(self.endpoints)
         for kind, address, port, address_at_take in (*migrated_ports, *job.aliases):
@@ -251,7 +252,7 @@ def place(
     targets = {address: peers.get(to, to) for address, to in former.items()} | peers
     redirected = {address: to for address, to in targets.items() if address not in not_redirected}
 
-    placement = Placement(placed, peers, endpoints, redirected)
+    placement = Placement(trees=placed, peers=peers, endpoints=endpoints, former=redirected)
     evidence = [*_unmapped(old, placement), *_collisions(old, placement)]
     if evidence:
         raise PlacementError(nodes=nodes_text(dict.fromkeys(nodes)), evidence=evidence)
@@ -297,8 +298,10 @@ def pair_interfaces(old: Interfaces, new: Interfaces) -> dict[str, str]:
     unpaired = [name for name in new if name not in old]
     table: dict[str, str] = {}
     for name, addresses in old.items():
-        partner = name if name in new else (unpaired.pop(0) if unpaired else None)
-        if partner is not None:
+        if name in new:
+            table |= pair_addresses(addresses, new[name])
+        elif unpaired:
+            partner = unpaired.pop(0)
             table |= pair_addresses(addresses, new[partner])
     return table
 
@@ -309,9 +312,8 @@ def _unmapped(old: Sequence[OldTree], placement: Placement) -> list[str]:
     """
     messages = []
     for number, tree in enumerate(old):
-        unmapped_addresses = (_all_addresses(tree.interfaces) | _all_addresses(tree.management)) - set(
-            placement.trees[number].own
-        )
+        old_addresses = _all_addresses(tree.interfaces) | _all_addresses(tree.management)
+        unmapped_addresses = old_addresses - set(placement.trees[number].own)
         used_addresses = tree.hosts("local")
         new_node = placement.trees[number].node
         messages += [

@@ -96,11 +96,9 @@ def restore(
         "redirect_to": str(request.redirect_to) if request.redirect_to else None,
         "assume_dead": list(request.assume_dead),
     }
-    details: OperationDetails | None = (
-        None if plan_only else {"snapshot": commit.snapshot, "options": options}
-    )
-    if details:
-        details["owner"] = owner_of_commit(commit)
+    details: OperationDetails | None = None  # a dry run leaves no record
+    if not plan_only:
+        details = {"snapshot": commit.snapshot, "options": options, "owner": owner_of_commit(commit)}
         if request.within:
             details["within"] = request.within
     report = RestoreReport(commit.job, commit.snapshot, executor.in_cluster)
@@ -186,24 +184,24 @@ def _node_requests(
                 placement.trees[tree].own, placement.peers, placement.endpoints, redirects
             )
         node_request = NodeRestoreRequest(
-            commit.job,
-            tree,
-            commit.snapshot,
-            node.ref,
-            placed.incarnation,
+            job=commit.job,
+            tree=tree,
+            snapshot=commit.snapshot,
+            manifest=node.ref,
+            incarnation=placed.incarnation,
             # These fields travel in the tree's record, which older agents accept with any fields.
-            {
+            record={
                 **records[tree],
                 "start": start,
                 "lost": time_since_snapshot,
                 "outside": placed.outside[tree] if placed.outside else [],
             },
-            request.files.for_open_files,
-            request.redirect_to,
-            executor.settings.trust,
-            plan_only,
-            addresses,
-            request.into[tree].placeholder if request.into else None,
+            files=request.files.for_open_files,
+            redirect_to=request.redirect_to,
+            trust=executor.settings.trust,
+            plan_only=plan_only,
+            addresses=addresses,
+            into=request.into[tree].placeholder if request.into else None,
         )
         node_requests.append(node_request)
     return node_requests
@@ -240,7 +238,7 @@ def _run_phases(
     )
     barrier = Barrier(transport.epoch, participant_names(placed.nodes), node_requests[0].phases)
     driver = PhaseDriver(barrier, transport, deadlines.restore_phases(gpu=placed.gpu), executor.bytes_done)
-    return driver.run_to_end(before_phase, lambda _: True, deadlines.GIVE_UP)
+    return driver.run_to_end(before_phase, conclude=lambda _: True, settling=deadlines.GIVE_UP)
 
 
 def _keep_start_findings(request: RestoreRequest, executor: Executor, report: RestoreReport) -> None:

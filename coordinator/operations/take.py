@@ -121,9 +121,9 @@ def plan_take(request: TakeRequest, executor: Executor) -> TakePlan:
     without stopping it.
     """
     with executor.session("plan", request.job, None, NoProgress()):
-        driver = _send_requests(request, executor, None, ChunkIndex(()))
-        done = driver.run_to_end(executor.before_phase, lambda _: False, deadlines.GIVE_UP)
-        executor.raise_take_failure(done, "")
+        driver = _send_requests(request, executor, repository=None, index=ChunkIndex(()))
+        done = driver.run_to_end(executor.before_phase, conclude=lambda _: False, settling=deadlines.GIVE_UP)
+        executor.raise_take_failure(done, snapshot="")
         repository_refusals = executor.repository_findings()
     plans = {name: done.results(take_messages.PLAN)[name] for name in participant_names(executor.nodes)}
     findings = executor.filter_findings(request.job, {name: plan["findings"] for name, plan in plans.items()})
@@ -231,7 +231,9 @@ def _take(
         if phase is Phase.UPLOAD:
             assert caches is not None and executor.op is not None
             executor.stage("replicate")
-            if caches.replicate(pending_commit(), index, driver.result.results(take_messages.PAGES)):
+            stored_trees = driver.result.results(take_messages.PAGES)
+            is_recoverable = caches.replicate(pending_commit(), index, stored_trees)
+            if is_recoverable:
                 report.recoverable_seconds = round(runtime.monotonic() - executor.begun, 3)
                 executor.op.recoverable(pending_commit().snapshot, report.recoverable_seconds)
                 caches.drop_older()
@@ -279,14 +281,7 @@ def _take(
     executor.raise_take_failure(done, report.snapshot)
 
     if request.stop:
-        obstacles = restore_obstacles(report.findings)
-        if obstacles:
-            raise NotEndedError(evidence=[*obstacles, f"the snapshot {report.snapshot} is durable"])
-        if not request.restart:
-            report.notes += executor.mark_stopped(request.job)
-        survivor_notes = executor.kill_unconfirmed(request.job, done)
-        report.notes += survivor_notes
-        report.stopped_job = not survivor_notes
+        _finish_stop(request, executor, done, report)
         if caches:
             caches.drop_older()
     else:
@@ -295,6 +290,18 @@ def _take(
         report.notes += executor.set_up_mirror(request.job)
     for remark in notes_of_take(repository, request.job, report.snapshot):
         report.warn("clocks", remark)
+
+
+def _finish_stop(request: TakeRequest, executor: Executor, done: OperationResult, report: TakeReport) -> None:
+    """After a take with `--stop`, record the job's end, and kill the trees that have not confirmed theirs."""
+    obstacles = restore_obstacles(report.findings)
+    if obstacles:
+        raise NotEndedError(evidence=[*obstacles, f"the snapshot {report.snapshot} is durable"])
+    if not request.restart:
+        report.notes += executor.mark_stopped(request.job)
+    survivor_notes = executor.kill_unconfirmed(request.job, done)
+    report.notes += survivor_notes
+    report.stopped_job = not survivor_notes
 
 
 def _stops_job(request: TakeRequest, report: TakeReport) -> bool:
@@ -468,7 +475,9 @@ def _commit(repository: Repository, relied_on: ReliedOn, pending: Commit, *, kee
     unchanged, because the agents' caches already hold the snapshot under its id. Otherwise, or if that is not
     possible, the repository chooses the id and which snapshots it follows.
     """
-    if keep_id and add_commit_safely(repository, pending, relied_on=relied_on):
-        return pending.snapshot
+    if keep_id:
+        was_added = add_commit_safely(repository, pending, relied_on=relied_on)
+        if was_added:
+            return pending.snapshot
     fields = {name: getattr(pending, name) for name in ("job", "incarnation", "indexes", "name", "summary")}
     return commit_safely(repository, relied_on=relied_on, nodes=pending.nodes, **fields).snapshot

@@ -136,7 +136,9 @@ class Election:
             self._note_away(error)
 
     def _open(self) -> ClusterStore | None:
-        """Return the cluster's store, or None if it has none. In a pod the cluster file may appear late."""
+        """Return the cluster's store, or None if it has none. In a pod the cluster file may appear late, so
+        the election starts over whenever the store has changed.
+        """
         opened = open_store(self._settings)
         store = opened if opened.shared else None
         if store is not self._store or opened.shared != self.status.shared:
@@ -181,7 +183,8 @@ class Election:
         if own_document != document:
             store.put(KEY, own_document, version)
         documents.away = None
-        if documents is not self.documents:
+        is_new_term = documents is not self.documents
+        if is_new_term:
             self.documents = documents
             with dropping(OSError):
                 write_json(self._term_file, {"term": documents.term})

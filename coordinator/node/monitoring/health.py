@@ -94,7 +94,8 @@ class NvmlProcess:
                 self._reader = process, our_end
         _, connection = self._reader
         connection.settimeout(limit.total_seconds())
-        if self.asked is None:
+        reply_is_pending = self.asked is not None  # after a timeout, go on waiting for the same reply
+        if not reply_is_pending:
             connection.sendall(f"{stay}\n".encode())
             self.asked = time.monotonic()
         while not self._received.endswith(b"\n"):
@@ -129,15 +130,17 @@ class SensorHistory:
         """Since when each NIC is down; None while it is up. Only NICs that were once up are listed, since
         unused ports are always down.
         """
-        self._temperatures: dict[int, deque[int]] = defaultdict(lambda: deque([0], _HEAT_READINGS))
+        self._temperatures: dict[int, deque[int]] = defaultdict(lambda: deque([0], maxlen=_HEAT_READINGS))
         """Each GPU's last readings. The initial 0 is their minimum until there are enough real ones."""
         self._xids: dict[int, dict[int, float]] = defaultdict(dict)
         """For each GPU, when each Xid (an error code of NVIDIA's driver) was last reported."""
 
     def nic(self, counters: nic_counters.NicCounters, now: float, window: float) -> NicHealthJson:
+        """Add a NIC's reading to the history, and return its health over the last `window` seconds."""
+        was_up = counters.name in self._down_since and self._down_since[counters.name] is None
         if counters.up:
             self._down_since[counters.name] = None
-        elif counters.name in self._down_since and self._down_since[counters.name] is None:
+        elif was_up:
             self._down_since[counters.name] = now
         since = self._down_since.get(counters.name)
         return {
@@ -148,6 +151,7 @@ class SensorHistory:
         }
 
     def gpu(self, reading: GpuHealthJson, now: float, window: float) -> GpuHealthJson:
+        """Add a GPU's reading to the history, and return its health in the light of that history."""
         index = reading["index"]
         health = reading.copy()
         if "ecc_errors" in reading:

@@ -82,8 +82,9 @@ def look(state_dir: Path, nic: str, disable: bool | None = None) -> NicUseAnswer
         for name in names:
             disabled_nics.mark(name, disabled=disable)
         copy_to_containers(state_dir)
-        if not disable:
-            return {"names": names, "users": [], "disabled": sorted(disabled_nics.marked())}
+    is_being_enabled = disable is not None and not disable
+    if is_being_enabled:
+        return {"names": names, "users": [], "disabled": sorted(disabled_nics.marked())}
 
     users = []
     for pid, stats in plugins.items():
@@ -196,7 +197,8 @@ def copy_to_containers(state_dir: Path) -> None:
         if _in_our_network(record.root_pid):
             continue
         with suppress(procfs.ProcessGoneError), netns.network_of(record.root_pid):
-            for name in marked_ports ^ disabled_nics.marked():
+            marked_in_container = disabled_nics.marked()
+            for name in marked_ports ^ marked_in_container:
                 with suppress(disabled_nics.NicMarkError):  # its plugin is then reported as unaware
                     disabled_nics.mark(name, disabled=name in marked_ports)
 

@@ -137,7 +137,9 @@ class TreeCommunicators:
     ) -> None:
         self._job = job
         self._find_tree = find_tree
-        self._limit = self._up_limit = limit
+        self._limit = limit
+        self._up_limit = limit
+        """How long the ranks may take to come up. :meth:`quiesce` adds the time for their GPU memory."""
         self._lease = deadlines.nccl_lease(limit)
         self._is_whole_job = confer is None
         rounds = QuiesceRounds(QuiesceSearch(*deadlines.quiesce_limits(limit)), step_wait)
@@ -222,9 +224,8 @@ class TreeCommunicators:
             # `--gpu` has chosen this, not the user. So a job without optimizers, or with an NCCL that was not
             # checked, goes without it and gets no warning.
             statuses = self.ranks.send("status")
-            wanted = any("steps" in status for status in statuses) and nccl_versions(statuses) <= set(
-                checked_versions
-            )
+            counts_steps = any("steps" in status for status in statuses)
+            wanted = counts_steps and nccl_versions(statuses) <= set(checked_versions)
         # A tree without a GPU has no memory to leave out, so its cut needs no search and no finding.
         self._step_end = TreeStepEnd(wanted=wanted and (bool(self.ranks.pids) or self._has_gpu_open()))
         self._step_end.seek(self.ranks, self._confer, _ms(self._lease))
@@ -375,8 +376,10 @@ class TreeCommunicators:
         :param aborted: the coordinator has sent ABORT, so we know every phase that others were told to run.
         """
         # The ranks can simply go on only if no rank of the job has begun to destroy its communicators.
-        others_may_be_down = not self._is_whole_job and "cut" in self.marks and not aborted
-        if not (self._destroying or others_may_be_down):
+        has_reached_cut = "cut" in self.marks
+        others_may_be_down = has_reached_cut and not self._is_whole_job and not aborted
+        any_may_be_down = self._destroying or others_may_be_down
+        if not any_may_be_down:
             self.ranks.try_send("thaw")
         not_up = self.ranks.resume(deadlines.nccl_resumed(self._up_limit))
         notes = []

@@ -140,6 +140,15 @@ class RestoreParticipant(Participant):
         self._settings = context.settings
         self._record = request.record
         """The job's record at the time of the take, with what the coordinator has added for this restore."""
+        self._container_limits = ContainerLimits(request.into.pid) if request.into else None
+        self._nft_table = old_addresses.table_name(request.job)
+        self.pause_limit = context.settings.pause_limit.total_seconds()
+
+        # Sent by the coordinator between the phases.
+        self._lease_input: FetchInput | None = None
+        self._later_input: PostSnapshotInput = {"later_entries": ""}
+
+        # Set in PLAN.
         self._tree_operation: TreeRestore | None = None
         self._reader: TreeReader | None = None
         self._parallel: ParallelRestore | None = None
@@ -147,22 +156,21 @@ class RestoreParticipant(Participant):
         self._new_prefetcher: Callable[[list[str]], Prefetcher] | None = None
         """Starts a prefetcher for the named streams; None if this restore does not prefetch."""
         self._incarnation_folder: Path | None = None
-        self._saved_record: JobRecord | None = None
         self._log = Path()
-        self._nft_table = old_addresses.table_name(request.job)
-        self._addresses_translated = False
-        self._lease_input: FetchInput | None = None
         self._later_files: PostSnapshotFiles | None = None
-        self._later_input: PostSnapshotInput = {"later_entries": ""}
-        self._set_aside_notes: list[str] = []
         self._start_findings: list[dict[str, Any]] = []
+
+        # Set in SKELETON and PAGES.
         self._lease_guard: LeaseGuardProcess | None = None
+        self._set_aside_notes: list[str] = []
+
+        # Set in GO.
+        self._addresses_translated = False
+        self._saved_record: JobRecord | None = None
         self._previous_record: JobRecord | None = None
         """This node's record of the job's previous incarnation, which the restore has overwritten. It is
         written back if the restore is undone.
         """
-        self._container_limits = ContainerLimits(request.into.pid) if request.into else None
-        self.pause_limit = context.settings.pause_limit.total_seconds()
 
     def receive_input(self, data: FetchInput | PostSnapshotInput) -> None:
         if "lease" in data:
@@ -307,9 +315,10 @@ class RestoreParticipant(Participant):
         if lost_period is None:  # an older coordinator
             return {"checkpoints": [], "others": [], "unfinished": []}
         job_folder = working_folder(request.into.pid) if request.into else self._record.get("folder", "")
-        self._later_files = later = tree_restore.later_files(
+        later = tree_restore.later_files(
             request.job, job_folder, self._record.get("command", ()), lost_period["since"]
         )
+        self._later_files = later
         if not request.plan_only:
             tree_restore.notes += later.put_back()
         our_paths = [str(self._settings.state_dir), str(self._log.parent), self._settings.repository]
@@ -357,7 +366,7 @@ class RestoreParticipant(Participant):
         if families:
             with tree_restore.family_sinks(families) as sinks:
                 reader.restore_pages(sinks, threads=self._settings.threads, prefetcher=self._prefetcher)
-                self._start_prefetch([])
+                self._start_prefetch(families=[])  # the private pages come next
 
     def _skeleton(self) -> None:
         tree_restore, reader = self._restoring
@@ -477,11 +486,11 @@ class RestoreParticipant(Participant):
             record = replace(record, labels=choice.as_gpu_job(record.labels))
         into = self._request.into
         if into:
-            # A standby has a descriptor that leads to cw-init, the `tether`. Any other waiting process has
-            # -1.
+            # Of the waiting processes, only a standby has a `tether`: a descriptor that leads to cw-init.
+            is_standby = into.tether >= 0
             record = replace(
                 record,
-                standby=process_key(into.pid, into.starttime) if into.tether >= 0 else "",
+                standby=process_key(into.pid, into.starttime) if is_standby else "",
                 former_addresses=self._record["former_addresses"],
                 ends=self._record["ends"],
             )

@@ -122,6 +122,11 @@ class TakeParticipant(Participant):
         self._record = None if request.root else context.store.running(request.job)
         """None for a tree that is named by its pid (`take --pid`)."""
         self._root = self._record.root_pid if self._record else request.root
+        self.pause_limit = context.settings.pause_limit.total_seconds()
+        self.report = TreeTakeReport(request.job)
+        self._connections = TreeConnections()
+
+        # Set in OPEN.
         self._root_start = 0
         """The root process's start time. Together with its pid, it shows whether the job has ended."""
         self._tree_operation: TreeTake | None = None
@@ -129,19 +134,19 @@ class TakeParticipant(Participant):
         self._repository_is_upgraded = False
         self._upload: TreeUpload | None = None
         self._budget: ShadowBudget | None = None
-        self._pause_end = 0.0
-        self._store_seconds_in_pause = 0.0
-        """Seconds spent storing pages during the pause."""
-        self._criu_died = False
-        self.pause_limit = context.settings.pause_limit.total_seconds()
+
+        # Set in the pause.
         self._unheld: list[InTransitEnd] = []
         """TCP connection ends in other trees that criu could not dump, since no descriptor holds them (not
         yet accepted, or closed), and whose other end this tree may hold.
         """
-        self._connections = TreeConnections()
+        self._store_seconds_in_pause = 0.0
+        self._pause_end = 0.0
+
+        # Set after the pause, or after a failure.
         self._sends_outline = False
         """Whether PAGES returns a summary of the tree's metadata. It does if the digest was answered."""
-        self.report = TreeTakeReport(request.job)
+        self._criu_died = False
 
     def run_phase(self, phase: Phase) -> JsonObject:
         handlers = take_messages.PLAN.run_by(self.plan) if self._request.plan_only else self._handlers()
@@ -162,6 +167,10 @@ class TakeParticipant(Participant):
             **take_messages.PAGES.run_by(self._pages),
             **take_messages.UPLOAD.run_by(self._drain_cache),
         }
+
+    @property
+    def _is_in_cluster(self) -> bool:
+        return self._context.confer is not None
 
     @property
     def _tree_take(self) -> TreeTake:
@@ -195,7 +204,7 @@ class TakeParticipant(Participant):
             stop=request.stop,
             gpu_seconds_per_byte=gpu_seconds_per_byte,
         )
-        if self._context.confer:
+        if self._is_in_cluster:
             limits = replace(limits, stop_tries=deadlines.stop_tries_in_cluster(self._settings.pause_limit))
         tree_take = self._kind(
             tree,
@@ -205,7 +214,7 @@ class TakeParticipant(Participant):
             log_level=self._settings.criu_log_level,
             guard_log=self._context.guard_log,
             fault=request.fault,
-            alone=self._context.confer is None,
+            alone=not self._is_in_cluster,
             carry_size=self._settings.carry_size,
             library_bytes=self._settings.library_copies,
         )
@@ -327,7 +336,7 @@ class TakeParticipant(Participant):
 
         record = self._record
         # The coordinator's record of the job has the former addresses, whose number grows with the job.
-        if record and context.confer:
+        if record and self._is_in_cluster:
             record = replace(record, former_addresses={})
         findings = self.report.findings
         if self._request.digests_connections:
@@ -427,7 +436,8 @@ class TakeParticipant(Participant):
         assert self._upload is not None
         tree_take = self._tree_take
         started_at = runtime.monotonic()
-        if not self._why_stored_in_pause():  # at preflight, the shadows still seemed to fit
+        was_predicted = bool(self._why_stored_in_pause())
+        if not was_predicted:  # at preflight, the shadows still seemed to fit
             tree_take.notes.append(GROWN)
         try:
             self._upload.store_until_shadows_fit(
@@ -570,7 +580,8 @@ class TakeParticipant(Participant):
     def _explain_before_start(self, error: BaseException) -> BaseException:
         if not isinstance(error, trees.TreeGoneError | procfs.ProcessGoneError):
             return error
-        if self._root_start and self._job_ended():  # preflight has seen it alive
+        was_seen_alive = self._root_start != 0
+        if was_seen_alive and self._job_ended():
             return JobEndedError(cause=error.message)
         return error
 

@@ -80,6 +80,8 @@ class NodeProbeRun:
         self._plan = plan
         self._prober = Prober(plan, receivers)
         now = time.monotonic()
+
+        # The flows, and what counts and traces them.
         self._flows = [flow for nic in plan["nics"] for flow in nic["flows"]]
         self._counters = [
             ArrivalCounter({flow["id"] ^ 1: flow["peer"] for flow in nic["flows"]}) for nic in plan["nics"]
@@ -94,10 +96,15 @@ class NodeProbeRun:
         self._nic_tracers = [NicTracer(len(nic["flows"])) for nic in plan["nics"]]
         self._tracers = [tracer for nic in self._nic_tracers for tracer in nic.flows]
         self._sent = [0] * len(self._flows)
+
+        # The state of each NIC's socket.
         self._drops = [0] * len(receivers)
         self._disturbed_at = [now] * len(receivers)
+        """For each NIC, when its arrivals were last left uncounted because of such drops."""
         self._full_at = [-math.inf] * len(receivers)
         """For each NIC, when its socket was last found to have dropped packets."""
+
+        # Times and history.
         self._heard_at = {flow["node"]: now for flow in self._flows}
         self._started_at = now
         self._early_history = [(now, self._totals())]
@@ -107,6 +114,8 @@ class NodeProbeRun:
         self._history = deque(self._early_history, HISTORY_SECONDS + 1)
         self._next_pass = now + _FIRST_PASS
         self._reported_at = now
+
+        # Between `serve` and the threads that ask.
         self._ended = False
         self._state_condition = threading.Condition()
         """Guards the counts and tracers. It is notified after each report of the prober, and at the end."""
@@ -121,11 +130,12 @@ class NodeProbeRun:
             # After a driver's reload, the sockets are bound to a NIC that no longer exists.
             while self._interfaces().items() <= interfaces.items():
                 without_traces, with_traces = self._schedule_requests(time.monotonic())
-                if with_traces != without_traces:
+                has_traces = with_traces != without_traces
+                if has_traces:
                     self._ask(with_traces)
                     time.sleep(_TRACE_STEP)
                 self._ask(without_traces, notes_hops=True)  # a report has the hops of the request before
-                if with_traces == without_traces:
+                if not has_traces:
                     early = time.monotonic() - self._started_at < _EARLY_SECONDS
                     with self._state_condition:
                         hurried = early or any(tracer.urgent for tracer in self._tracers)

@@ -80,7 +80,7 @@ class FlowTracer:
     assumed: bool = False
     """Whether only other flows of the NIC have answered for the first hop."""
     _questions: dict[int, _Question] = field(default_factory=dict)
-    _asked: int = 0
+    _pending_ttl: int = 0
     """The TTL of the trace that is under way; 0 if there is none."""
     _changes: int = 0
     """How often the route has changed in this pass."""
@@ -94,8 +94,9 @@ class FlowTracer:
         :param length: how many routers the opposite flow passes, or -1 if that is not known.
         :param urgent: a verdict waits for the answers.
         """
-        count = MAX_HOPS if length < 0 else min(length, MAX_HOPS)
-        self._replace_questions(count, 2 if self.varying or not self.hops else 1, urgent=urgent)
+        hop_count = MAX_HOPS if length < 0 else min(length, MAX_HOPS)
+        route_may_vary = self.varying or not self.hops
+        self._replace_questions(hop_count, answers=2 if route_may_vary else 1, urgent=urgent)
         self.varying = self._changes >= _CHANGES_IF_VARYING
         self._changes = 0
 
@@ -108,7 +109,7 @@ class FlowTracer:
     def untried(self) -> bool:
         """Whether the pass still has a hop to ask for that has not been silent."""
         questions = (question for ttl, question in self._open_questions() if ttl > 1 or not self.assumed)
-        return bool(self._asked) or any(not question.tries for question in questions)
+        return self._pending_ttl != 0 or any(question.tries == 0 for question in questions)
 
     @property
     def urgent(self) -> bool:
@@ -125,14 +126,17 @@ class FlowTracer:
         """Yield for each hop that is due why it is needed, when it was last asked for, and its TTL."""
         for ttl, question in self._open_questions():
             if question.due <= now:
-                need = _Need.URGENT if question.urgent else _Need.ROUTINE
                 if ttl not in self.hops or ttl in self._doubted:
                     need = _Need.UNKNOWN
+                elif question.urgent:
+                    need = _Need.URGENT
+                else:
+                    need = _Need.ROUTINE
                 yield need, self._asked_at.get(ttl, -math.inf), ttl
 
     def ask(self, ttl: int, now: float) -> None:
         """Record that a trace leaves now. Call `note` before the next call."""
-        self._asked = ttl
+        self._pending_ttl = ttl
         self._asked_at[ttl] = now
 
     def doubt(self, ttl: int, address: str) -> None:
@@ -141,12 +145,12 @@ class FlowTracer:
             return
         if self.hops.get(ttl) == address:
             self._doubted.add(ttl)
-            self._questions.setdefault(ttl, _Question(1))
+            self._questions.setdefault(ttl, _Question(answers=1))
 
     def note(self, address: str | None, now: float) -> None:
         """Take the answer to the last trace, or None if there is none."""
-        ttl = self._asked
-        self._asked = 0
+        ttl = self._pending_ttl
+        self._pending_ttl = 0
         first_hop_answered = ttl == 1 and address is not None
         if first_hop_answered and ttl in self._questions:
             self.assumed = False
@@ -160,7 +164,9 @@ class FlowTracer:
         if 1 not in self.route:
             self._learn(1, address, now)
             self.assumed = True
-            self._questions.setdefault(1, question).answers = 1
+            # `_learn` may have closed the question, but the flow's own answer is still wanted.
+            reopened_question = self._questions.setdefault(1, question)
+            reopened_question.answers = 1
         elif self.hops[1] == address and not self.assumed:
             self._learn(1, address, now)
 
@@ -181,18 +187,24 @@ class FlowTracer:
                 self.settled_at = max(self.settled_at, now)
                 self.revision += 1
         else:
-            # Another router has answered, so the route has changed. Forget the other hops, and ask anew.
-            length = max(*self.hops, *self._questions)
-            self.hops = {ttl: address}
-            self.settled_at = now + _COUNTED_LATER
-            self._doubted.clear()
-            self.revision += 1
-            self._changes += 1
-            self.varying = self.varying or self._changes >= _CHANGES_IF_VARYING
-            self._replace_questions(0 if self._changes >= _CHANGES_IF_VARYING else length, answers=2)
+            self._begin_new_route(ttl, address, now)
             return
         if not question.answers or question.tries == _TRIES:
             del self._questions[ttl]
+
+    def _begin_new_route(self, ttl: int, address: str, now: float) -> None:
+        """Another router has answered, so the route has changed. Forget the other hops, and ask anew."""
+        length = max(*self.hops, *self._questions)
+        self.hops = {ttl: address}
+        self.settled_at = now + _COUNTED_LATER
+        self._doubted.clear()
+        self.revision += 1
+        self._changes += 1
+        if self._changes >= _CHANGES_IF_VARYING:
+            self.varying = True
+            self._questions = {}
+        else:
+            self._replace_questions(length, answers=2)
 
     def _replace_questions(self, count: int, answers: int, *, urgent: bool = False) -> None:
         self._questions = {ttl: _Question(answers, urgent=urgent) for ttl in range(1, count + 1)}

@@ -66,6 +66,11 @@ def _ranks(view: JobView) -> tuple[list[HookedRank], str]:
     return [], "it does not run"
 
 
+def _has_current_hook(rank: HookedRank) -> bool:
+    """Only the hooks of older releases report no `mirrors`."""
+    return rank.mirrors is not None
+
+
 def _refusal(lines: list[dict[str, Any]], view: JobView | None) -> str:
     """Return why a replay has failed, or "", from the last progress line of each rank."""
     why = next((line["why"] for line in lines if line["phase"] == "refused"), "")
@@ -109,9 +114,7 @@ def status(_node: str, settings: Settings, question: messages.HookQuestion) -> m
         "first_skipped": max((line["first_skipped"] for line in lines), default=0),
         "refusal": _refusal(lines, view),
     }
-    # The hook of an older release reports neither `mirrors` nor the fields below.
-    has_current_hooks = ranks and all(rank.mirrors is not None for rank in ranks)
-    if has_current_hooks:
+    if ranks and all(_has_current_hook(rank) for rank in ranks):
         answer["why_last_stop"] = max(ranks, key=lambda rank: rank.last_stop).why_last_stop
         answer["doubt"] = max(rank.doubt for rank in ranks)
         answer["journal_from"] = max(rank.journal_from for rank in ranks)
@@ -193,7 +196,8 @@ def rescue(_node: str, settings: Settings, question: messages.RescueQuestion) ->
         in_memory = folder.fits_in_memory(2 * journal.MOST_BYTES * len(ranks), [rank.pid for rank in ranks])
         with ThreadPoolExecutor(len(ranks) or 1) as threads:
             list(threads.map(rescue_rank, ranks, [in_memory] * len(ranks)))
-    answer["versions"] = [slot.stamp for slot in take_away(settings.state_dir, job, question["number"])]
+    slots = take_away(settings.state_dir, job, question["number"])
+    answer["versions"] = [slot.stamp for slot in slots]
     return answer
 
 
@@ -285,8 +289,9 @@ def _write_tensors(settings: Settings, question: messages.SaveQuestion, folder: 
 
 def _announced_bytes(rank: HookedRank) -> int:
     """Return how many bytes a donor will write at least; 0 if its hook is too old to say."""
-    hook_knows_size = rank.mirrors is not None  # only the hooks of older releases report no `mirrors`
-    size = ask_hook(rank.pid, "size").get("bytes") if hook_knows_size else 0
+    if not _has_current_hook(rank):
+        return 0
+    size = ask_hook(rank.pid, "size").get("bytes")
     return max(size, 0) if isinstance(size, int) else 0
 
 

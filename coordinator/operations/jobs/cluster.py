@@ -103,8 +103,9 @@ class ClusterJobHandle(JobHandle):
         # A policy's take would hold the job's lock, and so refuse the restore that follows.
         settings = self.environment.settings
         patience = deadlines.HURRIED_ABORT
-        aborted = abort_takes_and_migrations(settings.state_dir, self.id, patience)
-        for name in [*aborted, *abort_remote_takes_and_migrations(settings, self.id, patience)]:
+        aborted_here = abort_takes_and_migrations(settings.state_dir, self.id, patience)
+        aborted_elsewhere = abort_remote_takes_and_migrations(settings, self.id, patience)
+        for name in [*aborted_here, *aborted_elsewhere]:
             self.environment.log(f"aborted {name}, because the job was requeued")
         ended_trees = dict(jobs.end(self.id, [], self._cluster, deadlines.STOP_GRACE))
         if ended_trees:
@@ -289,9 +290,11 @@ class ClusterJobHandle(JobHandle):
                     tree_nodes = nodes_now()
                 node = tree_nodes[tree]
                 block: LogBlock = client_of(node).log(job.id, tree, offset, tail)
-                if block.ended:  # the tree has ended on this node, but may have migrated to another
-                    tree_nodes = nodes_now()
-                return replace(block, ended=block.ended and tree_nodes[tree] == node)
+                if not block.ended:
+                    return block
+                tree_nodes = nodes_now()  # the tree has ended on this node, but may run on another
+                has_migrated = tree_nodes[tree] != node
+                return replace(block, ended=not has_migrated)
 
             yield {names[tree]: partial(read, tree) for tree in wanted_trees}
 

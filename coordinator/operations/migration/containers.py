@@ -100,7 +100,9 @@ def job_to_migrate(request: MigrationRequest, executor: ClusterExecutor) -> tupl
     if record is None or record.in_containers:  # the id may have been that of several containers before
         # Ask the first source node as if the job had one container there. An older agent answers
         # `unknown-topic`.
-        assumed_job = ClusterJob(request.job, 0, list(request.sources[:1]), [], "")
+        assumed_job = ClusterJob(
+            request.job, incarnation=0, nodes=list(request.sources[:1]), command=[], started=""
+        )
         answer = _ask(assumed_job, executor.cluster, alone=True)[0]
         if not isinstance(answer, CwError):
             if answer["job"] is None:  # a container that no cw-standby tends has no such record
@@ -241,7 +243,7 @@ class ContainerMoves:
         :raises UsageError: trees would begin or cease to share a network.
         """
         job = self._job
-        # `network_of` adds each container's own network to both of these tables.
+        # `register_network` adds each container's own network to both of these tables.
         interfaces = dict[str, Interfaces](self._executor.interfaces)
         network_names: dict[tuple[str, ...], str] = {}
 
@@ -273,7 +275,8 @@ class ContainerMoves:
                 raise UsageError(
                     what=f"tree {tree} would share the network of {new_network}; choose another node"
                 )
-            if moves.setdefault(old_networks[tree], new_network) != new_network:
+            earlier_choice = moves.setdefault(old_networks[tree], new_network)
+            if earlier_choice != new_network:
                 raise UsageError(
                     what=f"the trees in the network of {old_networks[tree]} can only move together"
                 )
@@ -288,8 +291,8 @@ class ContainerMoves:
         def end(tree: int, address: str) -> FlowEnd:
             standby = self.into.get(tree)
             if standby:
-                return FlowEnd(standby.node, tree, standby.target.key, address)
-            return FlowEnd(self._job.nodes[tree], tree, "", address)
+                return FlowEnd(standby.node, tree, standby=standby.target.key, address=address)
+            return FlowEnd(self._job.nodes[tree], tree, standby="", address=address)
 
         pairs = []
         for tree in sockets:
@@ -333,7 +336,7 @@ class ContainerMoves:
 
     def add_hosts(self) -> None:
         """Before the pause, count the destinations among the nodes that may run a pod's job."""
-        self._change_hosts((), {})
+        self._change_hosts(without=(), fields={})
 
     def settle_hosts(self, *, committed: bool) -> None:
         """Once every node has applied the outcome, drop those without a tree from a pod's hosts. If this

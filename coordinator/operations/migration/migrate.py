@@ -210,14 +210,18 @@ class _Migration:
         self._report = report
         self._plan_only = plan_only
 
+        # Who takes part, and where.
         self._containers = containers
         self._alone = bool(containers and containers.alone)
         """Whether the job has a single container. Its record is then on its node, and not in our store."""
-        moves = {} if containers else dict(zip(request.sources, request.destinations, strict=True))
-        self._destinations = {tree: moves[node] for tree, node in enumerate(job.nodes) if node in moves}
-        """The destination node of each migrating tree."""
+        moves: dict[str, str] = {}
         if containers:
-            self._destinations = {tree: standby.node for tree, standby in containers.into.items()}
+            destinations = {tree: standby.node for tree, standby in containers.into.items()}
+        else:
+            moves = dict(zip(request.sources, request.destinations, strict=True))
+            destinations = {tree: moves[node] for tree, node in enumerate(job.nodes) if node in moves}
+        self._destinations = destinations
+        """The destination node of each migrating tree."""
         self._nodes = [*job.nodes, *self._destinations.values()]
         """The node of each participant: first those of all trees, then the destinations."""
         self._participants_before = participant_names(job.nodes)
@@ -232,9 +236,10 @@ class _Migration:
             for tree, name in enumerate(self._participants_before)
         ]
         """As `_participants_before`, but with the destination's participant for each migrating tree."""
-        self._decider = self._destinations[min(self._destinations)]
+        self._decider = self._destinations[self._deciding_tree]
         self._commit = TwoPhaseCommit(executor.store.cluster, executor.cluster)
 
+        # Check the nodes.
         facts = executor.connect(job.id, self._nodes)
         if request.gpu or containers:
             executor.refuse_old_agents(self._nodes, GPU_MIGRATION_PROTOCOL)
@@ -243,6 +248,7 @@ class _Migration:
         )
         executor.fit_pause_limit(job.id, job.nodes, moving=True, gpu=request.gpu)
 
+        # Work out how the job's addresses change.
         self._rerouting = (
             containers.rerouting(facts) if containers else Rerouting(job, moves, executor.interfaces)
         )
@@ -258,6 +264,7 @@ class _Migration:
         )
         """A message for each such port on which another program listens at the destination."""
 
+        # Send the requests.
         report.operation = executor.op.id if executor.op else None
         participants = [
             *self._participants_before,
@@ -270,6 +277,7 @@ class _Migration:
         self._transport = executor.open_named_transport(participants, self._nodes, node_requests)
         barrier = Barrier(self._transport.epoch, participants, node_requests[0].phases)
 
+        # Set up the driver of the phases.
         limits = deadlines.migration_phases(executor.settings.pause_limit)
         step_wait = deadlines.step_wait(executor.settings.step_wait)
         if request.gpu:
@@ -284,6 +292,11 @@ class _Migration:
         self._findings: list[Finding] = []
         self._untested_path_notes: list[str] = []
         """Notes on the network paths that could not be tested."""
+
+    @property
+    def _deciding_tree(self) -> int:
+        """The migrating tree whose destination records the outcome."""
+        return min(self._destinations)
 
     def _node_requests(self, facts: Mapping[str, wire.NodeFacts]) -> list[NodeMigrationRequest]:
         """Return a request for each tree where it runs now, followed by one for each destination."""
@@ -328,7 +341,7 @@ class _Migration:
                 replace(
                     node_requests[tree],
                     role=MigrationRole.DESTINATION,
-                    decides=tree == min(self._destinations),
+                    decides=tree == self._deciding_tree,
                     trust=self._executor.settings.trust,
                     addresses=self._rerouting.address_tables(tree),
                 )
@@ -458,7 +471,7 @@ class _Migration:
         """Return the job's record now that the outcome is known. For pods, drop the nodes that they left."""
         is_committed = settled.verdict is MigrationOutcome.WENT if settled else self._is_committed
         if self._containers and not self._plan_only:
-            all_applied = not (settled and settled.waiting)
+            all_applied = settled is None or not settled.waiting
             if all_applied:
                 self._containers.settle_hosts(committed=is_committed)
         if self._alone:
@@ -472,7 +485,7 @@ class _Migration:
     @property
     def _is_committed(self) -> bool:
         """Whether the destination that records the migration's outcome has confirmed the commit."""
-        return self._participants_after[min(self._destinations)] in self._done.by_phase.get(Phase.WENT, {})
+        return self._participants_after[self._deciding_tree] in self._done.by_phase.get(Phase.WENT, {})
 
     def _of_sources(self, key: PhaseKey[ResultT]) -> dict[int, ResultT]:
         """Return each source's result of a phase, by tree."""
@@ -601,9 +614,8 @@ class _Migration:
         for tree in self._destinations:
             resets = self._rerouting.outside_ends(tree, sockets)
             if resets:
-                source_inputs.setdefault(self._participants_before[tree], {"container": {}})["resets"] = (
-                    resets
-                )
+                source_input = source_inputs.setdefault(self._participants_before[tree], {"container": {}})
+                source_input["resets"] = resets
         self._transport.attach_inputs({**inputs, **source_inputs})
 
     def _migration_record(self, sockets: Mapping[int, list[SocketJson]]) -> OpenMigration:

@@ -145,7 +145,7 @@ class _PodMigration:
             report, new_pods = self._migrate(released, progress)
         except BaseException as error:
             defer_signals()
-            cleanup_notes = self._conclude(None)
+            cleanup_notes = self._conclude(drain=None)
             if cleanup_notes and isinstance(error, CwError):
                 error.evidence = [*error.evidence, *cleanup_notes]
             raise
@@ -322,7 +322,7 @@ def settle_pods(api: KubernetesApi, jobs: ClusterJobStore, job_id: str, cluster:
     nodes = dict(enumerate(job.nodes if job else ()))
     has_left_by_pod = {}
     for pod in pods:
-        has_left = nodes.get(pod.tree, pod.node) != pod.node
+        has_left = pod.tree in nodes and nodes[pod.tree] != pod.node
         # Don't delete the pod yet: a standby that still has its tree would have the whole job stopped.
         if has_left and pod.node in unconfirmed_nodes:
             continue

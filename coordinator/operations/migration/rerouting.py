@@ -45,6 +45,8 @@ snapshot/images/metadata/describe.py makes it.
 """
 
 _ANY_IPV4 = str(ip_address(0))
+_ALL_OTHER_PORTS = 0
+"""As a redirect's port: all TCP ports of the address that have no redirect of their own."""
 _CONNECTING = f"{TcpState.SYN_SENT:d}"
 _RECEIVING = ("established", f"{TcpState.FIN_WAIT1:d}", f"{TcpState.FIN_WAIT2:d}")
 """The socket states in which data may still arrive."""
@@ -179,7 +181,10 @@ class Rerouting:
     def address_tables(self, tree: int) -> AddressTables:
         """Return the address changes to make in a migrating tree's criu images."""
         return AddressTables(
-            self._table_of_source.get(self._job.nodes[tree], {}), self._new_addresses, {}, self._former
+            own=self._table_of_source.get(self._job.nodes[tree], {}),
+            peers=self._new_addresses,
+            endpoints={},
+            former=self._former,
         )
 
     def peers(self, tree: int, sockets: Sockets) -> list[tuple[str, int, str]]:
@@ -425,8 +430,8 @@ class Rerouting:
 
         :param ports: the ports of the migrating trees, at their addresses before the migration.
         """
-        # The redirects of port 0, which stands for all other ports, are left to `_other_ports`.
-        old_redirects = [redirect for redirect in map(Redirect._make, self._job.redirects) if redirect.port]
+        all_redirects = map(Redirect._make, self._job.redirects)
+        old_redirects = [redirect for redirect in all_redirects if redirect.port != _ALL_OTHER_PORTS]
         yield from (redirect for redirect in old_redirects if self._stays_unchanged(redirect))
 
         new_redirects = []
@@ -445,7 +450,8 @@ class Rerouting:
             target = self._new_addresses[address]
             # A listener that is back where the job has always known it needs no redirect.
             may_be_first_node = not self._job.first_nodes or target in first_node_addresses
-            if earlier_addresses[:1] == [target] and may_be_first_node:
+            is_back_at_oldest_address = earlier_addresses[:1] == [target]
+            if is_back_at_oldest_address and may_be_first_node:
                 continue
             yield from (Redirect(kind, earlier, port, target) for earlier in earlier_addresses)
             new_redirects += [
@@ -477,17 +483,25 @@ class Rerouting:
         )
 
     def _other_ports(self) -> Iterator[Redirect]:
-        """Yield a redirect of port 0, which means all other TCP ports, for each address left by migration."""
+        """Yield a redirect of `_ALL_OTHER_PORTS` for each address that a migration has vacated."""
         job = self._job
         nodes_after = [self._moves.get(node, node) for node in job.nodes]
-        targets = {address: self._new_address(to) for _, address, port, to in job.redirects if not port}
+        targets = {
+            address: self._new_address(to)
+            for _, address, port, to in job.redirects
+            if port == _ALL_OTHER_PORTS
+        }
         targets |= self._new_addresses
         # A first node's addresses belong to its tree, whichever tree leaves that node now.
         for first, node_after in reversed(list(zip(job.first_nodes, nodes_after, strict=False))):
             if first in self._moves:
                 targets |= pair_interfaces(self._interfaces[first], self._interfaces[node_after])
         in_use = self._addresses_of(nodes_after)
-        return (Redirect("tcp", address, 0, to) for address, to in targets.items() if address not in in_use)
+        return (
+            Redirect("tcp", address, _ALL_OTHER_PORTS, to)
+            for address, to in targets.items()
+            if address not in in_use
+        )
 
     def _aliases(self, ports: Sequence[_Port]) -> Iterator[Redirect]:
         """Yield the job's UDP aliases after the migration. A port keeps the address of its first alias."""

@@ -103,7 +103,8 @@ def _missing_prerequisites(policy: JobPolicy, defaults: PolicyOptions) -> Iterat
     recovers = (policy.on_node_loss or defaults.on_node_loss) == "recover"
     migrate = policy.migrate or defaults.migrate
     # Only a policy that does nothing but migrate can do without snapshots.
-    needs_takes = (recovers or not migrate) and policy.unchanged_jobs not in ("observe", "ignore")
+    only_migrates = migrate and not recovers
+    needs_takes = not only_migrates and policy.unchanged_jobs not in ("observe", "ignore")
     is_never_taken = schedule is None and not triggers
     if needs_takes and is_never_taken:
         has_empty_schedule = "schedule" in policy.model_fields_set
@@ -192,9 +193,10 @@ def _message(text: str, kind: str, key_path: KeyPath) -> str:
         return message
     if tuple(key_path[-2:]) == ("migrate", "true"):
         return f'{message}; a YAML 1.1 tool has turned `on` into `true`; write "on" in quotes'
-    if key_path[-1] in _field_names():
+    unknown_field = key_path[-1]
+    if unknown_field in _field_names():
         return f"{message}; check its indentation and brackets"
-    similar_names = get_close_matches(str(key_path[-1]), _field_names(), 1)
+    similar_names = get_close_matches(str(unknown_field), _field_names(), n=1)
     return f"{message}; is {similar_names[0]} meant?" if similar_names else message
 
 

@@ -161,48 +161,48 @@ def rules_of(document: PolicyDocument) -> dict[str, JobRules]:
     }
 
 
-def _first_set(default: T, *candidates: T | None) -> T:
+def _first_set(*candidates: T | None, default: T) -> T:
     """Return the first of the candidates that is not None, or else `default`."""
     return next((value for value in candidates if value is not None), default)
 
 
 def _rules(name: str, policy: PolicyOptions, defaults: PolicyOptions) -> JobRules:
     inherited = policy.inherited(defaults)
-    triggers = _first_set([], policy.triggers, inherited.triggers)
-    grace = _first_set(_GRACE, policy.grace, inherited.grace)
+    triggers = _first_set(policy.triggers, inherited.triggers, default=[])
+    grace = _first_set(policy.grace, inherited.grace, default=_GRACE)
     schedule = policy.schedule or inherited.schedule
     recovers = (policy.on_node_loss or inherited.on_node_loss) == "recover"
-    mirror = _first_set(0, policy.mirror, inherited.mirror)
+    mirror = _first_set(policy.mirror, inherited.mirror, default=0)
     # A mirror implies same_step. The policy's own mirror does so even against `same_step: false` in the
     # defaults.
     implied_by_own_mirror = True if policy.mirror else None
-    same_step = _first_set(mirror > 0, policy.same_step, implied_by_own_mirror, inherited.same_step)
+    same_step = _first_set(policy.same_step, implied_by_own_mirror, inherited.same_step, default=mirror > 0)
     return JobRules(
         policy=name,
         schedule=schedule,
         before_limit=grace.total_seconds() if "before_time_limit" in triggers else None,
         on_notice="on_signal" in triggers,
         grace=grace,
-        stop=_first_set("resume", policy.after, inherited.after) == "stop",
-        stop_on_notice=_first_set("resume", policy.after_notice, inherited.after_notice) == "stop",
-        queue=_first_set("forbid", policy.concurrency, inherited.concurrency) == "queue",
-        timeout=_first_set(_TIMEOUT, policy.timeout, inherited.timeout),
+        stop=_first_set(policy.after, inherited.after, default="resume") == "stop",
+        stop_on_notice=_first_set(policy.after_notice, inherited.after_notice, default="resume") == "stop",
+        queue=_first_set(policy.concurrency, inherited.concurrency, default="forbid") == "queue",
+        timeout=_first_set(policy.timeout, inherited.timeout, default=_TIMEOUT),
         max_pause=policy.max_pause or inherited.max_pause,
         carry_size=inherited.carry_size if policy.carry_size is None else policy.carry_size,
-        gpu=_first_set(False, policy.gpu, inherited.gpu),
+        gpu=_first_set(policy.gpu, inherited.gpu, default=False),
         retention=policy.retention or inherited.retention,
         zone=schedule.timezone if schedule else "UTC",
         verify=policy.verify or inherited.verify,
         drill=policy.drill or inherited.drill,
-        hooks=_first_set(HooksConfig(), policy.hooks, inherited.hooks),
+        hooks=_first_set(policy.hooks, inherited.hooks, default=HooksConfig()),
         notify=policy.notify or inherited.notify,
-        paused=_first_set(False, policy.paused, inherited.paused),
+        paused=_first_set(policy.paused, inherited.paused, default=False),
         pod_triggers=frozenset({"on_eviction", "on_drain"}.intersection(triggers)),
-        recover=_first_set(RecoverConfig(), policy.recover, inherited.recover) if recovers else None,
+        recover=_first_set(policy.recover, inherited.recover, default=RecoverConfig()) if recovers else None,
         migrate=policy.migrate or inherited.migrate,
         same_step=same_step,
         mirror=mirror if same_step else 0,
-        spares=tuple(_first_set([], policy.spares, inherited.spares)),
+        spares=tuple(_first_set(policy.spares, inherited.spares, default=[])),
     )
 
 
@@ -278,11 +278,18 @@ def assign_rules(document: PolicyDocument, jobs: Iterable[RunningJob]) -> dict[s
             if not _may_apply(policy, job):
                 continue
             selected = selects(policy.selector, job)
-            if selected and policy.unchanged_jobs in (None, "protect"):
-                assigned[job.id] = _adapted_to_job(rules[policy.name], job)
-            if selected or selected is None:  # None: this policy may yet select the job
+            if selected is None:  # this policy may yet select the job
+                break
+            if selected:
+                if _protects(policy):
+                    assigned[job.id] = _adapted_to_job(rules[policy.name], job)
                 break
     return assigned
+
+
+def _protects(policy: JobPolicy) -> bool:
+    """Return whether the policy acts on its jobs, rather than observing or ignoring them."""
+    return policy.unchanged_jobs in (None, "protect")
 
 
 def _may_apply(policy: JobPolicy, job: RunningJob) -> bool:
@@ -296,7 +303,7 @@ def _may_apply(policy: JobPolicy, job: RunningJob) -> bool:
     if slurm_allocation.UNCHANGED_LABEL in job.labels:
         return policy.unchanged_jobs is not None
     # To observe or ignore unchanged jobs must not take other jobs away from a later policy.
-    return policy.unchanged_jobs in (None, "protect")
+    return _protects(policy)
 
 
 def _adapted_to_job(rules: JobRules, job: RunningJob) -> JobRules:

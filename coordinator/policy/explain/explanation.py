@@ -133,7 +133,7 @@ def _explain_job(
     now: Instant,
 ) -> PolicyExplanation:
     if rules is None:
-        return PolicyExplanation(job.id, None)
+        return PolicyExplanation(job.id, policy=None)
     measured = job_state.stats.measured()
     scheduled_job = ScheduledJob(
         job.id, job.incarnation, job.begun, job_timing(rules, job, measured), job.limit
@@ -211,15 +211,17 @@ def _healing_notes(rules: JobRules, job: RunningJob, state: HealingState, now: I
         elif rules.gpu:
             how = "not be migrated" if job.in_container else "be stopped and restored"
             yield f"on GPUs it would {how}; `live_gpu` would migrate it live"
+    yield _spares_note(rules, job)
+
+
+def _spares_note(rules: JobRules, job: RunningJob) -> str:
     spare_names = nodes_text(rules.spares)
     if job.namespace:
-        yield "spares: Kubernetes chooses the new pod's node"
-    elif job.in_container:
-        yield "spares: the containers that wait for it" + (
-            f"; for a migration, on {spare_names}" if spare_names else ""
-        )
-    else:
-        yield f"spares: {spare_names or 'from the scheduler'}"
+        return "spares: Kubernetes chooses the new pod's node"
+    if job.in_container:
+        for_migration = f"; for a migration, on {spare_names}" if spare_names else ""
+        return f"spares: the containers that wait for it{for_migration}"
+    return f"spares: {spare_names or 'from the scheduler'}"
 
 
 def _cost(seconds: float, pause: float, mtbf: float) -> dict[str, float]:

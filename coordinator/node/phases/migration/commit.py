@@ -172,17 +172,20 @@ class PreparedState:
             self.switch()
             self.go()
             self.complete()
-            return
+        else:
+            self._abort(outcome)
+
+    def _abort(self, outcome: MigrationOutcome) -> None:
         with dropping(OSError):  # a full disk must not keep the job paused
             self._decisions.write(self.record.operation, outcome)
         if self._role is MigrationRole.DESTINATION:
             self._discard()
             self._store.forget(self.record.job)
+        elif self._role is MigrationRole.STAYING:
+            self._routes.cancel()
+            self._resume(moved=False)
         else:
-            if self._role is MigrationRole.STAYING:
-                self._routes.cancel()
-            else:
-                self.tree.unlock()
+            self.tree.unlock()
             self._resume(moved=False)
         self._path.unlink(missing_ok=True)
 
@@ -191,7 +194,8 @@ class PreparedState:
         if gpu and self._role is not MigrationRole.STAYING:
             release = self.release_gpus
             self.release_gpus = None
-            self.lost = gpu_resume.resume_gpus(self.tree, release) or self.lost
+            gpu_error = gpu_resume.resume_gpus(self.tree, release)
+            self.lost = gpu_error or self.lost
         self.tree.resume()
         if gpu:
             gpu_resume.resume_ranks(self.tree, gpu if moved else None)

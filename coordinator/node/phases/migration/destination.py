@@ -104,8 +104,8 @@ class DestinationParticipant(MigrationParticipant):
             # A plan only measures the link, and discards what arrives.
             self._stream = PageStreamReceiver(request.link_host, lambda _: None, lambda _: None)
         else:
-            # Once `_part` is set, the base class aborts or ends that tree.
-            self._part = self._tree = self._new_target(addresses)
+            self._tree = self._new_target(addresses)
+            self._part = self._tree  # from now on, the base class aborts or ends that tree
             self._stream = PageStreamReceiver(request.link_host, self._tree.receive, self._tree.fail)
 
         port = self._source["port"]
@@ -151,13 +151,18 @@ class DestinationParticipant(MigrationParticipant):
                 self._findings += check_target(required, addresses, find_criu(), target.root, ignored)
 
     def _new_target(self, addresses: AddressMap) -> MigrationTarget:
+        """Create the folders of the incarnation and of its log, and return what rebuilds the tree."""
         record = self._source["record"]
         _, self._incarnation_folder = self._store.next_incarnation(self._request.job, record["incarnation"])
         self._log = container_log(self._incarnation_folder) if self._arrival else Path(record["log"])
         if self._arrival:
             mark_arriving(self._incarnation_folder, self._container["incarnation"])
         make_private_dir(self._log.parent)
-        size = DeadlineInputs(self._source["processes"], 0, len(self._source["outline"]["sockets"]))
+        size = DeadlineInputs(
+            processes=self._source["processes"],
+            private_bytes=0,
+            connections=len(self._source["outline"]["sockets"]),
+        )
         return MigrationTarget(
             criu=find_criu(),
             name=self._context.name,
@@ -223,11 +228,10 @@ class DestinationParticipant(MigrationParticipant):
             labels=source_record["labels"],
             restored_from=source_record["restored_from"],
         )
-        self._saved_record = replace(
-            record, started=source_record["started"], owner=source_record.get("owner", "")
-        )
+        record = replace(record, started=source_record["started"], owner=source_record.get("owner", ""))
+        self._saved_record = record
         if self._arrival:
-            self._saved_record = self._arrival.record(self._saved_record, self._former_addresses())
+            self._saved_record = self._arrival.record(record, self._former_addresses())
         self._store.save(self._saved_record)
         self._routes = TreeRoutes(request.job, request.tree, launched.init)
         self._routes.prepare()

@@ -123,6 +123,7 @@ class MigrationParticipant(Participant):
         self.pause_limit = context.settings.pause_limit.total_seconds()
         self._pause_timer: runtime.Timer | None = None
         self._paused_at = 0.0
+        """When the pause began. Unlike `stopped_since`, it is still set after GO."""
         self._most_gpu_bytes = 0
         self._resets: list[list[Any]] = []
         """On a source, the connections that lead out of the job, which are reset after a commit."""
@@ -134,7 +135,7 @@ class MigrationParticipant(Participant):
     def _tree_here(self) -> Tree | None:
         """Return the tree if this node has the copy that runs, or is going to run again."""
         role = self._request.role
-        if self._state is None:
+        if self._state is None:  # before YIELD, the job can only go on where it ran
             if role is MigrationRole.DESTINATION:
                 return None
             return trees.find(self._store.running(self._request.job).root_pid)
@@ -219,7 +220,8 @@ class MigrationParticipant(Participant):
         """Warn if the node that records the outcome (the decider) does not answer over UDP."""
         request = self._request
         decider = self._request.decider
-        old_addresses.exempt_port(int(decider.address.rpartition(":")[2]), "udp")
+        _, _, port = decider.address.rpartition(":")
+        old_addresses.exempt_port(int(port), "udp")
         tries = range(_DECIDER_TRIES)
         if not any(decider.is_reachable(request.operation, deadlines.OUTCOME_RETRY) for _ in tries):
             what = "if the `migrate` command dies, the job may stay paused until `cw-snapshot settle`"
@@ -229,7 +231,8 @@ class MigrationParticipant(Participant):
 
     def _begin_pause(self) -> None:
         gc.disable()  # a collection would lengthen the pause, and this process ends soon
-        self.stopped_since = self._paused_at = runtime.monotonic()
+        self._paused_at = runtime.monotonic()
+        self.stopped_since = self._paused_at
         too_slow = MigrationTooSlowError(seconds=self.pause_limit, job=self._request.job)
         self._pause_timer = runtime.start_timer(self.pause_limit, lambda: self._fail_waits(too_slow))
 

@@ -207,12 +207,7 @@ class MigrationWatchdog:
             path.unlink()  # the node has rebooted, so the tree is gone
             return
         if process_alive(**document["worker"]):
-            outcome = self._decisions.outcome(document["operation"])
-            # Applying an outcome takes time: a source discards its tree, and GPUs get their memory back.
-            patience = deadlines.DISCARD if outcome and document["role"] == "source" else deadlines.NETWORK
-            for_gpus = document["gpu"]["seconds"] if outcome and document.get("gpu") else 0
-            # `due` is the time at which the pause reaches `--max-pause`.
-            if runtime.monotonic() > document["due"] + patience.total_seconds() + for_gpus:
+            if self._is_worker_overdue(document):
                 os.kill(document["worker"]["pid"], signal.SIGKILL)  # it may hang; we can do the rest
         elif not document.get("gpu"):
             self._apply(path, document["job"])
@@ -221,6 +216,15 @@ class MigrationWatchdog:
         ):  # GPUs may need minutes, for which no other tree must wait
             self._applying_in_threads.add(path)
             runtime.start_thread(self._apply_in_thread, path, document["job"], name="apply apart")
+
+    def _is_worker_overdue(self, document: dict[str, Any]) -> bool:
+        """Return whether the worker that wrote this `PreparedRecord` should have finished by now."""
+        outcome = self._decisions.outcome(document["operation"])
+        # Applying an outcome takes time: a source discards its tree, and GPUs get their memory back.
+        patience = deadlines.DISCARD if outcome and document["role"] == "source" else deadlines.NETWORK
+        gpu_seconds: float = document["gpu"]["seconds"] if outcome and document.get("gpu") else 0
+        max_pause_at: float = document["due"]
+        return runtime.monotonic() > max_pause_at + patience.total_seconds() + gpu_seconds
 
     def _apply_in_thread(self, path: Path, job: str) -> None:
         try:
@@ -256,7 +260,8 @@ class MigrationWatchdog:
         if not resolved:
             return
         if record and record.gpu:
-            why = "; ".join(kill_if_lost(state.tree, timedelta(seconds=record.gpu["seconds"])))
+            reasons = kill_if_lost(state.tree, timedelta(seconds=record.gpu["seconds"]))
+            why = "; ".join(reasons)
             if why:
                 self._warn_once(f"job {job} was killed here, after {record.operation}: {why}")
 
@@ -279,6 +284,8 @@ def _remove_leftover_files(footprint: Path) -> None:
             half_built_tree = PausedTree.from_json(json.loads(footprint.read_text()))
             record = read_json(footprint.with_name("job.json"))
             superseded = record and record["init"] != half_built_tree.init  # a later tree may use these files
-            if not superseded and not half_built_tree.undo_file_changes():
-                return
+            if not superseded:
+                undone = half_built_tree.undo_file_changes()
+                if not undone:  # the list stays for the next round
+                    return
         footprint.unlink()
