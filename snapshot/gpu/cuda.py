@@ -243,11 +243,11 @@ class CudaBackend(GpuBackend):
             self._crash_instructions = _restore_instructions(replaced)
         self._only_prepared = False
         """Whether no step since `prepare` has changed the processes' state."""
-        self._gone: list[DriverOutcome] = []
+        self._exited: list[DriverOutcome] = []
         """The driver's reports about the job's processes that exited while their memory was being copied back
         to the GPUs.
         """
-        self._waits = False
+        self._is_blocked = False
         """Whether cw-gpu, our helper that calls the driver, is blocked in a call because a process of the job
         is stopped by a signal. The call finishes only after that process gets a SIGCONT.
         """
@@ -361,13 +361,13 @@ class CudaBackend(GpuBackend):
             self._replace(limit)
             answer = self._request(name, limit)
             # The new cw-gpu can't know of the processes that exited in an earlier step.
-            if answer["ok"] and self._gone:
-                return list(map(describe, self._gone))
+            if answer["ok"] and self._exited:
+                return list(map(describe, self._exited))
 
         processes = answer.get("processes", [])
         self._processes = processes or self._processes
         if name in _RESUME_STEPS and not answer["ok"]:
-            self._gone = [process for process in processes if process["state"] == "ended"]
+            self._exited = [process for process in processes if process["state"] == "ended"]
         self._add_seconds(processes)
         if answer["ok"]:
             for arena, size in zip(self._arenas, answer.get("arena_bytes", ()), strict=True):
@@ -382,14 +382,14 @@ class CudaBackend(GpuBackend):
         # Skip the answers to earlier steps, which we did not read because a signal interrupted us.
         while answer.get("step", name) not in (name, "waits"):
             answer = self._read_answer()
-        self._waits = answer.get("step") == "waits"
+        self._is_blocked = answer.get("step") == "waits"
         return answer
 
     def _replace(self, limit: timedelta) -> None:
         """Start a new cw-gpu, our helper that calls the driver, after the old one was killed. The job's
         processes that the old one was tracing stopped when it died, and the new one takes them over.
         """
-        self._end_session(done=False)
+        self._end_helper(done=False)
         self._start(self._names())
         self._request("close", limit)
 
@@ -429,7 +429,7 @@ class CudaBackend(GpuBackend):
         evidence = self._try_step("back", limit)
         if not evidence:
             return
-        if self._waits:
+        if self._is_blocked:
             raise GpuProcessStoppedError(evidence=evidence)
         if self._arenas and any(state in _IN_A_COPY for state in self.state().values()):
             raise GpuCopyLostError(evidence=evidence)
@@ -456,9 +456,9 @@ class CudaBackend(GpuBackend):
     def leave(self) -> None:
         self._send("guard 0")
         self._close()
-        self._end_guard("guard 0", wait=False)
+        self._end_arena_guard("guard 0", wait=False)
 
-    def _end_guard(self, line: str, *, wait: bool) -> None:
+    def _end_arena_guard(self, line: str, *, wait: bool) -> None:
         """Send a last line to the arenas' guard, if there is one, and close its stdin."""
         guard = self._guard
         self._guard = None
@@ -470,19 +470,19 @@ class CudaBackend(GpuBackend):
         self._process.close_stdin()
 
     def end_stopped(self) -> None:
-        self._end_guard("keep", wait=False)
-        self._end_session(done=True)
+        self._end_arena_guard("keep", wait=False)
+        self._end_helper(done=True)
 
     def end(self, *, done: bool = True) -> None:
-        self._end_session(done=done)
+        self._end_helper(done=done)
         if self._guard and all(state == "running" for state in self.state().values()):
             gpu_arenas.forget(self.state())
-        self._end_guard("done" if done else "guard 0", wait=True)
+        self._end_arena_guard("done" if done else "guard 0", wait=True)
 
-    def _end_session(self, *, done: bool) -> None:
+    def _end_helper(self, *, done: bool) -> None:
         if done:
             self._send("done")
-        elif self._waits and self._half_made:
+        elif self._is_blocked and self._half_made:
             # Kill the half-restored processes, or cw-gpu would wait for somebody to resume them.
             for process in self._processes:
                 with suppress(ProcessLookupError):

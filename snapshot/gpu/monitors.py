@@ -99,7 +99,7 @@ def why_kept(pid: int) -> str:
     """Return why a take could not make a process without CUDA close its GPU device files; empty if nothing
     is known against it. The process is not changed.
     """
-    obstacles = _wait_for([pid], lambda pid: _ask(pid, "status") if _has_devices(pid) else None)
+    obstacles = _retry_until_ready([pid], lambda pid: _ask(pid, "status") if _has_devices(pid) else None)
     return obstacles.get(pid, "")
 
 
@@ -145,7 +145,7 @@ def _block_calls(pid: int) -> _Obstacle | None:
     return obstacle if obstacle in (_BUSY, _SILENT) else None
 
 
-def _wait_for(pids: Collection[int], step: Callable[[int], _Obstacle | None]) -> dict[int, str]:
+def _retry_until_ready(pids: Collection[int], step: Callable[[int], _Obstacle | None]) -> dict[int, str]:
     """Repeat a step for all processes until none has an obstacle. Return the obstacles that have lasted too
     long, by pid.
     """
@@ -200,8 +200,8 @@ class TreeMonitors:
     """
 
     def __init__(self) -> None:
-        self._cuda: list[int] = []
-        self._others: set[int] = set()
+        self._cuda_pids: list[int] = []
+        self._monitor_pids: set[int] = set()
         """The pids of the processes without CUDA that we have asked to close their device files."""
         self._renewal: threading.Thread | None = None
         self._stop_renewal = threading.Event()
@@ -217,16 +217,16 @@ class TreeMonitors:
         monitors = set(pending)
         while pending:
             try:
-                obstacles = _wait_for(pending, _close_devices)
+                obstacles = _retry_until_ready(pending, _close_devices)
             finally:
                 resume(pending)
             if not obstacles:
                 break
             # Ask the driver before refusing. The name of its thread is only a hint, and a process may have
             # started CUDA meanwhile.
-            refused = without_cuda(list(obstacles))
-            if refused:
-                reasons = {pid: obstacles[pid] for pid in refused}
+            pids_without_cuda = without_cuda(list(obstacles))
+            if pids_without_cuda:
+                reasons = {pid: obstacles[pid] for pid in pids_without_cuda}
                 raise MonitorKeepsGpuError(evidence=_evidence(reasons, "keeps them"))
             monitors -= obstacles.keys()
             pending = [pid for pid in pending if pid not in obstacles]
@@ -238,21 +238,21 @@ class TreeMonitors:
 
         :raises GpuStepFailedError: a call did not return. The next three methods raise it too.
         """
-        self._cuda = [int(pid) for pid in cuda_pids]
+        self._cuda_pids = [int(pid) for pid in cuda_pids]
         self._block_cuda("lock")
-        if self._cuda:
+        if self._cuda_pids:
             self._renewal = threading.Thread(target=self._renew, daemon=True)
             self._renewal.start()
 
     def _block_cuda(self, step: str) -> None:
-        obstacles = _wait_for(self._cuda, _block_calls)
+        obstacles = _retry_until_ready(self._cuda_pids, _block_calls)
         if obstacles:
             raise GpuStepFailedError(step=step, evidence=_evidence(obstacles, "is still in NVML"))
 
     def _renew(self) -> None:
         """Keep the calls blocked while other nodes lock their GPUs."""
         while not self._stop_renewal.wait(LEASE.total_seconds() / 5):
-            for pid in self._cuda:
+            for pid in self._cuda_pids:
                 _ask_to_release(pid)
 
     def _end_renewal(self) -> None:
@@ -269,21 +269,23 @@ class TreeMonitors:
 
     def close_devices(self, facts: Sequence[ProcessInfo]) -> list[ProcessInfo]:
         """Make the processes without CUDA close their device files. Return the facts about the others."""
-        self._close(pid for pid in CudaBackend.find(facts) if pid not in self._cuda)
-        return [process for process in facts if process.member.pid in self._cuda]
+        self._close(pid for pid in CudaBackend.find(facts) if pid not in self._cuda_pids)
+        return [process for process in facts if process.member.pid in self._cuda_pids]
 
     def _close(self, pids: Iterable[int]) -> None:
-        self._others.update(pids)
-        _raise_if_open(_wait_for(self._others, _close_devices))
+        self._monitor_pids.update(pids)
+        _raise_if_open(_retry_until_ready(self._monitor_pids, _close_devices))
 
     def _holders(self, tree: Tree) -> list[trees.TreeProcess]:
         """Return the tree's processes without CUDA that have a GPU's device file open."""
-        return [member for member in tree.living if member.pid not in self._cuda and _has_devices(member.pid)]
+        return [
+            member for member in tree.living if member.pid not in self._cuda_pids and _has_devices(member.pid)
+        ]
 
     def before_stop(self, tree: Tree) -> None:
         """Repeat :meth:`close_devices`: the wait for other nodes may have outlasted the leases."""
         current_tree = trees.find(tree.root.pid)
-        self._others &= {member.pid for member in current_tree.living}
+        self._monitor_pids &= {member.pid for member in current_tree.living}
         self._close(member.pid for member in self._holders(current_tree))
 
     def after_stop(self, tree: Tree, limit: timedelta, on_orphan: Callable[[int], None]) -> Tree:
@@ -299,9 +301,9 @@ class TreeMonitors:
                 if not late_holders:
                     return tree
                 pids = [member.pid for member in late_holders]
-                self._others.update(pids)
+                self._monitor_pids.update(pids)
                 trees.resume(late_holders, tree.stopped_before)
-                _raise_if_open(_wait_for(pids, _close_devices))
+                _raise_if_open(_retry_until_ready(pids, _close_devices))
                 stopped_again = trees.stop(tree, limit, on_orphan=on_orphan)
                 tree = replace(stopped_again, stopped_before=tree.stopped_before)
             _raise_if_open(
@@ -315,7 +317,7 @@ class TreeMonitors:
     def resume(self) -> None:
         """Let all NVML calls continue. Call it when no thread is held any more."""
         self._end_renewal()
-        pids = [*self._cuda, *self._others]
-        self._cuda = []
-        self._others = set()
+        pids = [*self._cuda_pids, *self._monitor_pids]
+        self._cuda_pids = []
+        self._monitor_pids = set()
         resume(pids)

@@ -109,7 +109,7 @@ class Tree:
         return frozenset(member.ns_pid for member in self.living if member.pid not in self.stopped_before)
 
 
-def _member(pid: int, ns_pids: dict[int, int]) -> TreeProcess | None:
+def _read_member(pid: int, ns_pids: dict[int, int]) -> TreeProcess | None:
     """Describe a process; None if it is gone.
 
     :param ns_pids: by pid, the pids in their own namespace that are already known and need not be read.
@@ -122,7 +122,7 @@ def _member(pid: int, ns_pids: dict[int, int]) -> TreeProcess | None:
 
 def _existing_members(pids: Iterable[int], ns_pids: dict[int, int]) -> list[TreeProcess]:
     """Describe those of the processes that still exist, zombies included."""
-    members = (_member(pid, ns_pids) for pid in pids)
+    members = (_read_member(pid, ns_pids) for pid in pids)
     return [member for member in members if member]
 
 
@@ -132,7 +132,7 @@ def find(root: int, known_orphans: Iterable[int] | None = None) -> Tree:
 
     :param known_orphans: the pids of the orphans, if the caller knows them; we then do not search for any.
     """
-    root_process = _member(root, {})
+    root_process = _read_member(root, {})
     if root_process is None or root_process.zombie:
         raise TreeGoneError(pid=root)
     reaper = orphans.reaper_of(root) if known_orphans is None else 0
@@ -196,7 +196,7 @@ class _StopAttempt:
         self._limit = limit
         self._on_stopped = on_stopped
         self._deadline = time.monotonic() + limit.total_seconds()
-        self._parents: set[int] = set()
+        self._handled_parents: set[int] = set()
         """The pids that :meth:`_hide_stop_from` has dealt with."""
         self.members: list[TreeProcess] = []
         self.signalled: list[TreeProcess] = []
@@ -204,7 +204,7 @@ class _StopAttempt:
         self.stopped_before: set[int] = set()
 
     def run(self) -> Tree:
-        root = _member(self._root.pid, self._ns_pids)
+        root = _read_member(self._root.pid, self._ns_pids)
         if root is None or root.zombie:
             raise TreeGoneError(pid=self._root.pid)
 
@@ -217,7 +217,7 @@ class _StopAttempt:
             level = [
                 child for parent in self.members for child in _children(parent, self._ns_pids, seen_pids)
             ]
-            level = level or self._new_orphans(seen_pids)
+            level = level or self._collect_new_orphans(seen_pids)
 
         # A process that exited before its signal arrived is now a zombie: its stopped parent can't reap it.
         members = _existing_members((member.pid for member in self.members), self._ns_pids)
@@ -226,7 +226,7 @@ class _StopAttempt:
         adopted = tuple(member for member in members if member.pid in self._orphans)
         return Tree(members[0], tuple(members), frozenset(self.stopped_before), self._reaper, adopted)
 
-    def _new_orphans(self, seen_pids: set[int]) -> list[TreeProcess]:
+    def _collect_new_orphans(self, seen_pids: set[int]) -> list[TreeProcess]:
         """Return the job's orphans (processes whose parent has exited) that are not in `seen_pids`. An
         orphan that exits during our scan may leave orphans of its own, so we report none only after two scans
         in a row list the same processes.
@@ -298,9 +298,9 @@ class _StopAttempt:
         ones (signal(7)), so we first send the parent one that reports no child. That pending signal is saved
         in the snapshot, and so hides the child's stop during a restore too.
         """
-        if parent in self._parents:
+        if parent in self._handled_parents:
             return
-        self._parents.add(parent)
+        self._handled_parents.add(parent)
         with suppress(ProcessLookupError, ProcessGoneError):
             # A process that reads a signal from a signalfd keeps that signal blocked.
             blocks_sigchld = procfs.read_stat(parent).blocked & (1 << (signal.SIGCHLD - 1))

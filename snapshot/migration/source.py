@@ -157,7 +157,7 @@ class MigrationSource:
         self.gpus = self._last if isinstance(self._last, GpuTreeTake) else None
         """With `gpu`: call its `prepare`, `lock` and `hold` between :meth:`pre_copy` and :meth:`open`."""
         self._baseline = PreCopyBaseline({})
-        self._over = False
+        self._has_ended = False
         """Whether :meth:`end` or :meth:`abort` was called. The background threads then stop sending."""
         self._tmpdirs: list[str] = []
         self._preflight_warnings: list[Finding] = []
@@ -353,14 +353,14 @@ class MigrationSource:
         """Resume the tree here, and remove everything that the migration has made."""
         self._close(self._last.abort, self._first.abort)
 
-    def _close(self, last: Callable[[], None], first: Callable[[], None]) -> None:
-        if not self._over:
-            self._over = True
+    def _close(self, close_last_dump: Callable[[], None], close_first_dump: Callable[[], None]) -> None:
+        if not self._has_ended:
+            self._has_ended = True
             # The final dump goes first: the job may be waiting for it, and freeing the shadows takes time.
             with ExitStack() as afterwards:
                 afterwards.callback(self._baseline.close)
-                afterwards.callback(first)
-                last()
+                afterwards.callback(close_first_dump)
+                close_last_dump()
 
     def _start_sending(self) -> None:
         self._layouts = in_daemon_thread(self._read_layouts)
@@ -397,23 +397,23 @@ class MigrationSource:
         self._send_message(copy_round.runs_message())
 
     def _send_message(self, message: ControlMessage) -> None:
-        if self._over:
+        if self._has_ended:
             raise CancelledError
         self._sender.send(message.batches(), urgent=True)
 
     def _send_pages(
-        self, sets: Sequence[PageSet], stat: str, progress: Callable[[int, int], None] = lambda *_: None
+        self, sets: Sequence[PageSet], stats_key: str, progress: Callable[[int, int], None] = lambda *_: None
     ) -> None:
         done = 0
         total = sum(pages.bytes for pages in sets)
 
         def count(read: int, sent: int) -> None:
             nonlocal done
-            if self._over:
+            if self._has_ended:
                 raise CancelledError
             with self._stats_lock:
                 done += read
-                self.stats[stat] += sent
+                self.stats[stats_key] += sent
                 progress(done, total)
 
         if total:

@@ -80,11 +80,11 @@ class TreeRoutes:
         self.job = job
         self.tree = tree
         self._top = top
-        self._ended: set[tuple[str, int]] = set()
+        self._ended_redirects: set[tuple[str, int]] = set()
         """The (address, TCP port) pairs to which new connections were redirected by NAT before this
         migration, and no longer are. :meth:`complete` deletes their conntrack entries.
         """
-        self._remembered: TreeAddresses | None = None
+        self._bpf_addresses: TreeAddresses | None = None
         """The tree's part of the BPF table that replaces old addresses in its `bind` and `connect` calls."""
         self._former: dict[str, str] = {}
         self.notes: list[str] = []
@@ -111,7 +111,7 @@ class TreeRoutes:
                     RouteHolder(folder).start()
                     nft.apply(route_rules.probe_rules(f"{RouteHolder(folder).table}-trial"))
                 with suppress(UnavailableError):  # switch() tries again, and reports the failure
-                    self._remembered = TreeAddresses(self._top)
+                    self._bpf_addresses = TreeAddresses(self._top)
 
     @contextmanager
     def _entered(self) -> Iterator[Path | None]:
@@ -138,7 +138,7 @@ class TreeRoutes:
                 return
             with _locked(folder):
                 record = route_records.read(folder)
-                flows_by_wire = {flow.to(wire): flow for flow, wire in record.flows}
+                flows_by_wire = {flow.to(wire_address): flow for flow, wire_address in record.flows}
                 wires = [Flow(*fields) for fields in routes["connections"]]
                 fenced = []
                 for wire in wires:
@@ -177,7 +177,7 @@ class TreeRoutes:
             # installed, only its entry kept a redirected connection from sending to the old address.
             _forget(flow.to(old) for flow, old, new in before.fenced if new != flow.remote)
             if not after.redirects:
-                self._ended |= {
+                self._ended_redirects |= {
                     (redirect.address, redirect.port)
                     for redirect in before.redirects
                     if redirect.kind == "tcp"
@@ -217,8 +217,8 @@ class TreeRoutes:
         """
         entries = entries_for(targets, routes["moves"], set(routes["here"]))
         try:
-            self._remembered = self._remembered or TreeAddresses(self._top)
-            self._remembered.update(entries, keep_bound=True)
+            self._bpf_addresses = self._bpf_addresses or TreeAddresses(self._top)
+            self._bpf_addresses.update(entries, keep_bound=True)
         except UnavailableError as error:
             self._note(limits_note(error))
             return False
@@ -246,7 +246,7 @@ class TreeRoutes:
             )
 
     def _forget_stale_entries(self, record: RouteRecord) -> None:
-        conntrack.forget(conntrack.tracked_at(socket.IPPROTO_TCP, self._ended))
+        conntrack.forget(conntrack.tracked_at(socket.IPPROTO_TCP, self._ended_redirects))
         if record.redirects:
             conntrack.forget_by_replies(_misleading_replies(conntrack.flows(socket.IPPROTO_TCP), record))
 

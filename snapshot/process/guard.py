@@ -112,7 +112,7 @@ class Guard:
         self._file = (work.path / GUARD_FILE).open("a", buffering=1)
         self._process: HelperProcess | None = None
         self._log = log
-        self._acted = False
+        self._has_taken_over = False
         self._file.write(f"cw-guard 1\n{kind}\ngive-up {round(give_up.total_seconds() * 1000)}\n")
         self._file.write(f"seen-from {procfs.own_pid_namespace()}\n")
         self._write_process("principal", us)
@@ -232,17 +232,17 @@ class Guard:
         stopped or hung. If so, wait for the guard to finish; the caller must then leave the job alone. If
         not, the call is quick enough to make during the pause.
         """
-        if self._process is None or self._acted:
-            return self._acted
+        if self._process is None or self._has_taken_over:
+            return self._has_taken_over
         output = self._process.stdout
         if not output.closed:
             poll = select.poll()
             poll.register(output, select.POLLIN)
             # The guard announces a takeover on its stdout. If it was killed, the pipe is readable but empty.
-            self._acted = bool(poll.poll(0)) and bool(os.read(output.fileno(), 64))
-        if self._acted:
+            self._has_taken_over = bool(poll.poll(0)) and bool(os.read(output.fileno(), 64))
+        if self._has_taken_over:
             self._process.wait()
-        return self._acted
+        return self._has_taken_over
 
     def raise_if_took_over(self) -> None:
         """Raise an error if the guard has ended the operation itself, because this process was stopped or

@@ -394,12 +394,12 @@ class GpuTreeRestore(TreeRestore):
 
     def _resume(self, restored: tree.Tree) -> None:
         self._restored_pids = [member.pid for member in restored.living]
-        names = driver_threads(self._metadata, restored)
+        pid_thread_pairs = driver_threads(self._metadata, restored)
         if self._arenas:
-            self._gpu = self._arenas.hand_over(names)
+            self._gpu = self._arenas.hand_over(pid_thread_pairs)
         else:
-            self._gpu = CudaBackend(names, self._guard_log, self._pairs)
-        cuda_pids = {int(name.split(":")[0]) for name in names}
+            self._gpu = CudaBackend(pid_thread_pairs, self._guard_log, self._pairs)
+        cuda_pids = {int(name.split(":")[0]) for name in pid_thread_pairs}
         others = tuple(member for member in restored.members if member.pid not in cuda_pids)
         try:
             # close() makes cw-gpu keep the job's threads in the CUDA processes from running, and continue

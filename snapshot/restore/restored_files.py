@@ -70,7 +70,7 @@ class RestoredFiles:
         """The temporary names under which criu recreates the job's open but deleted ("ghost") files."""
         self._recreated: recreated_files.RecreatedFiles | None = None
         """Makes criu create sockets and deleted files as the job's owner."""
-        self._stand_ins: list[Path] = []
+        self._watch_substitutes: list[Path] = []
         """The empty files that we have created in place of missing files that the job watches."""
         self._changes: RestoredChanges | None = None
         """The files that the job's old container had written. Its `held` are those open or mapped."""
@@ -79,10 +79,10 @@ class RestoredFiles:
         """The regular files that the job has open or mapped."""
         self.closed = RestoredTemporaryFiles(metadata, access)
         """The job's temporary files that it had closed."""
-        self._inputs = None
+        self._input_copies = None
         """In a container with files of its own: the snapshot's copies of files that the job only reads."""
         if isinstance(root, ContainerRoot) and not root.is_nodes:
-            self._inputs = ContainerInputCopies(metadata, root, access)
+            self._input_copies = ContainerInputCopies(metadata, root, access)
         old.add_metadata(metadata, self.records)
         self.places = required_paths.from_metadata(metadata)
         """The paths of the folders, FIFOs and sockets that the job needs."""
@@ -144,7 +144,7 @@ class RestoredFiles:
         would prevent the restore after the job's end.
         """
         records = self.plan_container(FilePolicy.REWIND)
-        files = self._with_copies(self._decide(records, policy, own_log, job_runs=True))
+        files = self._plan_copies(self._decide(records, policy, own_log, job_runs=True))
         # Leave out sockets: their paths are taken only because the job itself still listens there.
         places = [place for place in self.places if place.need is not required_paths.PathKind.SOCKET]
         owner = self._access.who
@@ -181,7 +181,7 @@ class RestoredFiles:
             :meth:`check_paths` checks the others.
         """
         access = self._access
-        file_decisions = spare_files_in_use(self._with_copies(file_decisions), self._root)
+        file_decisions = spare_files_in_use(self._plan_copies(file_decisions), self._root)
         self.decisions = access.refuse_denied(file_decisions, self._redirect_to, only_changes=only_changes)
         places = missing_paths.decide_all(self.places, self._root, access.who.uid if access.who else 0)
         places += map(missing_paths.to_create, self._input_folders)
@@ -193,12 +193,16 @@ class RestoredFiles:
         refused = [*access.refusals(non_regular_modes), *recreated_files.refusals(self.places, access)]
         return [*self.decisions, *self.place_decisions, *self.closed.decisions, *refused]
 
-    def _with_copies(self, decisions: Sequence[FileDecision]) -> list[FileDecision]:
+    def _plan_copies(self, decisions: Sequence[FileDecision]) -> list[FileDecision]:
         """Return the decisions without the refusals that the snapshot's copies avoid. Also set
         `_input_folders` to the folders that must be created for those copies.
         """
         decisions, self._input_folders = own_files.with_input_folders(decisions, self._metadata, self._root)
-        return self._inputs.substitute(decisions) if self._inputs else self._old.substitute_copies(decisions)
+        return (
+            self._input_copies.substitute(decisions)
+            if self._input_copies
+            else self._old.substitute_copies(decisions)
+        )
 
     @property
     def created_files(self) -> list[FileRecord]:
@@ -283,15 +287,15 @@ class RestoredFiles:
         owners_edits = access.call(lambda: apply_changes(by_owner=True))
         edit_images(images, edits | our_edits | owners_edits)
         self.closed.write(write_file, notes)
-        if self._inputs:
-            copies = self._inputs.write(self.decisions, from_store)
+        if self._input_copies:
+            copies = self._input_copies.write(self.decisions, from_store)
             self.records = [copies.get(record.id, record) for record in self.records]
             edit_images(images, {file_id: ImageEdit(copy.path) for file_id, copy in copies.items()})
         else:
             self._old.write_copies(self.decisions, write_file, images)
 
         notes += repairs.before_restore(images, root)
-        self._stand_ins = watches.substitutes(images, root)
+        self._watch_substitutes = watches.substitutes(images, root)
         missing_paths.clear_modes(images)
         self._datagram_peers = datagram_peers.disconnect(images)
         if isinstance(root, ContainerRoot):
@@ -327,7 +331,7 @@ class RestoredFiles:
 
         :param went: the restore succeeded, and the job runs.
         """
-        ghosts.remove(self._stand_ins, self._root, self._access.who if self._access.sandbox else None)
+        ghosts.remove(self._watch_substitutes, self._root, self._access.who if self._access.sandbox else None)
         if self._recreated:
             self._recreated.remove()
         if self._changes:

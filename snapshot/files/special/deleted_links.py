@@ -50,8 +50,8 @@ from cw_snapshot.snapshot.kernel.tree import TreeProcess
 
 LINKS_FILE = "links"
 _DELETED = " (deleted)"
-_LINKED = 0
-_GHOST = 1
+_REMAP_TO_LINK = 0
+_REMAP_TO_GHOST = 1
 """Two values of `remap_type`, which says in criu's images how a file that is open under a deleted name is
 restored: from a temporary hard link, or from a copy of its bytes in the images
 (criu/images/remap-file-path.proto).
@@ -344,7 +344,7 @@ def patch_images(folder: Path, root: Root, members: Sequence[TreeProcess] = ()) 
     if not remap_image.exists():
         return []
     remaps = images.load(remap_image, "remap_file_path", "remap_file_path_entry")
-    link_remaps = {entry.orig_id: entry for entry in remaps if entry.remap_type == _LINKED}
+    link_remaps = {entry.orig_id: entry for entry in remaps if entry.remap_type == _REMAP_TO_LINK}
     if not link_remaps:
         return []
     links_file = _LinksFile(folder)
@@ -363,19 +363,19 @@ def patch_images(folder: Path, root: Root, members: Sequence[TreeProcess] = ()) 
             if version not in links_file.copies:
                 links_file.copies[version] = _copy_nfs_file(folder, links_file, root, deleted, identity)
         else:
-            name = _name_of(links_file, root, deleted, identity)
+            name = _choose_name(links_file, root, deleted, identity)
             if name:
                 file.reg.name = name
                 continue
             if version not in links_file.copies:
                 links_file.copies[version] = _copy_in_pause(folder, links_file, members, deleted, identity)
-        remap.remap_type = _GHOST
+        remap.remap_type = _REMAP_TO_GHOST
         remap.remap_id = links_file.copies[version]
 
     # Drop criu's entries for the temporary links, which were never created.
     link_ids = set(links_file.links)
     images.store(folder / "files.img", [file for file in files if file.id not in link_ids])
-    images.store(remap_image, [entry for entry in remaps if entry.remap_type != _LINKED])
+    images.store(remap_image, [entry for entry in remaps if entry.remap_type != _REMAP_TO_LINK])
     return []
 
 
@@ -404,7 +404,7 @@ def _copy_nfs_file(folder: Path, links_file: _LinksFile, root: Root, deleted: st
     return number
 
 
-def _name_of(links_file: _LinksFile, root: Root, deleted: str, identity: InodeId) -> str | None:
+def _choose_name(links_file: _LinksFile, root: Root, deleted: str, identity: InodeId) -> str | None:
     """Return a file's remaining name: the one from before the pause if it is still right, or else another."""
     name = links_file.names.get(identity)
     if name is not None:

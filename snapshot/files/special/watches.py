@@ -168,7 +168,7 @@ def findings(process: ProcessInfo) -> Iterator[Finding]:
         return
     try:
         view = _MountView(pid)
-        in_memory = carried_files.tmpfs_devices(pid)
+        tmpfs_devices = carried_files.tmpfs_devices(pid)
         paths = {watch: view.path_by_handle(watch) for watch in watches}
         paths |= view.search(watch for watch, path in paths.items() if not path)
     except (ProcessGoneError, OSError):
@@ -187,7 +187,7 @@ def findings(process: ProcessInfo) -> Iterator[Finding]:
                 "keep the watched files on a volume or a tmpfs, or turn the program's file watching off "
                 "(auto-reload, for example)",
             )
-        elif paths.get(watch, "").endswith(" (deleted)") and watch.st_dev in in_memory:
+        elif paths.get(watch, "").endswith(" (deleted)") and watch.st_dev in tmpfs_devices:
             yield Finding(
                 "inotify-watch",
                 Severity.REFUSAL,

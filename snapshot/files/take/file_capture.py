@@ -62,7 +62,7 @@ _FULL_DIGEST_BYTES = 64 << 20
 """The size up to which a take hashes all of a job's file. Of a larger file it hashes only samples."""
 _SAMPLES = 64
 _SAMPLE_BYTES = 64 << 10
-_PROVEN_TOTAL_BYTES = 1 << 30
+_OVERWRITABLE_TOTAL_BYTES = 1 << 30
 """The limit on the total size of the files that the job may overwrite and that a take hashes whole right
 after the pause, before it reads the job's memory. Hashing this much takes 0.5 s.
 """
@@ -206,14 +206,14 @@ def capture_in_pause(
     captured = CapturedFiles([], {})
     large = large or LargeFiles(root)
     records = _inspected(groups)
-    in_memory = tmpfs_below(root)
-    for record in copy_selection.small_files(records, in_memory) + large.choose(records, in_memory):
-        in_time = partial(_check_deadline, left, record.path)
-        in_time()
+    tmpfs_devices = tmpfs_below(root)
+    for record in copy_selection.small_files(records, tmpfs_devices) + large.choose(records, tmpfs_devices):
+        check_deadline = partial(_check_deadline, left, record.path)
+        check_deadline()
         with suppress(OSError), open_path(record.path, root) as file:  # on NFS root may be nobody
             if record.is_same_file(file.stat):
                 contents = FileContents.read(
-                    file.path, record.size, in_time, buffer=large.buffer_for(record.path)
+                    file.path, record.size, check_deadline, buffer=large.buffer_for(record.path)
                 )
                 groups[record.path] = _attach_copy(groups[record.path], contents, captured.carried)
 
@@ -304,7 +304,7 @@ def _hash_outputs(
 
     # The job's next write makes the digest worthless, so the small ones go first.
     overwritable.sort(key=lambda record: record.size)
-    for record in copy_selection.within_budget(overwritable, _PROVEN_TOTAL_BYTES):
+    for record in copy_selection.within_budget(overwritable, _OVERWRITABLE_TOTAL_BYTES):
         _update(groups, record, digest=_digest_of_prefix(record, root, sampled=False, unchanged=True))
 
 
@@ -328,13 +328,13 @@ def capture_after_pause(
     """
     groups = group_by_path(captured.records)
     carried = dict(captured.carried)
-    in_memory = tmpfs_below(root)
+    tmpfs_devices = tmpfs_below(root)
     for path, group in groups.items():
         was_inspected = group[0].ino != 0
         groups[path] = group if was_inspected else _with_current_stat(group, root)
         record = primary_record(groups[path])
         if record.in_place and not record.carried:
-            if record.mapped and record.dev in in_memory:
+            if record.mapped and record.dev in tmpfs_devices:
                 raise SharedFileMissedError(path=path)
             # The mtime is reliable if the job will not write again, or has not yet written to the file.
             if not goes_on or mtimes.is_past(record.mtime_ns, int(began * mtimes.SECOND)):
@@ -355,9 +355,9 @@ def _copy_vanishing(
     for record in copied_after_pause(_flatten(groups), inputs):
         with suppress(OSError), ExitStack() as stack:
             path = held.get(record.path) or stack.enter_context(open_path(record.path, root)).path
-            if _unchanged(record, path):
+            if _is_unchanged(record, path):
                 contents = FileContents.read(path, record.size)
-                if _unchanged(record, path):
+                if _is_unchanged(record, path):
                     groups[record.path] = _attach_copy(groups[record.path], contents, carried)
 
 
@@ -402,7 +402,7 @@ def _digest_of_prefix(record: FileRecord, root: Root, *, sampled: bool, unchange
     with suppress(OSError), open_path(current_name(record, root) or record.path, root) as file:
 
         def valid() -> bool:
-            return not unchanged or _unchanged(record, file.path)
+            return not unchanged or _is_unchanged(record, file.path)
 
         if record.is_same_file(file.stat) and valid():
             return digest(file.path, record.size, sampled=sampled, valid=valid)
@@ -442,7 +442,7 @@ def add_digests(captured: CapturedFiles, root: Root) -> list[FileRecord]:
     return _flatten(groups)
 
 
-def _unchanged(record: FileRecord, file: Path) -> bool:
+def _is_unchanged(record: FileRecord, file: Path) -> bool:
     file_stat = file.stat()
     return record.is_same_file(file_stat) and (file_stat.st_size, file_stat.st_mtime_ns) == (
         record.size,

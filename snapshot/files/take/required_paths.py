@@ -50,7 +50,7 @@ _SOCK_DGRAM = 2
 _EXTERNAL = 1
 """criu's flag for a unix socket that belongs to a process outside the job (USK_EXTERN, criu/sk-unix.c)."""
 
-_PRIVATE = 0o700
+_PRIVATE_MODE = 0o700
 _MAX_COUNTED = 1000
 """The limit on how many directory entries a take examines in one of the job's folders, when it counts the
 files there that the snapshot does not store.
@@ -185,15 +185,15 @@ def _with_parents(
         *by_path.values(),
         *(record for record in files if record.carried or record.writable),
     ]
-    for entry in children:
-        needs_parent = isinstance(entry, RequiredPath) and entry.need in (PathKind.FIFO, PathKind.SOCKET)
-        for number, parent in enumerate(map(str, PurePosixPath(entry.path).parents)):
+    for child in children:
+        needs_parent = isinstance(child, RequiredPath) and child.need in (PathKind.FIFO, PathKind.SOCKET)
+        for number, parent in enumerate(map(str, PurePosixPath(child.path).parents)):
             if parent in by_path:
                 continue
             is_needed_parent = number == 0 and needs_parent
             if is_volatile(parent, tmpdirs) or is_needed_parent:
                 by_path[parent] = RequiredPath(
-                    parent, PathKind.ABOVE, _PRIVATE, entry.uid, entry.gid, made=True
+                    parent, PathKind.ABOVE, _PRIVATE_MODE, child.uid, child.gid, made=True
                 )
     return {path: place.with_tmpdirs(tmpdirs) for path, place in by_path.items()}
 
@@ -258,8 +258,8 @@ def _with_stat(
     job_created_it = (birth_time(handle) or 0) >= began
     if place.need is PathKind.ABOVE and not job_created_it:
         return place  # the other files in this older folder are not the job's, so none counts as lost
-    entries = sum(1 for _ in lost_entries(handle.path, place.path, stored_paths))
-    return replace(place, made=job_created_it or not entries, entries=entries)
+    lost_count = sum(1 for _ in lost_entries(handle.path, place.path, stored_paths))
+    return replace(place, made=job_created_it or not lost_count, entries=lost_count)
 
 
 def lost_entries(path: Path, name: str, kept: Collection[str]) -> Iterator[str]:

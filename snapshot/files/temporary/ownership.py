@@ -71,7 +71,7 @@ class TemporaryFileOwnership:
         self._uid = uid
         self._job_start = began
         self._shared = shared
-        self._folders = {location: [location.path] for location in locations}
+        self._folders_to_list = {location: [location.path] for location in locations}
         """Where new entries are looked for."""
         self._foreign: set[tuple[str, int]] = set()
         """The path and inode number of each entry that is not counted as the job's."""
@@ -115,7 +115,7 @@ class TemporaryFileOwnership:
         :param most_names: :data:`MOST_NAMES` before the pause, :data:`MOST_NAMES_IN_PAUSE` in it.
         :param held: the paths that the job has open or mapped, which are skipped.
         """
-        for location, folders in self._folders.items():
+        for location, folders in self._folders_to_list.items():
             reader = FolderReader(self._root, most_names)
             for folder in folders:  # `_classify` may append to this list
                 # Such a folder gets a warning anyway, and its many undecided names would lengthen the pause.
@@ -128,36 +128,36 @@ class TemporaryFileOwnership:
             if is_before_pause and reader.names_left < 0:
                 self.too_full.update(reader.unfinished[:1])
         # The job's own folders need no more candidates: the take walks them as a whole.
-        for folders in self._folders.values():
+        for folders in self._folders_to_list.values():
             folders[:] = [folder for folder in folders if not self.is_own(folder)]
 
     def _classify(self, entry: ListedEntry, location: TemporaryLocation) -> None:
         """Record an entry as foreign, or as a candidate for the memory search."""
         path = entry.path
         mode = entry.stat.st_mode
-        is_users = entry.stat.st_uid == self._uid and not stat.S_ISSOCK(mode)
-        has_changed = is_users and entry.stat.st_ctime >= self._job_start
-        is_header = is_users and basename(dirname(path)) == _HEADERS
-        if is_users and COMPILE_CACHE.fullmatch(path):
-            self._look_into(f"{path}/{_HEADERS}", location)
+        belongs_to_user = entry.stat.st_uid == self._uid and not stat.S_ISSOCK(mode)
+        changed_during_job = belongs_to_user and entry.stat.st_ctime >= self._job_start
+        is_header = belongs_to_user and basename(dirname(path)) == _HEADERS
+        if belongs_to_user and COMPILE_CACHE.fullmatch(path):
+            self._add_folder_to_list(f"{path}/{_HEADERS}", location)
         if self.is_own(path):
             if is_header and path.endswith(".h"):
                 self.own.add(path)  # as an entry of its own, the take lists it before the rest of the cache
             return
-        is_new = has_changed and (not stat.S_ISDIR(mode) or self._is_new_folder(path))
+        is_new = changed_during_job and (not stat.S_ISDIR(mode) or self._is_new_folder(path))
         if not (is_new or is_header):
             self._foreign.add((path, entry.stat.st_ino))
             # Ray and Dask make each job's folder in one that an earlier job has made.
-            if has_changed and dirname(path) == location.path:
-                self._look_into(path, location)
+            if changed_during_job and dirname(path) == location.path:
+                self._add_folder_to_list(path, location)
         elif path in self.candidates or len(self.candidates) < MOST_ENTRIES:
             self.candidates[path] = entry
         else:
             self.too_full.add(dirname(path))
 
-    def _look_into(self, folder: str, location: TemporaryLocation) -> None:
+    def _add_folder_to_list(self, folder: str, location: TemporaryLocation) -> None:
         """Have :meth:`list_candidates` list this folder too."""
-        folders = self._folders[location]
+        folders = self._folders_to_list[location]
         if folder not in folders and len(folders) < _MOST_FOLDERS:
             folders.append(folder)
 

@@ -77,7 +77,7 @@ def spare_files_in_use(decisions: Iterable[FileDecision], root: Root) -> list[Fi
         if not (record.volatile and decision.act in (FileAction.REWIND, FileAction.REWRITE)):
             return decision
         with suppress(OSError), open_path(record.path, root) as file:
-            if _is_same(record, file):
+            if _is_jobs_file(record, file):
                 return decision
             for holder in open_files().get(basename(record.path), ()):
                 if holder.pid == os.getpid():  # our own handle of the file
@@ -90,7 +90,7 @@ def spare_files_in_use(decisions: Iterable[FileDecision], root: Root) -> list[Fi
     return list(map(amended, decisions))
 
 
-def _is_same(record: FileRecord, file: PathHandle) -> bool:
+def _is_jobs_file(record: FileRecord, file: PathHandle) -> bool:
     """Return whether a file is known to be the one that the job had. Inode numbers are reused, so it must
     also have been created before the recorded mtime.
     """
@@ -156,7 +156,7 @@ class RestoredTemporaryFiles:
         def decide() -> None:
             for record in self._records:
                 if exists(record.path, self._root):
-                    self._compare(record)
+                    self._decide_about_existing(record)
                 elif why_cannot_create_in(dirname(record.path)):
                     self._warn(record.path, why_cannot_create_in(dirname(record.path)))
                 else:
@@ -169,7 +169,7 @@ class RestoredTemporaryFiles:
     def _warn(self, path: str, why: str) -> None:
         self.findings.append(replace(_NOT_MADE, evidence=f"{path}: {cause_of(why)}"))
 
-    def _compare(self, record: FileRecord) -> None:
+    def _decide_about_existing(self, record: FileRecord) -> None:
         """Decide about a path that exists already. An older version that the job left here is replaced. The
         job's own file or an equal copy is accepted. Any other file stays, with a warning.
         """
@@ -184,7 +184,7 @@ class RestoredTemporaryFiles:
                 why = "the job has left an older version here"
                 self.decisions.append(FileDecision(record, FileAction.CREATE, why, inode=file_stat.st_ino))
                 return
-            if _is_same(record, file):  # even if the job has written to it since the snapshot
+            if _is_jobs_file(record, file):  # even if the job has written to it since the snapshot
                 return
             may_be_equal = (
                 stat.S_ISREG(file_stat.st_mode)
@@ -207,15 +207,15 @@ class RestoredTemporaryFiles:
         outdated = {decision.record.path for decision in self.decisions if decision.inode}
 
         def create_all() -> None:
-            with ExitStack() as opened:
+            with ExitStack() as current_stream:
                 stream_name = ""
                 stream_fd = -1
                 for record in records:
                     if record.carried != stream_name:
-                        opened.close()
+                        current_stream.close()
                         stream_name = record.carried
                         stream_fd = os.memfd_create("temporary-files")
-                        opened.callback(os.close, stream_fd)
+                        current_stream.callback(os.close, stream_fd)
                         with as_ourselves():
                             write_stored(record, stream_fd)
                     with suppress(FileExistsError):  # another tree, or another program, has made it meanwhile

@@ -73,7 +73,7 @@ _LACKING = Finding(
     fix=f"the limit for each node is {listing.MOST_ENTRIES} files and {MOST_BYTES >> 20} MiB. If the job "
     "needs more, keep them outside TMPDIR, on a shared file system",
 )
-_UNKNOWN = replace(
+_MAYBE_LACKING = replace(
     _LACKING,
     what="temporary files that may be the job's are left behind",
     fix="give the job a TMPDIR of its own: `export TMPDIR=$(mktemp -d)` in its script",
@@ -151,12 +151,12 @@ class TemporaryFiles:
 
         self.access.call(find_candidates)
         self._ownership.search(pids, memory_search.BUDGET_BYTES, is_stopped=False)
-        self.access.call(self._walk)
-        self._record_outcome(self._chosen())
+        self.access.call(self._update_listing)
+        self._record_outcome(self._choose_files())
 
     def prefetch(self) -> None:
         self._copies.drop_outdated(self._listing.entries.values())
-        self._read_missing(self._chosen())
+        self._copy_missing(self._choose_files())
 
     # -- in the pause -------------------------------------------------------------------
 
@@ -165,7 +165,7 @@ class TemporaryFiles:
 
         def list_again() -> None:
             self._ownership.list_candidates(ownership.MOST_NAMES_IN_PAUSE)
-            self._walk()
+            self._update_listing()
 
         self._listing_done = in_daemon_thread(partial(self.access.call, list_again))
 
@@ -182,21 +182,21 @@ class TemporaryFiles:
         self._held = held
         files = self._closed_files()
         self._copies.drop_outdated(files)
-        to_store = self._chosen() + [entry for entry in files if not self._ownership.is_own(entry.path)]
+        to_store = self._choose_files() + [entry for entry in files if not self._ownership.is_own(entry.path)]
         # A store through a mapping leaves no trace in the times of a file on a tmpfs.
-        changing = [
+        to_copy = [
             entry for entry in to_store if is_within(entry.path, SHARED_MEMORY) or not self._copies.has(entry)
         ]
 
         def copy() -> None:
             # Files that have no copy yet come first.
-            by_urgency = sorted(changing, key=self._copies.has)
-            for entry in _within(by_urgency, IN_PAUSE_BYTES)[:IN_PAUSE_FILES]:
+            by_urgency = sorted(to_copy, key=self._copies.has)
+            for entry in _within_budget(by_urgency, IN_PAUSE_BYTES)[:IN_PAUSE_FILES]:
                 if not left():
                     raise PauseSpentError(path=entry.path)
                 self._copies.read(entry)
 
-        if changing:
+        if to_copy:
             self.access.call(copy)
 
     # -- after the pause ----------------------------------------------------------------
@@ -214,8 +214,8 @@ class TemporaryFiles:
             queued = [(images / name).read_bytes() for name in _QUEUES if (images / name).exists()]
             budget = _SEARCH_IN_PAUSE_BYTES if in_pause else memory_search.BUDGET_BYTES
             self._ownership.search(pids, budget, is_stopped=True, queued=queued)
-        chosen = self._chosen()
-        self._read_missing(chosen)
+        chosen = self._choose_files()
+        self._copy_missing(chosen)
         copied = list(filter(self._copies.has, chosen))
         self._record_outcome(copied)
         self._records, streams = self._copies.pack(copied)
@@ -256,7 +256,7 @@ class TemporaryFiles:
 
     # -- steps --------------------------------------------------------------------------
 
-    def _walk(self) -> None:
+    def _update_listing(self) -> None:
         """List the job's own entries and the candidates, with all below them, into `_listing`."""
         job_paths = sorted(self._ownership.own)
         caches = [path for path in job_paths if COMPILE_CACHE.fullmatch(path)]
@@ -273,7 +273,7 @@ class TemporaryFiles:
         )
         return sorted(files, key=lambda entry: entry.stat.st_size)
 
-    def _chosen(self) -> list[ListedEntry]:
+    def _choose_files(self) -> list[ListedEntry]:
         """Return the job's closed files that fit the budget. Files with a set-id bit are never stored."""
         job_files = [
             entry
@@ -283,9 +283,9 @@ class TemporaryFiles:
         job_files.sort(key=lambda entry: _is_dispensable(entry.path))
         if job_files and self._budget is None:
             self._budget = copy_budget(MOST_BYTES)
-        return _within(job_files, self._budget or 0)
+        return _within_budget(job_files, self._budget or 0)
 
-    def _read_missing(self, entries: Iterable[ListedEntry]) -> None:
+    def _copy_missing(self, entries: Iterable[ListedEntry]) -> None:
         missing = [entry for entry in entries if not self._copies.has(entry)]
 
         def read() -> None:
@@ -366,7 +366,7 @@ class TemporaryFiles:
             path for path in batch_tmpdirs if self.access.call(partial(self.access.why_cannot_create, path))
         ]
         return [
-            *(replace(_UNKNOWN, evidence=line) for line in lines),
+            *(replace(_MAYBE_LACKING, evidence=line) for line in lines),
             *(replace(_NOT_REMADE, evidence=path) for path in denied),
         ]
 
@@ -380,7 +380,7 @@ def _is_dispensable(path: str) -> bool:
     return bool(COMPILE_CACHE.match(path)) and not path.endswith(".h")
 
 
-def _within(entries: Iterable[ListedEntry], budget: int) -> list[ListedEntry]:
+def _within_budget(entries: Iterable[ListedEntry], budget: int) -> list[ListedEntry]:
     chosen = []
     for entry in entries:
         if entry.stat.st_size <= budget:

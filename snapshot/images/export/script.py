@@ -246,18 +246,20 @@ def script(tree: ExportedTree) -> bytes:
     options += [f"--inherit-fd {shlex.quote(f'fd[{fd}]:{pipe}')}" for pipe, fd in tree.pipes.items()]
     if tree.metadata["shell_job"]:
         options.append("--shell-job")
-    lock = ""
-    unlock = ""
+    lock_network = ""
+    unlock_network = ""
     if tree.table:
-        lock = f"# What the job's connections send before both ends exist would break them.\nnft -f {LOCK}\n"
-        unlock = f"nft delete table inet {shlex.quote(tree.table)} 2> /dev/null || true"
+        lock_network = (
+            f"# What the job's connections send before both ends exist would break them.\nnft -f {LOCK}\n"
+        )
+        unlock_network = f"nft delete table inet {shlex.quote(tree.table)} 2> /dev/null || true"
     text = _SCRIPT.format(
         title=" ".join(tree.title.split()),
         files="".join(f"{line}\n" for line in _file_lines(tree)),
-        lock=lock,
+        lock=lock_network,
         floor=tree.pid_floor,
         options=" \\\n    ".join(options),
-        unlock=unlock,
+        unlock=unlock_network,
     )
     return os.fsencode(text)
 

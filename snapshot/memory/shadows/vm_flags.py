@@ -171,17 +171,19 @@ def fork_has_copied(pid: int, shadow: int, spans: Collection[tuple[int, int]]) -
         )
 
 
-def _faults(vma: Vma, names: Collection[str], saved: Collection[tuple[int, int]]) -> list[str]:
-    """Return what no flag can correct in a mapping whose shadow has the VmFlags `names`."""
-    faults = []
-    if "wf" in names and (vma.start, vma.end) not in saved:
-        faults.append("wiped in the copy")
-    return faults + [f"{name} differs" for name in _disagreeing_flags(vma, names)]
+def _uncorrectable_differences(
+    vma: Vma, flag_names: Collection[str], saved: Collection[tuple[int, int]]
+) -> list[str]:
+    """Return what no flag can correct in a mapping whose shadow has the VmFlags `flag_names`."""
+    differences = []
+    if "wf" in flag_names and (vma.start, vma.end) not in saved:
+        differences.append("wiped in the copy")
+    return differences + [f"{name} differs" for name in _disagreeing_flags(vma, flag_names)]
 
 
-def _disagreeing_flags(vma: Vma, names: Collection[str]) -> list[str]:
-    """Return the flags of `_MUST_AGREE` that only one of criu's image and the VmFlags `names` has."""
-    return [name for name in _MUST_AGREE if (name in names) != bool(vma.flags & _MAP_FLAG[name])]
+def _disagreeing_flags(vma: Vma, flag_names: Collection[str]) -> list[str]:
+    """Return the flags of `_MUST_AGREE` that only one of criu's image and the VmFlags `flag_names` has."""
+    return [name for name in _MUST_AGREE if (name in flag_names) != bool(vma.flags & _MAP_FLAG[name])]
 
 
 def _has_other_bounds(start: int, end: int, mappings: Iterable[Vma]) -> bool:
@@ -201,7 +203,7 @@ def patch_from_shadow(folder: Path, ns_pid: int, shadow: Flags, saved: Collectio
     (mm,) = images.load(path, "mm", "mm_entry")
     changed = False
     mappings = images.mappings_of(mm)
-    faults = [
+    differences = [
         f"pid {ns_pid} {start:x}-{end:x}: no longer one mapping"
         for start, end in saved
         if _has_other_bounds(start, end, mappings)
@@ -226,17 +228,20 @@ def patch_from_shadow(folder: Path, ns_pid: int, shadow: Flags, saved: Collectio
         if text is None and (vma.start, vma.end) in saved:
             continue
         if text is None:
-            faults.append(f"pid {ns_pid} {vma.start:x}-{vma.end:x}: the forked copy lacks this mapping")
+            differences.append(f"pid {ns_pid} {vma.start:x}-{vma.end:x}: the forked copy lacks this mapping")
             continue
-        names = set(text.split())
-        faults += [f"pid {ns_pid} {vma.start:x}-{vma.end:x}: {fault}" for fault in _faults(vma, names, saved)]
-        flags, madv = _patched_flags(vma, names)
+        flag_names = set(text.split())
+        differences += [
+            f"pid {ns_pid} {vma.start:x}-{vma.end:x}: {difference}"
+            for difference in _uncorrectable_differences(vma, flag_names, saved)
+        ]
+        flags, madv = _patched_flags(vma, flag_names)
         if (flags, madv) != (vma.flags, vma.madv):
             entry.flags = flags
             entry.madv = madv
             changed = True
-    if faults:
-        raise MappingChangedError(evidence=faults)
+    if differences:
+        raise MappingChangedError(evidence=differences)
     if changed:
         images.store(path, [mm])
 
@@ -262,21 +267,21 @@ def patch_from_process(folder: Path, ns_pid: int, foreseen: Flags, actual: Flags
         if entry.end not in flags_by_end:
             continue
         vma = Vma(entry.start, entry.end, entry.prot, entry.flags, entry.status, entry.madv)
-        names = set(flags_by_end[vma.end].split())
-        if _disagreeing_flags(vma, names):
+        flag_names = set(flags_by_end[vma.end].split())
+        if _disagreeing_flags(vma, flag_names):
             raise MappingChangedError(evidence=[f"pid {ns_pid} {vma.start:x}-{vma.end:x}"])
-        entry.flags, entry.madv = _patched_flags(vma, names)
+        entry.flags, entry.madv = _patched_flags(vma, flag_names)
     images.store(path, [mm])
 
 
-def _patched_flags(vma: Vma, names: set[str]) -> tuple[int, int]:
-    """Return a mapping's mmap flags and madvise bits, corrected to match the VmFlags `names`."""
+def _patched_flags(vma: Vma, flag_names: set[str]) -> tuple[int, int]:
+    """Return a mapping's mmap flags and madvise bits, corrected to match the VmFlags `flag_names`."""
     flags = vma.flags & ~_MAP_FLAG["nr"]
-    if "nr" in names:
+    if "nr" in flag_names:
         flags |= _MAP_FLAG["nr"]
     madv = vma.madv
     for name, number in _MADVICE.items():
-        if name in names:
+        if name in flag_names:
             madv |= 1 << number
         else:
             madv &= ~(1 << number)

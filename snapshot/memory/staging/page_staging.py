@@ -166,13 +166,13 @@ class PageStaging:
         with self._lock:
             self._raise_if_closed()
             process = self._processes[ns_pid]
-            copies = [
+            copy_calls = [
                 self._record_write(ns_pid, target, part) for target, part in process.split(pieces).items()
             ]
             with self._write_finished:
                 self._writers += 1
         try:
-            for copy in copies:
+            for copy in copy_calls:
                 copy()
         except UnwritableError as failed:
             raise _write_failure(failed.address, failed.error) from failed
@@ -201,7 +201,7 @@ class PageStaging:
         """
         process = self._processes[pid]
         if self._mappings and pid in self._borrowers:
-            self._unshare(pid, _ranges_of(pieces))
+            self._end_loans(pid, _ranges_of(pieces))
         if not isinstance(target, StagingMapping):
             written = process.direct if target else process.kept
             for start, data in pieces:
@@ -217,7 +217,7 @@ class PageStaging:
             target.written.add_range(start & -PAGE_SIZE, (start + len(data) + PAGE_SIZE - 1) & -PAGE_SIZE)
         return lambda: self._criu_writer.write([(start + target.shift, data) for start, data in pieces])
 
-    def _unshare(self, pid: int, ranges: Ranges) -> None:
+    def _end_loans(self, pid: int, ranges: Ranges) -> None:
         """End the loans of these pages to the process `pid`."""
         for mapping in self._mappings:
             if pid in mapping.lent:
@@ -242,7 +242,7 @@ class PageStaging:
         if batch:
             yield batch
 
-    def _sources(self, pid: int) -> dict[StagingMapping, Ranges]:
+    def _pages_in_criu(self, pid: int) -> dict[StagingMapping, Ranges]:
         """Return the addresses of a process's pages that are held in the restoring criu's memory, grouped by
         the mapping in criu that holds them.
         """
@@ -263,8 +263,8 @@ class PageStaging:
             assert not self._sealed, "share() comes before skeleton()"
             child = self._processes[ns_pid]
             remaining = Ranges.of(runs)
-            self._unshare(ns_pid, remaining)
-            for mapping, pages in self._sources(parent).items():
+            self._end_loans(ns_pid, remaining)
+            for mapping, pages in self._pages_in_criu(parent).items():
                 common = pages & remaining
                 if common:
                     mapping.lent[ns_pid] = mapping.lent.get(ns_pid, Ranges()) | common
@@ -292,7 +292,7 @@ class PageStaging:
             self._sealed = True
             for process in self._processes.values():
                 process.route([])
-            sources = {pid: self._sources(pid) for pid in layouts}
+            sources = {pid: self._pages_in_criu(pid) for pid in layouts}
             remapped = {}
             if self._mappings:
                 remapped = remap_plan.plan_remap(folder, self.table, self._criu_writer.pid, layouts, sources)

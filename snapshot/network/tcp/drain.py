@@ -56,7 +56,7 @@ class AcceptQueueDrain:
         self._namespace: BinaryIO | None = None
         """The tree's network namespace. It is open from :meth:`begin` until :meth:`end`."""
         self._announce: Callable[[str], None] = lambda _: None
-        self._listeners: set[int] = set()
+        self._blocked_listeners: set[int] = set()
         """The inodes of the listening sockets whose incoming SYNs our nftables table drops."""
         self._blocked_since = 0.0
         self._receivers: set[PortPair] = set()
@@ -97,7 +97,7 @@ class AcceptQueueDrain:
         )
         if listeners:
             self._announce(self._table)
-            self._listeners = {listener.inode for listener in listeners}
+            self._blocked_listeners = {listener.inode for listener in listeners}
             self._blocked_since = time.monotonic()
             lock.apply(rules(self._table, listeners, 2 * self._limit, alone=self._alone))
         return listeners
@@ -105,7 +105,7 @@ class AcceptQueueDrain:
     def _count_waiting(self, ports: set[int]) -> int:
         """Count the connections at these ports that no descriptor holds, and that a dump might lose."""
         count = 0
-        for end in in_transit.find(self._listeners):
+        for end in in_transit.find(self._blocked_listeners):
             if end.local_port not in ports or end.empty:
                 continue
             # If the tree is the whole job, a client on another machine is not the job's.
@@ -116,7 +116,7 @@ class AcceptQueueDrain:
     def _wait(self, ports: set[int]) -> None:
         """Wait until the accept queues at these ports are empty, stop shrinking, or the time is up."""
         fewest = None
-        stalled_at = 0.0
+        stall_deadline = 0.0
         deadline = time.monotonic() + self._limit.total_seconds() / 3
         while True:
             waiting = self._count_waiting(ports)
@@ -124,8 +124,8 @@ class AcceptQueueDrain:
                 return
             if fewest is None or waiting < fewest:
                 fewest = waiting
-                stalled_at = time.monotonic() + _STALL_TIMEOUT.total_seconds()
-            if time.monotonic() > min(stalled_at, deadline):
+                stall_deadline = time.monotonic() + _STALL_TIMEOUT.total_seconds()
+            if time.monotonic() > min(stall_deadline, deadline):
                 return  # it matters only if the other end is the job's, which the dump will show
             time.sleep(_POLL_INTERVAL.total_seconds())
 
@@ -146,7 +146,7 @@ class AcceptQueueDrain:
             # Other trees may still connect until criu blocks their packets too. So our table must not expire
             # yet, and must cover the listeners that were opened since it was made.
             expires_soon = time.monotonic() - self._blocked_since > self._limit.total_seconds()
-            needs_renewal = expires_soon or not listeners <= self._listeners
+            needs_renewal = expires_soon or not listeners <= self._blocked_listeners
             if needs_renewal and not self._alone:
                 self._block_new_connections(listeners)
             unheld = in_transit.find(listeners)
@@ -172,19 +172,19 @@ class AcceptQueueDrain:
         """Make :meth:`end` leave the nftables table in place. Call it when a migration has replaced our
         table, which drops SYNs, by its own of the same name, and will delete that itself.
         """
-        self._listeners = set()
+        self._blocked_listeners = set()
 
     def end(self) -> None:
         """Let new connections in again. Idempotent."""
         if self._namespace is not None:
             with self._namespace:
                 try:
-                    if self._listeners:
+                    if self._blocked_listeners:
                         with self._network():
                             lock.release(self._table)
                 finally:
                     self._namespace = None
-                    self._listeners = set()
+                    self._blocked_listeners = set()
 
 
 def rules(table: str, listeners: Iterable[TcpSocket], lifetime: timedelta, *, alone: bool) -> str:

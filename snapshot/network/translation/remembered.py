@@ -130,7 +130,7 @@ class TreeAddresses:
             with _locked_root() as root, ExitStack() as stack:
                 table = _attach(root, stack)
                 self._entries: _Entries = {}
-                for key, value in _remove_ended(table):
+                for key, value in _prune_table(table):
                     inode, ticks, address, port, kind = KEY.unpack(key)
                     if (inode, ticks) == self._identity and kind != _PRESENT:
                         new_address, _, _ = VALUE.unpack(value)
@@ -177,12 +177,12 @@ def remove_ended() -> None:
         return
     with suppress(UnavailableError), _as_unavailable(), _locked_root() as root, ExitStack() as stack:
         table = _open_table(root, stack)
-        if table is not None and not _remove_ended(table):
+        if table is not None and not _prune_table(table):
             for hook, program in _our_programs(root).items():
                 calls.detach(root, hook, program.id)
 
 
-def _remove_ended(table: int) -> list[tuple[bytes, bytes]]:
+def _prune_table(table: int) -> list[tuple[bytes, bytes]]:
     """Delete the entries of trees that have ended, and return the others."""
     entries = list(calls.entries(table, KEY.size, VALUE.size))
     own_namespace = procfs.own_pid_namespace()

@@ -192,13 +192,13 @@ def _check_process(process: ProcessInfo, gpus: Sequence[GpuDevice], gpu_bytes: i
     if any(name.startswith("pt_nccl") for name in thread_names):
         yield from _check_watchdog(environment, who, gpu_bytes)
     has_nccl = any("/libnccl.so" in mapping.name for mapping in process.mappings)
-    wrong = settings_that_break_restore(environment) if has_nccl else []
-    if wrong:
+    harmful_settings = settings_that_break_restore(environment) if has_nccl else []
+    if harmful_settings:
         yield Finding(
             "nccl-environment",
             Severity.WARNING,
             "if the process uses NCCL after a restore, it may hang or mix up its data",
-            f"{who} {', '.join(wrong)}",
+            f"{who} {', '.join(harmful_settings)}",
             _START_FIX,
             pid=process.member.pid,
         )
@@ -216,18 +216,18 @@ def _check_process(process: ProcessInfo, gpus: Sequence[GpuDevice], gpu_bytes: i
             pid=process.member.pid,
         )
     # Each CUDA context maps this device once.
-    mapped = sum(mapping.name == _UVM for mapping in process.mappings)
-    contexts = _contexts(process, gpus)
-    if mapped > contexts:
+    uvm_mappings = sum(mapping.name == _UVM for mapping in process.mappings)
+    contexts = _count_contexts(process, gpus)
+    if uvm_mappings > contexts:
         yield refusal(
             "managed-memory",
             "the job seems to use managed memory, which the driver can't checkpoint",
-            f"{who} maps {_UVM} {mapped} times; GPUs in use: {contexts}",
+            f"{who} maps {_UVM} {uvm_mappings} times; GPUs in use: {contexts}",
             "allocate with cudaMalloc; optimizers named paged use managed memory",
         )
 
 
-def _contexts(process: ProcessInfo, gpus: Sequence[GpuDevice]) -> int:
+def _count_contexts(process: ProcessInfo, gpus: Sequence[GpuDevice]) -> int:
     """Return the number of GPUs that a process uses, at least 1. If the driver does not list each GPU's
     processes, count the GPU devices that the process has open; that is an upper bound, since CUDA opens idle
     GPUs too.

@@ -37,8 +37,8 @@ status has the variables as NCCL has read them.
 """
 _ONLY_IF_DESTROYED = {"nccl-connect", "nccl-plugin"}
 """The codes of findings that don't concern a take which keeps the communicators."""
-_CONNECTIONS = "too-many-connections"
-_RDMA = "uverbs"
+_TOO_MANY_CONNECTIONS = "too-many-connections"
+_RDMA_CODE = "uverbs"
 _IB_THREAD = "NCCL IbAsync"
 _SERVICE_THREAD = "NCCL Service"
 """NCCL has one thread of this name for each rank of a communicator that does not share its parent's."""
@@ -58,13 +58,13 @@ _LEFTOVERS = {
         "turn off custom all-reduce and symmetric memory, and pass no CUDA tensors to other processes",
     ),
     rdma.OPEN_FILES[0]: (
-        _RDMA,
+        _RDMA_CODE,
         "an RDMA device is still open",
         "start the job with `run --gpu` and without NCCL_IB_DISABLE=0; keep other libraries on TCP "
         "(UCX_TLS=tcp,self,sysv)",
     ),
     rdma.DMABUF: (
-        _RDMA,
+        _RDMA_CODE,
         "GPU memory is still exported as a dma-buf",
         "keep other libraries than NCCL on TCP",
     ),
@@ -83,14 +83,14 @@ def before_teardown(findings: Sequence[Finding], statuses: Sequence[NcclStatus])
         if _is_about_rdma(finding):
             return finding.pid in closing_pids
         # NCCL's connections close with its communicators. after_teardown() counts the rest.
-        if finding.code == _CONNECTIONS:
+        if finding.code == _TOO_MANY_CONNECTIONS:
             return bool(statuses)
         return finding.pid in rank_pids and finding.code in _RESOLVED_BY_TEARDOWN | _JUDGED_BY_STATUS
 
-    refused = [_feature_refusal(status, name) for status in statuses for name in refusals_of(status)]
+    feature_refusals = [_feature_refusal(status, name) for status in statuses for name in refusals_of(status)]
     reported = [*nccl_settings.findings(statuses), *network_findings.findings(statuses)]
     remaining = [finding for finding in findings if not is_resolved(finding)]
-    return [*refused, *rdma_refusals, *reported, *remaining]
+    return [*feature_refusals, *rdma_refusals, *reported, *remaining]
 
 
 def split_for_keeping(
@@ -161,7 +161,7 @@ def without_closed_rdma(findings: Sequence[Finding], facts: Sequence[ProcessInfo
 
 
 def _is_about_rdma(finding: Finding) -> bool:
-    return finding.code == _RDMA or finding.target == rdma.DMABUF
+    return finding.code == _RDMA_CODE or finding.target == rdma.DMABUF
 
 
 def _rdma_users(
@@ -172,19 +172,19 @@ def _rdma_users(
     Our stand-in for libibverbs (the status says `verbs`) and our net plugin each close their own devices. A
     rank with the plugin is refused if NCCL has also opened devices itself, because NCCL never closes those.
     """
-    closing = {status["pid"] for status in statuses if status["verbs"]}
+    with_verbs = {status["pid"] for status in statuses if status["verbs"]}
     rank_pids = {status["pid"] for status in statuses}
-    rdma_pids = {finding.pid for finding in findings if finding.code == _RDMA}
-    without_verbs = (rdma_pids & rank_pids) - closing
+    rdma_pids = {finding.pid for finding in findings if finding.code == _RDMA_CODE}
+    without_verbs = (rdma_pids & rank_pids) - with_verbs
     with_plugin = sorted(pid for pid in without_verbs if plugin_control.rdma_rails(pid))
     what = "NCCL has opened RDMA devices itself, beside our net plugin, and never closes them"
     fix = "start the job with `run --gpu`, and leave NCCL_IB_DISABLE unset: the plugin still uses RDMA"
     refusals = [
-        Finding(_RDMA, Severity.REFUSAL, what, f"pid {pid} has the thread {_IB_THREAD}", fix)
+        Finding(_RDMA_CODE, Severity.REFUSAL, what, f"pid {pid} has the thread {_IB_THREAD}", fix)
         for pid in with_plugin
         if any(name.startswith(_IB_THREAD) for name in _thread_names(pid))
     ]
-    return closing.union(with_plugin), refusals
+    return with_verbs.union(with_plugin), refusals
 
 
 def _thread_names(pid: int) -> Iterator[str]:
@@ -243,7 +243,9 @@ def after_teardown(tree: Tree) -> list[Finding]:
     criu.
     """
     facts = forks.wait_for_forked_children(tree)
-    refusals = [finding for finding in socket_findings.findings(tree, facts) if finding.code == _CONNECTIONS]
+    refusals = [
+        finding for finding in socket_findings.findings(tree, facts) if finding.code == _TOO_MANY_CONNECTIONS
+    ]
     for process in facts:
         who = process.who
         refusals += _leftovers(process, who)
@@ -276,9 +278,11 @@ def after_release(tree: Tree) -> list[Finding]:
     many TCP connections.
     """
     facts = forks.wait_for_forked_children(tree)
-    refusals = [finding for finding in socket_findings.findings(tree, facts) if finding.code == _CONNECTIONS]
+    refusals = [
+        finding for finding in socket_findings.findings(tree, facts) if finding.code == _TOO_MANY_CONNECTIONS
+    ]
     for process in facts:
-        refusals += [finding for finding in _leftovers(process, process.who) if finding.code == _RDMA]
+        refusals += [finding for finding in _leftovers(process, process.who) if finding.code == _RDMA_CODE]
     return refusals
 
 

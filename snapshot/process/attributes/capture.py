@@ -107,11 +107,11 @@ def _sample(member: TreeProcess) -> _ProcessSample:
                 policy = numa_policies.of_first_mapping(tid) if reads_each_thread else main_policy
                 sample.threads[tid] = _thread(tid, policy)
         # A range with the main thread's policy shows only through a thread that has another.
-        other_tids = [
+        tids_with_other_policy = [
             tid for tid, thread in sample.threads.items() if thread.policy not in (None, main_policy)
         ]
-        if other_tids and main_policy != NumaPolicy():
-            ranges = _ranges(numa_policies.of_mappings(other_tids[0]), ends, None)
+        if tids_with_other_policy and main_policy != NumaPolicy():
+            ranges = _ranges(numa_policies.of_mappings(tids_with_other_policy[0]), ends, None)
             sample.ranges += [span for span in ranges if span.policy == main_policy]
     return sample
 
@@ -169,10 +169,10 @@ class TuningCapture:
                 for tid in procfs.thread_ids(member.pid):
                     if LIBC.sched_getaffinity(tid, len(mask), mask) == 0:
                         if tid not in sample.threads:
-                            sample.threads[tid] = self._new_thread(member, tid)
+                            sample.threads[tid] = self._guess_new_thread(member, tid)
                         masks[tid] = mask.raw
 
-    def _new_thread(self, member: TreeProcess, tid: int) -> ThreadTuning:
+    def _guess_new_thread(self, member: TreeProcess, tid: int) -> ThreadTuning:
         """Guess the NUMA policy, I/O priority and timer slack of a thread that started after we read those of
         the others. Most likely it has inherited them from its process's main thread, or from the parent
         process.

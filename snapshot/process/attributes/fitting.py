@@ -108,43 +108,43 @@ class _TuningFitter:
         for process in tuning.processes:
             for thread in process.threads:
                 used.update(thread.cpus or ())
-        self._cpus = cpu_map(self._old, new, used)
-        self._nodes = node_map(self._old, new)
+        self._cpu_map = cpu_map(self._old, new, used)
+        self._node_map = node_map(self._old, new)
         self.dropped: dict[str, str] = {}
         """The kinds of settings that can't be restored on this node. Each key is a warning's code, such as
         `cpu-affinity`, and its value is the evidence text about the first process affected.
         """
-        if self._cpus is None:
+        if self._cpu_map is None:
             self.dropped["cpu-affinity"] = (
                 f"pinned to CPUs {_format_id_list(used)}; here the job has CPUs {_format_id_list(new.cpus)}"
             )
 
     def process(self, process: ProcessTuning) -> ProcessTuning:
-        threads = tuple(self._threads(process))
+        threads = tuple(self._fit_threads(process))
         ranges = []
         for span in process.ranges:
-            policy = self._policy(process.pid, span.policy)
+            policy = self._fit_policy(process.pid, span.policy)
             if policy:
                 ranges.append(replace(span, policy=policy))
         return replace(process, threads=threads, ranges=tuple(ranges))
 
-    def _threads(self, process: ProcessTuning) -> Iterator[ThreadTuning]:
+    def _fit_threads(self, process: ProcessTuning) -> Iterator[ThreadTuning]:
         for thread in process.threads:
             priority = thread.io_priority
             if priority is not None and priority >> _CLASS_SHIFT not in _UNPRIVILEGED:
                 self.dropped.setdefault("io-priority", f"pid {process.pid}")
                 priority = None
-            cpus = _mapped(thread.cpus or (), self._cpus or {}) or None
-            policy = self._policy(process.pid, thread.policy) if thread.policy else None
+            cpus = _mapped(thread.cpus or (), self._cpu_map or {}) or None
+            policy = self._fit_policy(process.pid, thread.policy) if thread.policy else None
             yield replace(thread, cpus=cpus, policy=policy, io_priority=priority)
 
-    def _policy(self, pid: int, policy: NumaPolicy) -> NumaPolicy | None:
+    def _fit_policy(self, pid: int, policy: NumaPolicy) -> NumaPolicy | None:
         """Translate a policy to the new NUMA nodes, or return None if it must be dropped. A policy over all
         of the job's old nodes becomes one over all of its new nodes, unless a single node has a counterpart.
         """
         if not policy.nodes:
             return policy
-        nodes = _mapped(policy.nodes, self._nodes)
+        nodes = _mapped(policy.nodes, self._node_map)
         if nodes:
             everywhere = policy.nodes == self._old.nodes and len(policy.nodes) > 1
             return replace(policy, nodes=self._new.nodes if everywhere else nodes)

@@ -57,7 +57,7 @@ class RestoredTuning:
             nodes = allocations.nodes_of(os.getpid())
         self._source_pid = source_pid
         self._processes: dict[int, ProcessTuning] = {}
-        self._node_of: dict[int, int] = {}
+        self._node_by_cpu: dict[int, int] = {}
         self._default_policies: dict[int, NumaPolicy | None] = {}
         self.findings: list[Finding] = []
         """Warnings about the CPU affinity, NUMA policies and I/O priorities that can't be restored on this
@@ -70,7 +70,7 @@ class RestoredTuning:
             )
             self._processes = {process.pid: process for process in fitted}
             if len(allocation.nodes) > 1:
-                self._node_of = dict(zip(allocation.cpus, allocation.cpu_nodes, strict=False))
+                self._node_by_cpu = dict(zip(allocation.cpus, allocation.cpu_nodes, strict=False))
 
     def write(self, pid: int, write: WritePieces, pieces: Sequence[Piece]) -> None:
         """Write restored pages into a process with the callback `write`, so that they land on the NUMA nodes
@@ -117,9 +117,9 @@ class RestoredTuning:
 
         destinations = []
         for policy, part in [*parts, (self._default_policy(process), remaining)]:
-            words = (_without_oom(policy).mode, *numa_policies.mask(policy)) if policy else ()
+            policy_words = (_without_oom(policy).mode, *numa_policies.mask(policy)) if policy else ()
             spans = spans_of(part.starts, part.ends - part.starts, part.starts)
-            destinations.append(replace(memory, spans=spans, policy=words))
+            destinations.append(replace(memory, spans=spans, policy=policy_words))
         return destinations
 
     def _default_policy(self, process: ProcessTuning) -> NumaPolicy | None:
@@ -131,7 +131,7 @@ class RestoredTuning:
         )
         if main_thread.policy and main_thread.policy.nodes:
             return main_thread.policy
-        nodes = {self._node_of[cpu] for cpu in main_thread.cpus or () if cpu in self._node_of}
+        nodes = {self._node_by_cpu[cpu] for cpu in main_thread.cpus or () if cpu in self._node_by_cpu}
         return NumaPolicy(numa_policies.PREFER, tuple(nodes)) if len(nodes) == 1 else None
 
     def apply(self, init: int, tree: Tree, limit: timedelta) -> list[str]:
@@ -152,13 +152,13 @@ class RestoredTuning:
         for member in tree.living:
             process = self._processes.get(member.ns_pid)
             if process:
-                tids = {procfs.ns_pid(tid): tid for tid in procfs.thread_ids(member.pid)}
-                for what, change in _changes(process, member.pid, tids):
+                tid_by_ns_tid = {procfs.ns_pid(tid): tid for tid in procfs.thread_ids(member.pid)}
+                for what, change in _changes(process, member.pid, tid_by_ns_tid):
                     try:
                         change()
                     except OSError as error:
                         failures.setdefault(what, f"pid {process.pid}: {error.strerror}")
-                calls += _calls(process, member.pid, tids)
+                calls += _calls(process, member.pid, tid_by_ns_tid)
 
         if calls and not sve_bits():  # an injected call would destroy the registers of Arm's SVE
             why = injected_calls.run(calls, limit)
@@ -200,17 +200,17 @@ def _split_by_range(
         while address < end:
             index = bisect_right(ranges, address, key=lambda span: span.end)
             policy = None
-            stop = end
+            part_end = end
             if index < len(ranges) and ranges[index].end > address:
                 span = ranges[index]
                 if span.start <= address:
                     policy = span.policy
-                    stop = span.end
+                    part_end = span.end
                 else:
-                    stop = span.start
-            stop = min(stop, end)
-            yield policy, (address, memoryview(data)[address - start : stop - start])
-            address = stop
+                    part_end = span.start
+            part_end = min(part_end, end)
+            yield policy, (address, memoryview(data)[address - start : part_end - start])
+            address = part_end
 
 
 def _without_oom(policy: NumaPolicy) -> NumaPolicy:
@@ -223,7 +223,7 @@ def _without_oom(policy: NumaPolicy) -> NumaPolicy:
 
 
 def _changes(
-    process: ProcessTuning, pid: int, tids: Mapping[int, int]
+    process: ProcessTuning, pid: int, tid_by_ns_tid: Mapping[int, int]
 ) -> Iterator[tuple[str, Callable[[], object]]]:
     """Yield a name for messages, and a function that restores it, for each of a process's settings that
     another process can change: coredump filter, TCP options, CPU affinity, I/O priority and timer slack.
@@ -233,7 +233,7 @@ def _changes(
     for options in process.sockets:
         yield "TCP options", partial(tcp_options.apply, pid, options)
     for thread_tuning in process.threads:
-        for tid in _host_tids(thread_tuning, tids):
+        for tid in _host_tids(thread_tuning, tid_by_ns_tid):
             if thread_tuning.cpus:
                 yield "CPU affinity", partial(os.sched_setaffinity, tid, thread_tuning.cpus)
             if thread_tuning.io_priority is not None:
@@ -245,9 +245,9 @@ def _changes(
                 )
 
 
-def _host_tids(thread_tuning: ThreadTuning, tids: Mapping[int, int]) -> list[int]:
+def _host_tids(thread_tuning: ThreadTuning, tid_by_ns_tid: Mapping[int, int]) -> list[int]:
     """Return the ids, in our pid namespace, of the restored threads that have these settings."""
-    return [tids[ns_tid] for ns_tid in thread_tuning.tids if ns_tid in tids]
+    return [tid_by_ns_tid[ns_tid] for ns_tid in thread_tuning.tids if ns_tid in tid_by_ns_tid]
 
 
 def _write_proc_file(tid: int, name: str, value: int) -> None:
@@ -259,7 +259,7 @@ def _set_io_priority(tid: int, priority: int) -> None:
 
 
 def _calls(
-    process: ProcessTuning, pid: int, tids: Mapping[int, int]
+    process: ProcessTuning, pid: int, tid_by_ns_tid: Mapping[int, int]
 ) -> Iterator[injected_calls.InjectedCall]:
     """Yield the mbind(2) and set_mempolicy(2) calls that restore a process's NUMA policies. They must be
     injected into its threads, because no other process can set these policies.
@@ -274,6 +274,6 @@ def _calls(
             pid, "mbind", (span.start, span.end - span.start, *arguments(span.policy))
         )
     for thread_tuning in process.threads:
-        for tid in _host_tids(thread_tuning, tids):
+        for tid in _host_tids(thread_tuning, tid_by_ns_tid):
             if thread_tuning.policy:
                 yield injected_calls.InjectedCall(tid, "set_mempolicy", arguments(thread_tuning.policy))
