@@ -233,11 +233,12 @@ class CudaBackend(GpuBackend):
         each call concurrently, so only the slowest one's time is added.
         """
         self._processes: list[DriverOutcome] = []
+        """cw-gpu's latest report about each process of the job."""
         self._crash_instructions: list[str] = []
         """The command lines that tell cw-gpu, our helper that calls the driver, what to do with the job if
         this process dies. They are kept so that we can send them again to a restarted cw-gpu.
         """
-        self._half_made = replaced is not None
+        self._half_made = is_restore
         """Whether the processes belong to an unfinished restore, and so must be killed if it fails."""
         if replaced is not None:
             self._crash_instructions = _restore_instructions(replaced)
@@ -261,7 +262,7 @@ class CudaBackend(GpuBackend):
 
         :param arenas: those of the Nth process, counted from 0, have the pid FIRST_FUTURE_PID + N.
         """
-        backend = cls(range(FIRST_FUTURE_PID, FIRST_FUTURE_PID + count), log, {}, arenas)
+        backend = cls(range(FIRST_FUTURE_PID, FIRST_FUTURE_PID + count), log, replaced={}, arenas=arenas)
         backend.dismiss()
         return backend
 
@@ -286,8 +287,11 @@ class CudaBackend(GpuBackend):
     def dismiss(self) -> None:
         """Tell cw-gpu neither to resume nor to kill the processes if we die. It still serves us."""
         self._half_made = False
-        self._crash_instructions.append("dismissed")
-        self._send(self._crash_instructions[-1])
+        self._add_crash_instruction("dismissed")
+
+    def _add_crash_instruction(self, line: str) -> None:
+        self._crash_instructions.append(line)
+        self._send(line)
 
     @classmethod
     def missing_support(cls, needs: DriverFeature) -> tuple[str, str]:
@@ -395,9 +399,9 @@ class CudaBackend(GpuBackend):
 
     def _names(self) -> list[str]:
         """Return the processes as cw-gpu's arguments: PID:THREAD once the driver's threads are known."""
-        return [f"{process['pid']}:{process['thread']}" for process in self._processes] or list(
-            map(str, self.pids)
-        )
+        if self._processes:
+            return [f"{process['pid']}:{process['thread']}" for process in self._processes]
+        return list(map(str, self.pids))
 
     def prepare(self, limit: timedelta) -> None:
         super().prepare(limit)
@@ -448,10 +452,10 @@ class CudaBackend(GpuBackend):
         ]
 
     def set_guard(self, pid: int) -> None:
-        self._crash_instructions.append(f"guard {pid}")
-        self._send(self._crash_instructions[-1])
+        line = f"guard {pid}"
+        self._add_crash_instruction(line)
         if self._guard:
-            self._guard.send(self._crash_instructions[-1])
+            self._guard.send(line)
 
     def leave(self) -> None:
         self._send("guard 0")

@@ -109,6 +109,10 @@ class GpuContext:
     """The bytes of memory that the process has on the GPU; None if the driver does not report them."""
 
 
+def _unhealthy_gpu(failure: str, *, uuid: str = "", name: str = "", mig: bool = False) -> GpuDevice:
+    return GpuDevice(uuid, name, total=0, used=0, free=0, mig=mig, failure=failure)
+
+
 def parse(text: str) -> list[GpuDevice]:
     """Parse the output of `nvidia-smi --query-gpu`, whose sizes are in MiB. A GPU with words in place of a
     size, such as `[GPU requires reset]`, is unhealthy.
@@ -121,9 +125,8 @@ def parse(text: str) -> list[GpuDevice]:
         complaints = [size for size in (total, used, free) if not size.isdecimal()]
         if complaints:
             uuid = uuid if uuid.startswith("GPU-") else ""
-            gpus.append(
-                GpuDevice(uuid, name, 0, 0, 0, mig == "Enabled", failure=complaints[0] or "no answer")
-            )
+            failure = complaints[0] or "no answer"
+            gpus.append(_unhealthy_gpu(failure, uuid=uuid, name=name, mig=mig == "Enabled"))
         else:
             total_bytes, used_bytes, free_bytes = (int(size) << 20 for size in (total, used, free))
             gpus.append(GpuDevice(uuid, name, total_bytes, used_bytes, free_bytes, mig == "Enabled"))
@@ -223,7 +226,7 @@ def read() -> list[GpuDevice]:
     """
     query = f"--query-gpu={_FIELDS}"
     answer_for_all = _query(query, "gpus")
-    if not answer_for_all.returncode:
+    if answer_for_all.returncode == 0:
         with suppress(ValueError):
             return _identify_unhealthy(parse(answer_for_all.stdout.removesuffix("\n\n")))
 
@@ -234,7 +237,7 @@ def read() -> list[GpuDevice]:
         gpus += [row for row in rows if row.uuid and row.uuid not in {gpu.uuid for gpu in gpus}]
         # A GPU whose own query gives no UUID stays in the list, as an unhealthy one.
         if answer is not answer_for_all and not any(row.uuid for row in rows):
-            gpus.append(GpuDevice("", "", 0, 0, 0, failure=_complaint(answer).splitlines()[0]))
+            gpus.append(_unhealthy_gpu(_complaint(answer).splitlines()[0]))
     if not any(gpu.uuid for gpu in gpus):
         raise NoInventoryError(why=_complaint(answer_for_all))
     return _identify_unhealthy(gpus)
@@ -247,7 +250,9 @@ def contexts() -> list[GpuContext]:
     query = "--query-compute-apps=gpu_uuid,pid,used_memory"
     try:
         answer_for_all = _query(query, "processes")
-        answers = [answer_for_all, *(_query_each(query) if answer_for_all.returncode else ())]
+        answers = [answer_for_all]
+        if answer_for_all.returncode != 0:
+            answers += _query_each(query)
     except NoInventoryError:
         return []
     by_gpu_and_pid: dict[tuple[str, int], GpuContext] = {}

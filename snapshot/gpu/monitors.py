@@ -74,11 +74,11 @@ class _Obstacle:
 
 
 _NO_SOCKET = _Obstacle(
-    "the files were not opened through an NVML that libcwnccl.so intercepts", _SOCKET_LIMIT
+    "the files were not opened through an NVML that libcwnccl.so intercepts", patience=_SOCKET_LIMIT
 )
-_SILENT = _Obstacle("libcwnccl.so in the process does not answer", _SOCKET_LIMIT)
-"""Its socket goes with its last nvmlShutdown, so the next try may succeed."""
-_BUSY = _Obstacle("an NVML call of the process does not return", _CALL_LIMIT)
+_SILENT = _Obstacle("libcwnccl.so in the process does not answer", patience=_SOCKET_LIMIT)
+"""The library closes its socket in the process's last nvmlShutdown, so the next try may succeed."""
+_BUSY = _Obstacle("an NVML call of the process does not return", patience=_CALL_LIMIT)
 _STOPPED = _Obstacle("the process is stopped, so it can't shut NVML down")
 _FILES_LEFT = _Obstacle("the device files are still open after nvmlShutdown")
 
@@ -136,7 +136,9 @@ def _close_devices(pid: int) -> _Obstacle | None:
     obstacle = _ask_to_release(pid)
     if obstacle is _BUSY:  # its nvmlInit may be about to open them
         return obstacle
-    return (obstacle or _FILES_LEFT) if _has_devices(pid, mapped=True) else None
+    if _has_devices(pid, mapped=True):
+        return obstacle or _FILES_LEFT
+    return None
 
 
 def _block_calls(pid: int) -> _Obstacle | None:
@@ -228,6 +230,7 @@ class TreeMonitors:
             if pids_without_cuda:
                 reasons = {pid: obstacles[pid] for pid in pids_without_cuda}
                 raise MonitorKeepsGpuError(evidence=_evidence(reasons, "keeps them"))
+            # The processes with obstacles use CUDA after all, so they are no monitors.
             monitors -= obstacles.keys()
             pending = [pid for pid in pending if pid not in obstacles]
         return [process for process in facts if process.member.pid not in monitors]

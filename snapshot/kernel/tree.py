@@ -115,7 +115,7 @@ def _read_member(pid: int, ns_pids: dict[int, int]) -> TreeProcess | None:
     :param ns_pids: by pid, the pids in their own namespace that are already known and need not be read.
     """
     try:
-        return TreeProcess(pid, ns_pids.get(pid) or procfs.ns_pid(pid), procfs.has_ended(pid))
+        return TreeProcess(pid, ns_pid=ns_pids.get(pid) or procfs.ns_pid(pid), zombie=procfs.has_ended(pid))
     except ProcessGoneError:
         return None
 
@@ -132,13 +132,13 @@ def find(root: int, known_orphans: Iterable[int] | None = None) -> Tree:
 
     :param known_orphans: the pids of the orphans, if the caller knows them; we then do not search for any.
     """
-    root_process = _read_member(root, {})
+    root_process = _read_member(root, ns_pids={})
     if root_process is None or root_process.zombie:
         raise TreeGoneError(pid=root)
     reaper = orphans.reaper_of(root) if known_orphans is None else 0
     if reaper:
         known_orphans = orphans.living([pid for pid in orphans.children_by_age(reaper) if pid != root])
-    adopted = _existing_members(known_orphans or (), {})
+    adopted = _existing_members(known_orphans or (), ns_pids={})
 
     members = [root_process, *adopted]
     level = [root_process, *adopted]
@@ -159,13 +159,10 @@ def _children(parent: TreeProcess, ns_pids: dict[int, int], seen_pids: set[int])
     return _existing_members((pid for pid in pids if pid not in seen_pids), ns_pids)
 
 
-def _all_stopped(pid: int, running_tids: list[int]) -> bool:
-    """Return whether all threads in `running_tids` have stopped. Removes the stopped ones from that list."""
-    while running_tids:
-        if procfs.thread_state(pid, running_tids[-1]) not in _STOPPED_OR_DEAD:
-            return False
+def _drop_stopped_threads(pid: int, running_tids: list[int]) -> None:
+    """Remove stopped threads from the end of `running_tids`, until it is empty or its last one still runs."""
+    while running_tids and procfs.thread_state(pid, running_tids[-1]) in _STOPPED_OR_DEAD:
         running_tids.pop()
-    return True
 
 
 def _threads(pid: int) -> list[int]:
@@ -187,15 +184,17 @@ class _StopAttempt:
         on_stopped: Callable[[int], None],
         on_orphan: Callable[[int], None],
     ) -> None:
-        self._reaper = before.reaper
-        self._orphans: set[int] = set()
-        self._on_orphan = on_orphan
-        self._orphan_scans = 0
-        self._ns_pids = {member.pid: member.ns_pid for member in before.members}
         self._root = before.root
-        self._limit = limit
+        self._reaper = before.reaper
+        self._ns_pids = {member.pid: member.ns_pid for member in before.members}
         self._on_stopped = on_stopped
+        self._on_orphan = on_orphan
+        self._limit = limit
         self._deadline = time.monotonic() + limit.total_seconds()
+
+        # The progress of the attempt.
+        self._orphans: set[int] = set()
+        self._orphan_scans = 0
         self._handled_parents: set[int] = set()
         """The pids that :meth:`_hide_stop_from` has dealt with."""
         self.members: list[TreeProcess] = []
@@ -217,14 +216,21 @@ class _StopAttempt:
             level = [
                 child for parent in self.members for child in _children(parent, self._ns_pids, seen_pids)
             ]
-            level = level or self._collect_new_orphans(seen_pids)
+            if not level:
+                level = self._collect_new_orphans(seen_pids)
 
         # A process that exited before its signal arrived is now a zombie: its stopped parent can't reap it.
         members = _existing_members((member.pid for member in self.members), self._ns_pids)
         # But the init still runs, and will reap an orphan that has exited.
         members = [member for member in members if not (member.zombie and member.pid in self._orphans)]
         adopted = tuple(member for member in members if member.pid in self._orphans)
-        return Tree(members[0], tuple(members), frozenset(self.stopped_before), self._reaper, adopted)
+        return Tree(
+            root=members[0],
+            members=tuple(members),
+            stopped_before=frozenset(self.stopped_before),
+            reaper=self._reaper,
+            orphans=adopted,
+        )
 
     def _collect_new_orphans(self, seen_pids: set[int]) -> list[TreeProcess]:
         """Return the job's orphans (processes whose parent has exited) that are not in `seen_pids`. An
@@ -278,7 +284,9 @@ class _StopAttempt:
         # (kernel/fork.c, copy_process).
         running_tids = {member.pid: _threads(member.pid) for member in waiting}
         while True:
-            waiting = [member for member in waiting if not _all_stopped(member.pid, running_tids[member.pid])]
+            for member in waiting:
+                _drop_stopped_threads(member.pid, running_tids[member.pid])
+            waiting = [member for member in waiting if running_tids[member.pid]]
             if not waiting:
                 return
             if time.monotonic() > self._deadline:

@@ -145,7 +145,7 @@ class PausedTree:
         """
         deadline = time.monotonic() + limit.total_seconds()
         processes = []
-        pid = tree.root.pid
+        pid = tree.root.pid  # always the process that is being read, which an error names
         try:
             top = procfs.read_stat(top_process(pid))
             network = procfs.namespace(pid, "net")
@@ -157,7 +157,8 @@ class PausedTree:
                             raise TreeDisturbedError(pid=pid)
                         time.sleep(_POLL_SECONDS)
                 starttime = procfs.read_stat(pid).starttime
-                processes.append(PausedProcess(pid, starttime, _cpu_ns(pid), pid in tree.stopped_before))
+                stays_stopped = pid in tree.stopped_before
+                processes.append(PausedProcess(pid, starttime, _cpu_ns(pid), stays_stopped))
         except (ProcessGoneError, FileNotFoundError, ProcessLookupError) as error:
             raise TreeDisturbedError(pid=pid) from error
         init = 0 if top.pid == tree.root.pid else top.pid
@@ -173,30 +174,37 @@ class PausedTree:
         owner = data.get("owner")
         into = data.get("into")
         return cls(
-            data["boot"],
-            data["init"],
-            data["init_starttime"],
-            processes,
-            data["table"],
-            tuple(data["sockets"]),
-            created_paths,
-            Credentials(**{**owner, "groups": tuple(owner["groups"])}) if owner else None,
-            data.get("network", 0),
-            Placeholder(**into) if into else None,
+            boot=data["boot"],
+            init=data["init"],
+            init_starttime=data["init_starttime"],
+            processes=processes,
+            table=data["table"],
+            sockets=tuple(data["sockets"]),
+            made=created_paths,
+            owner=Credentials(**{**owner, "groups": tuple(owner["groups"])}) if owner else None,
+            network=data.get("network", 0),
+            into=Placeholder(**into) if into else None,
         )
+
+    @property
+    def _init_process(self) -> PausedProcess:
+        """The tree's cw-init. If it has none, the pid is 0, which counts as a process that is gone."""
+        return PausedProcess(self.init, self.init_starttime)
 
     @property
     def top(self) -> int:
         """The pid of the tree's cw-init, or of its root if it has none; 0 once that process is gone."""
-        process = PausedProcess(self.init, self.init_starttime) if self.init else self.processes[0]
+        process = self._init_process if self.init else self.processes[0]
         return process.pid if self._same_boot() and process.state() != "X" else 0
 
     @contextmanager
     def _in_table_namespace(self) -> Iterator[bool]:
         """Enter the tree's network namespace, and yield whether it may have :attr:`table`."""
-        # There is nothing to enter if the tree has no table, or has it in our own namespace.
-        if not (self.table and self.network):
-            yield bool(self.table)
+        if not self.table:
+            yield False
+            return
+        if not self.network:  # the table is in our own namespace
+            yield True
             return
         with netns.network_numbered(self.network, (process.pid for process in self.processes)) as exists:
             yield exists
@@ -227,7 +235,7 @@ class PausedTree:
     def _disturbed(self) -> list[int]:
         """Return the pids of the processes that have run or died since the pause."""
         # If cw-init was killed, the tree may still look intact: the kernel kills it only as cw-init exits.
-        if self.init and PausedProcess(self.init, self.init_starttime).is_dying():
+        if self.init and self._init_process.is_dying():
             return [self.init]
         return [
             process.pid
@@ -304,7 +312,7 @@ class PausedTree:
                 if has_table:
                     lock.close_silently(self.table, self._living_pids())
                 # cw-init first, or it would record that the job has ended.
-                init = [] if spare_init else [PausedProcess(self.init, self.init_starttime)]
+                init = [] if spare_init else [self._init_process]
                 _kill([*init, *self.processes], limit)
                 if has_table:
                     lock.release(self.table)
@@ -317,7 +325,7 @@ class PausedTree:
         Return False, and do nothing, while the tree's cw-init lives: criu could still bind a unix socket, and
         without its temporary folder would take the path that the source uses.
         """
-        if self._same_boot() and PausedProcess(self.init, self.init_starttime).state() not in "ZX":
+        if self._same_boot() and self._init_process.state() not in "ZX":
             return False
         self._change_files(self._undo_files)
         return True

@@ -1,8 +1,11 @@
 """Comparing the files that a running tree only reads with those on a migration's target, before the pause.
 
-A pre-copy learns these files from its dump. A plan has no dump, and neither has a migration without a
-pre-copy, so here they are found through /proc. The dump in the pause decides again, about the files that the
-job has by then.
+A migration with a pre-copy learns these files from criu's dump for that pre-copy. `migrate --plan` makes no
+dump, and a migration without a pre-copy makes none before its pause. For these two, the source finds the
+files through /proc (:func:`describe`), and the target checks them (:func:`compare`). The check is repeated in
+the pause, with the files that the job has by then.
+
+The target need not have a file that the migration will send to it.
 """
 
 from __future__ import annotations
@@ -36,8 +39,10 @@ from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, open_path
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 
-_LATER = "in the pause"
-"""Stands for the name of a file's copy, which only the dump will make. The target may lack such a file."""
+_WILL_BE_SENT = "in the pause"
+"""A placeholder for `FileRecord.carried`, which names the copy of a file that is sent to the target. The real
+name exists only after the dump, but any name tells :func:`compare` that the target may lack the file.
+"""
 
 
 def describe(
@@ -51,20 +56,24 @@ def describe(
     written = {record.path for process in processes for record in writable_files(process)}
     used = {name for process in processes for name in process.files if name.startswith("/")}
     paths = used - written - set(sent)
-    travels = _travels_with_container(root)
+    is_sent_with_container = _sent_with_container(root)
 
     records = list[FileRecord]()
     for path in sorted(paths):
-        if path.startswith(KERNEL_FS_PREFIXES) or travels(path):
+        if path.startswith(KERNEL_FS_PREFIXES) or is_sent_with_container(path):
             continue
-        with suppress(OSError), open_path(path, root) as file:  # criu carries a deleted file
-            record = with_stat(FileRecord(len(records), path, os.O_RDONLY, 0, 0, 0), file.stat)
+        # A deleted file can't be opened, and needs no check: criu's images will have its bytes.
+        with suppress(OSError), open_path(path, root) as file:
+            blank_record = FileRecord(id=len(records), path=path, flags=os.O_RDONLY, pos=0, size=0, mode=0)
+            record = with_stat(blank_record, file.stat)
             if stat.S_ISREG(record.mode):
                 records.append(replace(record, build_id=build_id(file.path)))
-    copied = {record.path for record in copied_after_pause(with_tmpdirs(records, tmpdirs))}
+
+    # A migration sends the temporary files and our own binaries that a take would copy after its pause.
+    paths_to_send = {record.path for record in copied_after_pause(with_tmpdirs(records, tmpdirs))}
     return [
-        replace(record, carried=_LATER) if record.path in copied else record
-        for record in add_digests(CapturedFiles(records, {}), root)
+        replace(record, carried=_WILL_BE_SENT) if record.path in paths_to_send else record
+        for record in add_digests(CapturedFiles(records, carried={}), root)
     ]
 
 
@@ -75,22 +84,26 @@ def compare(records: Sequence[FileRecord], root: Root) -> Iterator[Finding]:
         records = [replace(record, path=moved.get(record.path, record.path)) for record in records]
     what = "a file that the job reads is missing or different on the destination"
     for decision in decide_all(records, FilePolicy.REWIND, root=root):
-        if decision.act is FileAction.REFUSE and not _gets_copy(decision.record, root):
+        if decision.act is FileAction.REFUSE and not _is_sent_as_small_input(decision.record, root):
             evidence = f"{decision.record.path}: {decision.why}"
-            code = "file-differs" if decision.inode else "file-missing"
+            exists_here = bool(decision.inode)
+            code = "file-differs" if exists_here else "file-missing"
             fix = "copy the file to the destination with its timestamps (`rsync -a`)"
             yield refusal(code, what, evidence, DRIVER_FIX if is_driver(decision.record.path) else fix)
 
 
-def _gets_copy(record: FileRecord, root: Root) -> bool:
-    """Return whether the dump will probably bring a copy that the job can go on with."""
+def _is_sent_as_small_input(record: FileRecord, root: Root) -> bool:
+    """Return whether the migration will probably send a copy of this file that the job can go on with."""
     if not small_inputs.is_small_input(record):
         return False
-    is_copy = bool(OLD_COPY.fullmatch(record.path))
-    return is_copy or small_inputs.copy_will_do(record, inspect_file(record, root), began=0)
+    if OLD_COPY.fullmatch(record.path):  # the job already reads a copy, which an earlier restore has made
+        return True
+    # The job's start is not known here. With `began=0`, any file that has grown counts as one that the job
+    # follows, as `tail -f` does, and for which a copy won't do.
+    return small_inputs.copy_will_do(record, inspect_file(record, root), began=0)
 
 
-def _travels_with_container(root: Root) -> Callable[[str], bool]:
+def _sent_with_container(root: Root) -> Callable[[str], bool]:
     """Return a test for the paths that a container's migration sends: what the container has written, and our
     libraries in the folder of cw-standby.
     """
@@ -98,7 +111,7 @@ def _travels_with_container(root: Root) -> Callable[[str], bool]:
         return lambda _: False
     container_areas = areas.of_container(root)
 
-    def travels(path: str) -> bool:
+    def is_sent(path: str) -> bool:
         if PurePosixPath(path).name in STORED_LIBRARIES:
             return True
         if not container_areas.is_stored(path):
@@ -108,4 +121,4 @@ def _travels_with_container(root: Root) -> Callable[[str], bool]:
         # In an overlay root, the container has written only what is in the upper layer.
         return exists(path, root.upper)
 
-    return travels
+    return is_sent

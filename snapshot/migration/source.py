@@ -213,13 +213,15 @@ class MigrationSource:
 
         :param plan_only: no pre-copy will follow, which would compare the tree's files.
         """
-        # With a root folder, the files that the job reads are described too. A pre-copy compares them by
-        # itself.
-        root = self._last._root_dir if plan_only or not self._pre_copies else None
+        # A pre-copy compares the files that the job reads. Without one they are described here, for which
+        # describe_tree() needs the root folder.
+        pre_copy_follows = self._pre_copies and not plan_only
+        root = None if pre_copy_follows else self._last._root_dir
         tree = self._tree_now()
         container = self._last.container
+        library_bytes = 0 if container else self._library_bytes
         required = requirements.describe_tree(
-            tree, self._criu, 0 if container else self._library_bytes, files_below=root, tmpdirs=self._tmpdirs
+            tree, self._criu, library_bytes, files_below=root, tmpdirs=self._tmpdirs
         )
         if container:
             required |= container_requirements.describe(container, gather(tree), tree_size.read(tree, 0))
@@ -307,15 +309,15 @@ class MigrationSource:
         """
         with self._translating_errors():
             self._last.dump(self._start_sending)
-            # dump() has called _start_sending(), which has set `_sending`. The new future waits for that one
-            # too.
-            self._sending = in_daemon_thread(partial(self._finish_sending, self._sending))
+            sending_data_pages = self._sending  # set by _start_sending(), which dump() has called
+            self._sending = in_daemon_thread(partial(self._finish_sending, sending_data_pages))
             first = self._first if self._pre_copies else None
             bundle, sockets = self._last.image_bundle(self._await(self._layouts), first)
             if not self._baseline.covers(self._last.tree):
                 # The target must first learn which pages the new processes share with their ancestors.
                 self._await(self._changes)
             message = bundle.to_message(BatchKind.LAST_SKELETON)
+            # Sent from a thread, so that the pause's time limit applies to the wait.
             self._await(in_daemon_thread(partial(self._send_message, message)))
         return sockets
 
@@ -422,6 +424,7 @@ class MigrationSource:
     def _await(self, work: Future[_T]) -> _T:
         """Return the result of background work, but wait no longer than the pause may last."""
         try:
+            # exception() only waits, so a TimeoutError of the work itself is not mistaken for ours.
             work.exception(self._last.time_left().total_seconds())
         except TimeoutError as error:
             sent = f"{self.stats['changed_bytes'] >> 20} MiB of pages sent"

@@ -24,7 +24,7 @@ from dataclasses import asdict, replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
@@ -60,9 +60,6 @@ from cw_snapshot.snapshot.process.launch import LaunchedTree
 from cw_snapshot.snapshot.restore.errors import RestoreRefusedError
 from cw_snapshot.snapshot.restore.target import ContainerTarget
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
-
-if TYPE_CHECKING:
-    pass
 
 
 class TargetStoppedWaitingError(CwError):
@@ -104,25 +101,29 @@ class _TargetRestore(TreeRestore):
         self._require_trust(self._target.plan_needs_trust(self._metadata, created_files, self.owner))
         # Refuse as early as possible, at the first dump. prepare() checks the images of a later one.
         if first:
-            self._require_trust(self._target.images_need_trust(self.images, self.owner))
-            needed = needs.from_images(self.images)
-            obstacles = refusals(self._target.findings())
-            with self._target.network():
-                obstacles += [*node_findings.findings(needed, self._target.root), *self._kernel.plan()]
-            obstacles += self._files.lock_conflicts(needed.locks)
-            if obstacles:
-                raise RestoreRefusedError(evidence=[str(finding) for finding in merge_similar(obstacles)])
-            if self._target.root == ROOT:  # to refuse before the pause; prepare() checks again
-                self._check_folder_positions()
-                self._old.write_copies(self._files.decisions, files.write_file, self.images)
+            self._check_first_dump(files)
+
+    def _check_first_dump(self, files: TargetFiles) -> None:
+        """Refuse if this node can't restore the images. On the host, also write the libraries' copies."""
+        self._require_trust(self._target.images_need_trust(self.images, self.owner))
+        needed = needs.from_images(self.images)
+        obstacles = refusals(self._target.findings())
+        with self._target.network():
+            obstacles += [*node_findings.findings(needed, self._target.root), *self._kernel.plan()]
+        obstacles += self._files.lock_conflicts(needed.locks)
+        if obstacles:
+            raise RestoreRefusedError(evidence=[str(finding) for finding in merge_similar(obstacles)])
+        if self._target.root == ROOT:  # to refuse before the pause; prepare() checks again
+            self._check_folder_positions()
+            self._old.write_copies(self._files.decisions, files.write_file, self.images)
 
     def write_directly(self) -> PageStaging:
         """Return what writes arriving pages straight into the processes. Call it after :meth:`skeleton`,
         instead of :meth:`start` before it.
         """
-        staging = self._staging = PageStaging([], self._criu)
-        staging.attach_processes(self._sinks)
-        return staging
+        self._staging = PageStaging([], self._criu)
+        self._staging.attach_processes(self._sinks)
+        return self._staging
 
     def prepare_reversibly(self, files: TargetFiles, record: Callable[[PausedTree], None]) -> None:
         """Put the job's files in place as a restore does (:meth:`prepare`), and call `record` with what is
@@ -320,9 +321,9 @@ class MigrationTarget:
         """
         if self._pre_copies:
             with self._recording_failure():
-                restore = self._load(BatchKind.FIRST_SKELETON, None)
+                restore = self._load(BatchKind.FIRST_SKELETON, limit=None)
                 self._accept_pages(restore.start())
-                self._await(BatchKind.FIRST_SHARES, None)
+                self._await(BatchKind.FIRST_SHARES, limit=None)
 
     def _load(self, kind: BatchKind, limit: timedelta | None) -> _TargetRestore:
         """Wait for a skeleton, and check the files that it names."""
@@ -338,11 +339,10 @@ class MigrationTarget:
         self._restore.load(bundle, self._files, running=kind is BatchKind.FIRST_SKELETON, first=first)
         return self._restore
 
-    def _accept_pages(self, staging: PageStaging) -> PageStaging:
+    def _accept_pages(self, staging: PageStaging) -> None:
         with self._changed:
             self._staging = staging
             self._changed.notify_all()
-        return staging
 
     def open(self) -> None:
         """Load the code that blocks connections with nftables while the job still runs, so that loading it
@@ -362,8 +362,11 @@ class MigrationTarget:
             restore = self._load(BatchKind.LAST_SKELETON, self._limits.skeleton)
             restore.prepare_reversibly(self._files, record)
             restore.skeleton()
-            staging = self._staging or self._accept_pages(restore.write_directly())
-            runs = self._await(BatchKind.RUNS, None)  # no timeout: the source limits the pause
+            staging = self._staging
+            if staging is None:  # there was no pre-copy
+                staging = restore.write_directly()
+                self._accept_pages(staging)
+            runs = self._await(BatchKind.RUNS, limit=None)  # the source limits the pause
             restore.fill(dict(zip(runs.document, map(unpack_runs, runs.parts), strict=True)))
             self._paused = restore.detach_paused(self.gpus)
         self.stats.update(adopted_bytes=staging.adopted_bytes, poured_bytes=staging.poured_bytes)

@@ -185,19 +185,12 @@ class TreeRoutes:
 
             # Without the BPF table, nftables must redirect former addresses for all TCP connections of the
             # node.
-            all_tcp = not self._update_bpf_table(targets, routes)
+            has_bpf_table = self._update_bpf_table(targets, routes)
             if routes["former"] is not None:
                 table = old_addresses.table_name(self.job)
-                old_addresses.update(table, self._former, routes["former"], all_tcp=all_tcp)
+                old_addresses.update(table, self._former, routes["former"], all_tcp=not has_bpf_table)
 
-            # NAT is decided at a connection's first SYN, which the source node has dropped. So the entries
-            # that lead there must go. A SYN that was repeated just now leads to the target node already, and
-            # must stay tracked.
-            ports = {port for _, _, port, _ in (*before.redirects, *routes["redirects"])}
-            if ports:
-                dialling = tcp_diag.sockets(tcp_diag.TcpState.SYN_SENT)
-                redirected = (_ends_of(sock) for sock in dialling if sock.remote_port in ports)
-                conntrack.forget_leading_to(routes["moves"], redirected)
+            _forget_pending_connects(before, routes)
 
     def _reserve_ports(self, folder: Path, record: RouteRecord) -> None:
         try:
@@ -260,6 +253,19 @@ class TreeRoutes:
             elif folder.exists():
                 with _locked(folder):
                     _store(folder, replace(route_records.read(folder), fenced=()))
+
+
+def _forget_pending_connects(before: RouteRecord, routes: RouteChanges) -> None:
+    """Delete the conntrack entries of unanswered connects to redirected ports that lead to a source node.
+
+    NAT is decided at a connection's first SYN, which the source node has dropped. A SYN that was repeated
+    just now leads to the target node already, and must stay tracked.
+    """
+    ports = {port for _, _, port, _ in (*before.redirects, *routes["redirects"])}
+    if ports:
+        dialling = tcp_diag.sockets(tcp_diag.TcpState.SYN_SENT)
+        redirected = (_ends_of(sock) for sock in dialling if sock.remote_port in ports)
+        conntrack.forget_leading_to(routes["moves"], redirected)
 
 
 def _ends_of(sock: tcp_diag.TcpSocket) -> conntrack.Endpoints:
@@ -326,11 +332,11 @@ def switched(record: RouteRecord, routes: RouteChanges) -> RouteRecord:
     # Port 0 stands for all other ports of an address. The BPF table handles those, and nftables does not.
     redirects = tuple(redirect for redirect in map(Redirect._make, routes["redirects"]) if redirect.port)
     return RouteRecord(
-        needed_flows,
-        aliases,
-        redirects,
-        tuple(sorted({*record.retired, *routes["retired"]})),
-        tuple(routes["here"]),
+        flows=needed_flows,
+        aliases=aliases,
+        redirects=redirects,
+        retired=tuple(sorted({*record.retired, *routes["retired"]})),
+        here=tuple(routes["here"]),
     )
 
 

@@ -133,21 +133,25 @@ def findings(
         problems += _check_file(record, current, kind, root, goes_on=goes_on, only_read=only_read)
         if goes_on and _may_be_deleted(record, job, mapped):
             problems.append(("own-inputs", f"{record.path}, {record.size} bytes"))
+    problems += _check_places(places, root)
+    return [_warning(key, evidence) for key, evidence in problems]
 
+
+def _check_places(places: Sequence[RequiredPath], root: Root) -> Iterator[tuple[str, str]]:
+    """As :func:`_check_file`, for the folders, FIFOs and socket paths that a restore needs."""
     for place in places:
         # If the take has listed a temporary folder in the pause, it has warned of the missing files already.
         if not place.volatile or place.listed:
             continue
         if place.entries or _is_refused_if_missing(place):
-            problems.append((LEFT_BEHIND, f"{place.entries} file(s) in {place.path}"))
+            yield LEFT_BEHIND, f"{place.entries} file(s) in {place.path}"
     for place in places:
         try:
             stat_path(place.path, root)
         except ForeignLinkError as error:
-            problems.append((NOT_RESTORABLE, f"{place.path}: {error.strerror}"))
+            yield NOT_RESTORABLE, f"{place.path}: {error.strerror}"
         except OSError:  # what the running job removes, a restore recreates or reports
             continue
-    return [_warning(key, evidence) for key, evidence in problems]
 
 
 def _warning(key: str, evidence: str) -> Finding:
@@ -221,8 +225,10 @@ def _check_later_writes(
     """As :func:`_check_file`, for what the job will write to a file after the take."""
     # A restore can undo later writes if it has a copy of the file, or only needs to cut off its end.
     can_be_rewound = record.carried or record.append
-    if kind in (FileKind.DATABASE, FileKind.IDLE_SQLITE):
-        yield "database" if kind is FileKind.DATABASE else _IDLE_SQLITE, record.path
+    if kind is FileKind.DATABASE:
+        yield "database", record.path
+    elif kind is FileKind.IDLE_SQLITE:
+        yield _IDLE_SQLITE, record.path
     elif _is_being_saved(record, kind):
         yield HALF_WRITTEN, f"{record.path}, {record.size} bytes"
     elif kind is not FileKind.PLAIN or can_be_rewound:
@@ -309,7 +315,8 @@ def predicted_findings(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> lis
             mapped.update(mapping.name for mapping in procfs.mappings(member.pid))
             files += _open_files(member.pid, locked)
             folder = procfs.PROC / str(member.pid) / "cwd"
-            if folder.stat().st_nlink:
+            still_exists = folder.stat().st_nlink > 0
+            if still_exists:
                 places.append(RequiredPath(os.readlink(folder), PathKind.FOLDER))
     warnings = access_findings.findings(files, {place.path: os.X_OK for place in places}, root, job)
 
@@ -359,7 +366,10 @@ def _open_files(pid: int, locked: set[str]) -> Iterator[FileRecord]:
             return
         file_stat = link.stat()
         if stat.S_ISREG(file_stat.st_mode):
-            yield with_stat(FileRecord(0, name, flags, pos, 0, 0, mapped=mapped, settled=True), file_stat)
+            record = FileRecord(
+                id=0, path=name, flags=flags, pos=pos, size=0, mode=0, mapped=mapped, settled=True
+            )
+            yield with_stat(record, file_stat)
 
     for descriptor in procfs.descriptors(pid):
         with suppress(OSError):  # closed meanwhile

@@ -232,14 +232,18 @@ class Guard:
         stopped or hung. If so, wait for the guard to finish; the caller must then leave the job alone. If
         not, the call is quick enough to make during the pause.
         """
-        if self._process is None or self._has_taken_over:
-            return self._has_taken_over
+        if self._has_taken_over:
+            return True
+        if self._process is None:
+            return False
         output = self._process.stdout
         if not output.closed:
             poll = select.poll()
             poll.register(output, select.POLLIN)
             # The guard announces a takeover on its stdout. If it was killed, the pipe is readable but empty.
-            self._has_taken_over = bool(poll.poll(0)) and bool(os.read(output.fileno(), 64))
+            if poll.poll(0):
+                announcement = os.read(output.fileno(), 64)
+                self._has_taken_over = bool(announcement)
         if self._has_taken_over:
             self._process.wait()
         return self._has_taken_over
@@ -314,7 +318,7 @@ def check_no_overlap(tree: Tree) -> None:
         holds_gpus = "gpus held" in lines and "gpus back" not in lines
         if "went" in lines and not holds_gpus:  # that operation has let go of its job
             continue
-        if not related.isdisjoint(roots_of(folder)):
+        if related.intersection(roots_of(folder)):
             raise TreeBusyError(folder=folder)
 
 

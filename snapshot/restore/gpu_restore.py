@@ -285,11 +285,13 @@ def check_pci_addresses(
     (NVIDIA/cuda-checkpoint#48), by which a new communicator looks up its links and NICs.
     """
     old_addresses = dict(zip(metadata.get("job_gpus", ()), metadata.get("pci_addresses", ()), strict=False))
-    moved = [
-        f"{address or 'an unknown address'} -> {here.get(pairs[uuid], 'an unknown address')}"
-        for uuid, address in old_addresses.items()
-        if pairs.get(uuid, uuid) != uuid and address != here.get(pairs[uuid])
-    ]
+    moved = []
+    for uuid, old_address in old_addresses.items():
+        new_uuid = pairs.get(uuid, uuid)
+        if new_uuid != uuid and old_address != here.get(new_uuid):
+            moved.append(
+                f"{old_address or 'an unknown address'} -> {here.get(new_uuid, 'an unknown address')}"
+            )
     if not moved:
         return []
     what = (
@@ -339,20 +341,24 @@ def check_gpus(
         warnings.append(
             Finding("gpus", Severity.WARNING, "the job gets other GPUs than it had at the take", evidence)
         )
+    warnings += _check_other_users(gpus_here, target_uuids)
+    return pairs, warnings
+
+
+def _check_other_users(gpus_here: Sequence[GpuDevice], target_uuids: Collection[str]) -> list[Finding]:
+    """Warn if other processes have memory on the GPUs that the job gets."""
     used_by_others = [
         f"{device.uuid}: {device.used >> 20} MiB"
         for device in gpus_here
         if device.uuid in target_uuids and device.used >= BUSY
     ]
-    if used_by_others:
-        what = (
-            "other processes use GPUs that the job gets; the job will be slower, "
-            "and fails if those processes allocate more GPU memory"
-        )
-        warnings.append(
-            Finding("gpus-in-use", Severity.WARNING, what, ", ".join(used_by_others), "see nvidia-smi there")
-        )
-    return pairs, warnings
+    if not used_by_others:
+        return []
+    what = (
+        "other processes use GPUs that the job gets; the job will be slower, "
+        "and fails if those processes allocate more GPU memory"
+    )
+    return [Finding("gpus-in-use", Severity.WARNING, what, ", ".join(used_by_others), "see nvidia-smi there")]
 
 
 class GpuTreeRestore(TreeRestore):

@@ -62,9 +62,12 @@ class RestoredFiles:
     ) -> None:
         self._old = old
         self._access = access
-        self._root = root = access.root
+        root = access.root
+        self._root = root
         self._metadata = metadata
         self._redirect_to: Path | None = None
+
+        # What prepare() sets up for criu.
         self._datagram_peers: dict[int, bytes] = {}
         self._ghosts: list[Path] = []
         """The temporary names under which criu recreates the job's open but deleted ("ghost") files."""
@@ -72,6 +75,8 @@ class RestoredFiles:
         """Makes criu create sockets and deleted files as the job's owner."""
         self._watch_substitutes: list[Path] = []
         """The empty files that we have created in place of missing files that the job watches."""
+
+        # The job's paths, by kind.
         self._changes: RestoredChanges | None = None
         """The files that the job's old container had written. Its `held` are those open or mapped."""
         records = whole_digests.attach(map(FileRecord.from_json, metadata["files"]), metadata)
@@ -102,6 +107,8 @@ class RestoredFiles:
                 replace(record, path=moved.get(record.path, record.path)) for record in self.records
             ]
             self.places = [replace(place, path=moved.get(place.path, place.path)) for place in self.places]
+
+        # The plan.
         self.reversible = False
         """Whether every file that :meth:`prepare` replaces must be kept, because a migration may abort."""
         self.decisions: list[FileDecision] = []
@@ -181,7 +188,8 @@ class RestoredFiles:
             :meth:`check_paths` checks the others.
         """
         access = self._access
-        file_decisions = spare_files_in_use(self._plan_copies(file_decisions), self._root)
+        file_decisions = self._plan_copies(file_decisions)
+        file_decisions = spare_files_in_use(file_decisions, self._root)
         self.decisions = access.refuse_denied(file_decisions, self._redirect_to, only_changes=only_changes)
         places = missing_paths.decide_all(self.places, self._root, access.who.uid if access.who else 0)
         places += map(missing_paths.to_create, self._input_folders)
@@ -271,7 +279,9 @@ class RestoredFiles:
                 reversible=self.reversible,
             )
 
-        edits = self._libraries.supply(write_file) if self._libraries else {}
+        library_edits: dict[int, ImageEdit] = {}
+        if self._libraries:
+            library_edits = self._libraries.supply(write_file)
         if self._changes:
             self._changes.write(write_file, tag, notes)
             self.records = [self._changes.as_written(record) for record in self.records]
@@ -285,7 +295,7 @@ class RestoredFiles:
 
         our_edits = apply_changes(by_owner=False)
         owners_edits = access.call(lambda: apply_changes(by_owner=True))
-        edit_images(images, edits | our_edits | owners_edits)
+        edit_images(images, library_edits | our_edits | owners_edits)
         self.closed.write(write_file, notes)
         if self._input_copies:
             copies = self._input_copies.write(self.decisions, from_store)

@@ -118,14 +118,14 @@ def find(pid: int, descriptors: Sequence[OpenDescriptor], mappings: Sequence[Map
         if has_a_name and not _has_literal_name(pid, name, file_stat):
             identity = file_stat.st_dev, file_stat.st_ino
             linked_file = LinkedFile(
-                identity,
-                name.removesuffix(_DELETED),
-                where,
-                path,
-                file_stat.st_size,
-                file_stat.st_mtime_ns,
-                written,
-                read,
+                identity=identity,
+                deleted=name.removesuffix(_DELETED),
+                where=where,
+                path=path,
+                size=file_stat.st_size,
+                mtime_ns=file_stat.st_mtime_ns,
+                written=written,
+                read=read,
             )
             earlier = by_inode.get(identity, linked_file)
             by_inode[identity] = replace(
@@ -139,13 +139,14 @@ def find(pid: int, descriptors: Sequence[OpenDescriptor], mappings: Sequence[Map
                 flags = int(info.partition("flags:")[2].split()[0], 8)
                 writes = flags & O_ACCMODE != os.O_RDONLY
                 path = proc_folder / "fd" / str(descriptor.fd)
-                add(descriptor.target, f"fd {descriptor.fd} -> {descriptor.target}", path, writes, read=True)
+                where = f"fd {descriptor.fd} -> {descriptor.target}"
+                add(descriptor.target, where, path, written=writes, read=True)
     for mapping in mappings:
         if mapping.inode and _is_deleted(mapping.name):
             with suppress(OSError):
                 path = proc_folder / "map_files" / f"{mapping.start:x}-{mapping.end:x}"
                 writes = not mapping.private and "w" in mapping.perms
-                add(mapping.name, f"mapping {mapping.name}", path, writes, read=False)
+                add(mapping.name, f"mapping {mapping.name}", path, written=writes, read=False)
     return list(by_inode.values())
 
 
@@ -246,20 +247,27 @@ def _link_command(pid: int, linked_file: LinkedFile) -> str:
     return f"mkdir -p {shlex.quote(str(target.parent))} && {command}"
 
 
+def _files_of_tree(members: Iterable[TreeProcess]) -> dict[InodeId, tuple[LinkedFile, int]]:
+    """Return each file that these processes hold by a deleted name, with the pid of one that holds it. A file
+    counts as written if any of them can change it.
+    """
+    by_inode: dict[InodeId, tuple[LinkedFile, int]] = {}
+    for member in members:
+        with suppress(ProcessGoneError):
+            for linked_file in find(member.pid, procfs.descriptors(member.pid), procfs.mappings(member.pid)):
+                earlier, _pid = by_inode.get(linked_file.identity, (linked_file, member.pid))
+                written = earlier.written or linked_file.written
+                by_inode[linked_file.identity] = (replace(earlier, written=written), member.pid)
+    return by_inode
+
+
 def prepare(folder: Path, members: Iterable[TreeProcess]) -> None:
     """Before the pause, find the remaining name of each file that the job holds by a deleted name. Copy the
     read-only files for which none is found into criu's images.
 
     :param folder: where criu's images will be.
     """
-    by_inode: dict[InodeId, tuple[LinkedFile, int]] = {}
-    for member in members:
-        with suppress(ProcessGoneError):
-            for linked_file in find(member.pid, procfs.descriptors(member.pid), procfs.mappings(member.pid)):
-                earlier, _ = by_inode.get(linked_file.identity, (linked_file, 0))
-                written = earlier.written or linked_file.written
-                by_inode[linked_file.identity] = (replace(earlier, written=written), member.pid)
-
+    by_inode = _files_of_tree(members)
     number = _FIRST_COPY
     with (folder / LINKS_FILE).open("w", encoding="utf-8") as links_file:
         for identity, (linked_file, pid) in by_inode.items():
@@ -359,15 +367,18 @@ def patch_images(folder: Path, root: Root, members: Sequence[TreeProcess] = ()) 
         device, inode, *_ = version
         identity = (device, inode)
         deleted = absolute(file.reg.name)
-        if _DELETED_ON_NFS.fullmatch(Path(deleted).name):
-            if version not in links_file.copies:
-                links_file.copies[version] = _copy_nfs_file(folder, links_file, root, deleted, identity)
-        else:
+        is_on_nfs = _DELETED_ON_NFS.fullmatch(Path(deleted).name) is not None
+        if not is_on_nfs:
             name = _choose_name(links_file, root, deleted, identity)
             if name:
                 file.reg.name = name
                 continue
-            if version not in links_file.copies:
+
+        # The file has no name that lasts, so it is restored from a copy.
+        if version not in links_file.copies:
+            if is_on_nfs:
+                links_file.copies[version] = _copy_nfs_file(folder, links_file, root, deleted, identity)
+            else:
                 links_file.copies[version] = _copy_in_pause(folder, links_file, members, deleted, identity)
         remap.remap_type = _REMAP_TO_GHOST
         remap.remap_id = links_file.copies[version]

@@ -71,7 +71,7 @@ def parse(fdinfo: str) -> list[InotifyWatch]:
     watches = []
     for inode, device, handle_type, handle_hex in _WATCH.findall(fdinfo):
         handle = _handle(int(handle_type, 16), bytes.fromhex(handle_hex)) if handle_hex else b""
-        watches.append(InotifyWatch(int(device, 16), int(inode, 16), handle))
+        watches.append(InotifyWatch(device=int(device, 16), inode=int(inode, 16), handle=handle))
     return watches
 
 
@@ -152,7 +152,7 @@ class _MountView:
                     if path in other_mounts or not path.isprintable():  # criu's images hold UTF-8 only
                         continue
                     with suppress(OSError):
-                        file_stat = os.lstat(name or ".", dir_fd=folder.fd)
+                        file_stat = os.lstat(name or ".", dir_fd=folder.fd)  # the name of "/" is empty
                         yield path, file_stat
                         if stat.S_ISDIR(file_stat.st_mode) and file_stat.st_dev in devices:
                             queue.append((path, []))
@@ -175,8 +175,10 @@ def findings(process: ProcessInfo) -> Iterator[Finding]:
         return
     # Read again: a watch ends with its file, which may have been deleted while we looked.
     for watch, fd in _watches(pid, process.descriptors).items():
-        # "" means that no path was found. A watch that is not in `paths` was added since, and is skipped.
-        if paths.get(watch) == "":
+        if watch not in paths:  # added since the first reading
+            continue
+        path = paths[watch]
+        if not path:
             point = next(iter(view.mounts_of(watch)), "/")
             yield Finding(
                 "inotify-watch",
@@ -187,12 +189,12 @@ def findings(process: ProcessInfo) -> Iterator[Finding]:
                 "keep the watched files on a volume or a tmpfs, or turn the program's file watching off "
                 "(auto-reload, for example)",
             )
-        elif paths.get(watch, "").endswith(" (deleted)") and watch.st_dev in tmpfs_devices:
+        elif path.endswith(" (deleted)") and watch.st_dev in tmpfs_devices:
             yield Finding(
                 "inotify-watch",
                 Severity.REFUSAL,
                 "criu can't dump a watch on a deleted file of a tmpfs",
-                f"{process.who} fd {fd} watches {paths[watch]}",
+                f"{process.who} fd {fd} watches {path}",
                 "close the deleted file before the take",
             )
 

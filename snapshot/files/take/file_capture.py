@@ -203,7 +203,7 @@ def capture_in_pause(
         if primary_record(group).writable or not group[0].build_id:
             groups[path] = _with_current_stat(group, root)
 
-    captured = CapturedFiles([], {})
+    captured = CapturedFiles(records=[], carried={})
     large = large or LargeFiles(root)
     records = _inspected(groups)
     tmpfs_devices = tmpfs_below(root)
@@ -217,7 +217,16 @@ def capture_in_pause(
                 )
                 groups[record.path] = _attach_copy(groups[record.path], contents, captured.carried)
 
-    # Of the files that the job may overwrite and that were not copied, mark those whose mtime will show it.
+    _mark_settled(groups, large)
+    if holding is not None:
+        # The job may delete these files as soon as it resumes.
+        to_copy_later = copied_after_pause(_inspected(groups), inputs)[:_HELD_FILES]
+        captured.held.update(_hold_open(to_copy_later, root, holding))
+    return replace(captured, records=_flatten(groups))
+
+
+def _mark_settled(groups: dict[str, list[FileRecord]], large: LargeFiles) -> None:
+    """Of the files that the job may overwrite and that have no copy, mark those whose mtime will show it."""
     now_ns = time.time_ns()
     for record in primary_records(_inspected(groups)):
         if not record.in_place or record.carried:
@@ -227,14 +236,20 @@ def capture_in_pause(
         if writes_set_mtime and mtimes.is_past(record.mtime_ns, now_ns):
             _update(groups, record, settled=True)
 
-    # Keep open what is copied after the pause, since the job may delete it as soon as it resumes.
-    if holding is not None:
-        for record in copied_after_pause(_inspected(groups), inputs)[:_HELD_FILES]:
-            with suppress(OSError), open_path(record.path, root) as file:
-                fd = os.dup(file.fd)
-                holding.callback(os.close, fd)
-                captured.held[record.path] = Path(f"/proc/self/fd/{fd}")
-    return replace(captured, records=_flatten(groups))
+
+def _hold_open(records: Iterable[FileRecord], root: Root, holding: ExitStack) -> dict[str, Path]:
+    """Keep these files open until `holding` closes, and map the path of each to our path in /proc/self/fd."""
+    fd_paths = {}
+    for record in records:
+        with suppress(OSError), open_path(record.path, root) as file:
+            fd = os.dup(file.fd)
+            holding.callback(os.close, fd)
+            fd_paths[record.path] = Path(f"/proc/self/fd/{fd}")
+    return fd_paths
+
+
+def _was_inspected(record: FileRecord) -> bool:
+    return record.ino != 0
 
 
 def _inspected(groups: dict[str, list[FileRecord]]) -> list[FileRecord]:
@@ -330,8 +345,8 @@ def capture_after_pause(
     carried = dict(captured.carried)
     tmpfs_devices = tmpfs_below(root)
     for path, group in groups.items():
-        was_inspected = group[0].ino != 0
-        groups[path] = group if was_inspected else _with_current_stat(group, root)
+        if not _was_inspected(group[0]):
+            groups[path] = _with_current_stat(group, root)
         record = primary_record(groups[path])
         if record.in_place and not record.carried:
             if record.mapped and record.dev in tmpfs_devices:
@@ -354,7 +369,9 @@ def _copy_vanishing(
     """Copy the files that :func:`copied_after_pause` chooses, unless they change before or while we read."""
     for record in copied_after_pause(_flatten(groups), inputs):
         with suppress(OSError), ExitStack() as stack:
-            path = held.get(record.path) or stack.enter_context(open_path(record.path, root)).path
+            path = held.get(record.path)
+            if path is None:
+                path = stack.enter_context(open_path(record.path, root)).path
             if _is_unchanged(record, path):
                 contents = FileContents.read(path, record.size)
                 if _is_unchanged(record, path):
@@ -382,9 +399,8 @@ def complete_from_precopy(
                 replace(previous, id=record.id, flags=record.flags, pos=record.pos) for record in group
             )
         else:
-            was_inspected = current.ino != 0
-            groups[path] = group if was_inspected else _with_current_stat(group, root)
-    _copy_vanishing(groups, root, carried, captured.held, None)
+            groups[path] = group if _was_inspected(current) else _with_current_stat(group, root)
+    _copy_vanishing(groups, root, carried, captured.held, inputs=None)
     return CapturedFiles(unchanged_records + _flatten(groups), carried)
 
 
@@ -402,7 +418,7 @@ def _digest_of_prefix(record: FileRecord, root: Root, *, sampled: bool, unchange
     with suppress(OSError), open_path(current_name(record, root) or record.path, root) as file:
 
         def valid() -> bool:
-            return not unchanged or _is_unchanged(record, file.path)
+            return _is_unchanged(record, file.path) if unchanged else True
 
         if record.is_same_file(file.stat) and valid():
             return digest(file.path, record.size, sampled=sampled, valid=valid)
@@ -444,7 +460,6 @@ def add_digests(captured: CapturedFiles, root: Root) -> list[FileRecord]:
 
 def _is_unchanged(record: FileRecord, file: Path) -> bool:
     file_stat = file.stat()
-    return record.is_same_file(file_stat) and (file_stat.st_size, file_stat.st_mtime_ns) == (
-        record.size,
-        record.mtime_ns,
-    )
+    if not record.is_same_file(file_stat):
+        return False
+    return file_stat.st_size == record.size and file_stat.st_mtime_ns == record.mtime_ns

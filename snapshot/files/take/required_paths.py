@@ -105,7 +105,8 @@ class RequiredPath:
         return replace(self, in_tmpdir=True) if is_inside or is_above else self
 
     def to_json(self) -> dict[str, Any]:
-        # Older versions refuse a snapshot with a field that they don't know.
+        # Older versions refuse a snapshot with a field that they don't know. So the fields that are declared
+        # with `compare=False` are left out.
         return {part.name: getattr(self, part.name) for part in fields(self) if part.compare}
 
     @classmethod
@@ -164,7 +165,7 @@ def _resolved(socket: str, uid: int, root: Root = ROOT) -> str:
     with suppress(OSError, RuntimeError):  # gone, or a loop
         if isinstance(root, ContainerRoot):
             return str(Path(resolve(path.parent, root), path.name))
-        if uid and path.parent.stat().st_uid == uid:
+        if uid != 0 and path.parent.stat().st_uid == uid:
             return str(path.parent.resolve() / path.name)
     return socket
 
@@ -186,11 +187,12 @@ def _with_parents(
         *(record for record in files if record.carried or record.writable),
     ]
     for child in children:
-        needs_parent = isinstance(child, RequiredPath) and child.need in (PathKind.FIFO, PathKind.SOCKET)
-        for number, parent in enumerate(map(str, PurePosixPath(child.path).parents)):
+        is_fifo_or_socket = isinstance(child, RequiredPath) and child.need in (PathKind.FIFO, PathKind.SOCKET)
+        for level, parent in enumerate(map(str, PurePosixPath(child.path).parents)):
             if parent in by_path:
                 continue
-            is_needed_parent = number == 0 and needs_parent
+            # criu needs the folder directly above a FIFO or socket, volatile or not.
+            is_needed_parent = level == 0 and is_fifo_or_socket
             if is_volatile(parent, tmpdirs) or is_needed_parent:
                 by_path[parent] = RequiredPath(
                     parent, PathKind.ABOVE, _PRIVATE_MODE, child.uid, child.gid, made=True
@@ -253,13 +255,16 @@ def _with_stat(
     """
     path_stat = handle.stat
     place = replace(place, mode=stat.S_IMODE(path_stat.st_mode), uid=path_stat.st_uid, gid=path_stat.st_gid)
-    if not place.volatile or place.need in (PathKind.FIFO, PathKind.SOCKET):
-        return replace(place, made=place.need is not PathKind.FOLDER)
+    if place.need in (PathKind.FIFO, PathKind.SOCKET):
+        return replace(place, made=True)
+    if not place.volatile:
+        return replace(place, made=place.need is PathKind.ABOVE)
+
     job_created_it = (birth_time(handle) or 0) >= began
     if place.need is PathKind.ABOVE and not job_created_it:
         return place  # the other files in this older folder are not the job's, so none counts as lost
     lost_count = sum(1 for _ in lost_entries(handle.path, place.path, stored_paths))
-    return replace(place, made=job_created_it or not lost_count, entries=lost_count)
+    return replace(place, made=job_created_it or lost_count == 0, entries=lost_count)
 
 
 def lost_entries(path: Path, name: str, kept: Collection[str]) -> Iterator[str]:
@@ -323,7 +328,10 @@ def from_metadata(metadata: TreeMetadata) -> list[RequiredPath]:
     if "places" in metadata:
         tmpdirs = tmpdirs_of(metadata)
         return [RequiredPath.from_json(place).with_tmpdirs(tmpdirs) for place in metadata["places"]]
-    # The rest is for older snapshots, which have no "places".
+    return _from_older_metadata(metadata)
+
+
+def _from_older_metadata(metadata: TreeMetadata) -> list[RequiredPath]:
     by_path = {path: RequiredPath(path, PathKind.FOLDER) for path in metadata["directories"]}
     uid = metadata["processes"][0].get("uid", 0)
     for socket in metadata["sockets"]:

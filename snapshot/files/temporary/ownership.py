@@ -85,9 +85,12 @@ class TemporaryFileOwnership:
         """The folders that have more entries than we examine."""
 
     def is_own(self, path: str) -> bool:
-        while path and path not in self.own:
+        """Return whether this path, or a folder above it, is the job's."""
+        while path:
+            if path in self.own:
+                return True
             path = path.rpartition("/")[0]
-        return bool(path)
+        return False
 
     def add_private_tmpdirs(self) -> None:
         for location in self.locations:
@@ -125,7 +128,8 @@ class TemporaryFileOwnership:
                     if entry.path not in held:
                         self._classify(entry, location)
             is_before_pause = most_names == MOST_NAMES
-            if is_before_pause and reader.names_left < 0:
+            hit_name_limit = reader.names_left < 0
+            if is_before_pause and hit_name_limit:
                 self.too_full.update(reader.unfinished[:1])
         # The job's own folders need no more candidates: the take walks them as a whole.
         for folders in self._folders_to_list.values():
@@ -145,12 +149,17 @@ class TemporaryFileOwnership:
                 self.own.add(path)  # as an entry of its own, the take lists it before the rest of the cache
             return
         is_new = changed_during_job and (not stat.S_ISDIR(mode) or self._is_new_folder(path))
-        if not (is_new or is_header):
-            self._foreign.add((path, entry.stat.st_ino))
-            # Ray and Dask make each job's folder in one that an earlier job has made.
-            if changed_during_job and dirname(path) == location.path:
-                self._add_folder_to_list(path, location)
-        elif path in self.candidates or len(self.candidates) < MOST_ENTRIES:
+        if is_new or is_header:
+            self._add_candidate(entry)
+            return
+        self._foreign.add((path, entry.stat.st_ino))
+        # Ray and Dask make each job's folder in one that an earlier job has made.
+        if changed_during_job and dirname(path) == location.path:
+            self._add_folder_to_list(path, location)
+
+    def _add_candidate(self, entry: ListedEntry) -> None:
+        path = entry.path
+        if path in self.candidates or len(self.candidates) < MOST_ENTRIES:
             self.candidates[path] = entry
         else:
             self.too_full.add(dirname(path))
@@ -207,7 +216,7 @@ class TemporaryFileOwnership:
             if gets_second_search and not is_stopped:
                 continue
             self._foreign.add((entry.path, entry.stat.st_ino))
-            fully_searched = paths_complete and (names_complete or not is_shared_block)
+            fully_searched = (paths_complete and names_complete) if is_shared_block else paths_complete
             if not fully_searched:
                 self.undecided.add(entry.path)
 

@@ -157,8 +157,10 @@ class RestoredTemporaryFiles:
             for record in self._records:
                 if exists(record.path, self._root):
                     self._decide_about_existing(record)
-                elif why_cannot_create_in(dirname(record.path)):
-                    self._warn(record.path, why_cannot_create_in(dirname(record.path)))
+                    continue
+                obstacle = why_cannot_create_in(dirname(record.path))
+                if obstacle:
+                    self._warn(record.path, obstacle)
                 else:
                     self.decisions.append(FileDecision(record, FileAction.CREATE, "it is gone"))
 
@@ -177,10 +179,8 @@ class RestoredTemporaryFiles:
             return
         with suppress(OSError), open_path(record.path, self._root) as file:
             file_stat = file.stat
-            if (
-                file_stat.st_mtime_ns < record.mtime_ns
-                and left_files.version_of(file_stat) in self._left_behind_versions
-            ):
+            is_older = file_stat.st_mtime_ns < record.mtime_ns
+            if is_older and left_files.version_of(file_stat) in self._left_behind_versions:
                 why = "the job has left an older version here"
                 self.decisions.append(FileDecision(record, FileAction.CREATE, why, inode=file_stat.st_ino))
                 return
@@ -227,18 +227,17 @@ class RestoredTemporaryFiles:
         notes += map(str, self.findings)
 
     def _create(self, record: FileRecord, stream_fd: int, *, overwrite: bool) -> None:
-        if not stat.S_ISLNK(record.mode):
-            create(
-                self._root,
-                Path(record.path),
-                record,
-                partial(_copy_part, record, stream_fd),
-                overwrite=overwrite,
-            )
-            return
+        if stat.S_ISLNK(record.mode):
+            self._create_link(record, stream_fd)
+        else:
+            write_contents = partial(_copy_part, record, stream_fd)
+            create(self._root, Path(record.path), record, write_contents, overwrite=overwrite)
+
+    def _create_link(self, record: FileRecord, stream_fd: int) -> None:
         with open_path(dirname(record.path), self._root) as folder:
             name = basename(record.path)
-            os.symlink(os.pread(stream_fd, record.size, record.pos), name, dir_fd=folder.fd)
+            link_target = os.pread(stream_fd, record.size, record.pos)
+            os.symlink(link_target, name, dir_fd=folder.fd)
             os.chown(name, record.uid, -1, dir_fd=folder.fd, follow_symlinks=False)
 
 

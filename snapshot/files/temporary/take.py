@@ -103,6 +103,8 @@ class TemporaryFiles:
         self._began_ms = max(0, round(began * 1000))
         self._shared = shared
         self.access = OwnerAccess(root, uid)
+
+        # Where to look, and what has been found there.
         locations = self.access.call(partial(locations_of, [*map(environment_of, pids)], root))
         if isinstance(root, ContainerRoot):  # a container's own files are all stored
             container_areas = areas.of_container(root)
@@ -115,6 +117,8 @@ class TemporaryFiles:
         self._held: Collection[str] = ()
         self._argument_paths: set[str] = set()
         """The job's arguments that are paths below a TMPDIR, such as a data set that was staged there."""
+
+        # What goes into the snapshot.
         self._records: list[FileRecord] = []
         self._budget: int | None = None
         """The limit on the total size of the stored files; None until a file is first chosen."""
@@ -182,8 +186,10 @@ class TemporaryFiles:
         self._held = held
         files = self._closed_files()
         self._copies.drop_outdated(files)
-        to_store = self._choose_files() + [entry for entry in files if not self._ownership.is_own(entry.path)]
-        # A store through a mapping leaves no trace in the times of a file on a tmpfs.
+        job_files = self._choose_files()
+        candidates = [entry for entry in files if not self._ownership.is_own(entry.path)]
+        to_store = job_files + candidates
+        # Files in /dev/shm are always copied again: a write through a mapping does not change their times.
         to_copy = [
             entry for entry in to_store if is_within(entry.path, SHARED_MEMORY) or not self._copies.has(entry)
         ]
@@ -304,10 +310,15 @@ class TemporaryFiles:
         ]
         unfinished = {path: top for path, top in self._listing.unfinished.items() if is_own(top)}
         lost_count = Counter([*(dirname(entry.path) for entry in unstored), *unfinished])
+        self._places = self._find_places(stored, lost_count)
+        self.findings = _left_behind(unstored, unfinished) + self._doubt_findings()
 
-        # The places are the folders around the stored files, the user's TMPDIRs, and the job's own folders
-        # and FIFOs. ABOVE is the kind of a folder that the job need not have open, and `made` lets a restore
-        # recreate it.
+    def _find_places(self, stored: Sequence[ListedEntry], lost_count: Counter[str]) -> list[RequiredPath]:
+        """Return the folders around the stored files, the user's TMPDIRs, and the job's folders and FIFOs.
+
+        :param lost_count: by folder, how many of its entries the snapshot lacks.
+        """
+        # ABOVE is the kind of a folder that the job need not have open. `made` lets a restore recreate it.
         kinds = {stat.S_IFDIR: PathKind.ABOVE, stat.S_IFIFO: PathKind.FIFO}
         top_parents = {dirname(entry.path) for entry in stored if entry.path == entry.top}
         places = {
@@ -316,13 +327,18 @@ class TemporaryFiles:
         places |= {path: _private_folder(path, self._uid) for path in self._users_tmpdirs()}
         for path, entry_stat, top in self._listing.entries.values():
             kind = kinds.get(stat.S_IFMT(entry_stat.st_mode))
-            if kind and is_own(top):
-                mode_and_owner = (stat.S_IMODE(entry_stat.st_mode), entry_stat.st_uid, entry_stat.st_gid)
+            if kind and self._ownership.is_own(top):
                 places[path] = RequiredPath(
-                    path, kind, *mode_and_owner, made=True, entries=lost_count[path], listed=True
+                    path,
+                    kind,
+                    mode=stat.S_IMODE(entry_stat.st_mode),
+                    uid=entry_stat.st_uid,
+                    gid=entry_stat.st_gid,
+                    made=True,
+                    entries=lost_count[path],
+                    listed=True,
                 )
-        self._places = list(places.values())
-        self.findings = _left_behind(unstored, unfinished) + self._doubt_findings()
+        return list(places.values())
 
     def _users_tmpdirs(self) -> list[str]:
         """Return each TMPDIR of the user's, and the user's folders above it on the same file system."""

@@ -272,7 +272,8 @@ def _owner_lines(files: Sequence[FileRecord], places: Sequence[required_paths.Re
     # The keys are regular expressions for the uids that may own a path.
     paths_by_uids: dict[str, list[str]] = {}
     for place in places:
-        uids = f"{place.uid}|0" if place.mode else ".*"  # without a mode, the owner is not known either
+        is_owner_known = place.mode != 0
+        uids = f"{place.uid}|0" if is_owner_known else ".*"
         paths_by_uids.setdefault(uids, []).append(place.path)
     for record in files:
         is_public = not record.writable and record.mode & stat.S_IROTH
@@ -304,6 +305,15 @@ def _kernel_file_lines(tree: ExportedTree) -> list[str]:
     ]
 
 
+def _folder_lines(places: Sequence[required_paths.RequiredPath]) -> Iterator[str]:
+    """Yield the lines of `restore.sh` that recreate the job's temporary folders."""
+    for place in places:
+        may_recreate = place.volatile and place.made
+        if may_recreate and place.need in (PathKind.FOLDER, PathKind.ABOVE):
+            permissions = (place.mode & _PERMISSIONS) or 0o700
+            yield shlex.join(["folder", f"{permissions:o}", f"{place.uid}:{place.gid}", place.path])
+
+
 def _file_lines(tree: ExportedTree) -> list[str]:
     """Return the lines of `restore.sh` that check the job's files and folders, followed by the lines that
     recreate missing ones. Every argument is quoted for the shell.
@@ -318,12 +328,7 @@ def _file_lines(tree: ExportedTree) -> list[str]:
     checks += _kernel_file_lines(tree)
     checks += _lock_lines(tree.metadata)
 
-    changes = []
-    for place in places:
-        may_recreate = place.volatile and place.made
-        if may_recreate and place.need in (PathKind.FOLDER, PathKind.ABOVE):
-            permissions = (place.mode & _PERMISSIONS) or 0o700
-            changes.append(shlex.join(["folder", f"{permissions:o}", f"{place.uid}:{place.gid}", place.path]))
+    changes = list(_folder_lines(places))
     for record in files:
         is_appended_to = record.writable and record.append
         copy = f"{CARRIED}/{carried_name(record)}" if record.carried else "/dev/null"

@@ -116,7 +116,7 @@ def _mapping_info(
     files = set()
     for mapping in mappings:
         text = flags.get((mapping.start, mapping.end), "")
-        if mapping.private and not _STOPPED_ONLY.isdisjoint(text.split()):
+        if mapping.private and _STOPPED_ONLY.intersection(text.split()):
             stopped_only.add((mapping.start, mapping.end))
         may_write_through = not mapping.private and "mw" in text
         if may_write_through and mapping.name.startswith("/"):
@@ -152,7 +152,9 @@ def carry_over(old_info: MappingInfo, mappings: Sequence[procfs.Mapping]) -> Map
             flags[mapping.start, mapping.end] = text
         elif mapping.private and anonymous:
             guessed.append((mapping.start, mapping.end))
-        elif not (mapping.perms == "rw-s" and mapping.name.startswith("/dev/shm/")):
+        elif mapping.perms == "rw-s" and mapping.name.startswith("/dev/shm/"):
+            continue  # `guessed` lists only private mappings
+        else:
             return None
     return _mapping_info(flags, mappings, guessed)
 
@@ -192,6 +194,15 @@ def _has_other_bounds(start: int, end: int, mappings: Iterable[Vma]) -> bool:
     return any((vma.start, vma.end) != (start, end) for vma in overlapping)
 
 
+def _madvise_bits_of_shared(vma: Vma, shadow: Flags) -> int:
+    """Return the madvise bits of a shared mapping, according to the shadow's VmFlags."""
+    text = shadow.get((vma.start, vma.end))
+    if text is None:  # a fork leaves out a shared mapping only for MADV_DONTFORK
+        return vma.madv | (1 << _MADVICE["dc"])
+    _flags, madv = _patched_flags(vma, set(text.split()))
+    return madv
+
+
 def patch_from_shadow(folder: Path, ns_pid: int, shadow: Flags, saved: Collection[tuple[int, int]]) -> None:
     """Correct the mapping flags in criu's image of a process, which were read before the pause, to the
     VmFlags that its shadow has.
@@ -212,11 +223,7 @@ def patch_from_shadow(folder: Path, ns_pid: int, shadow: Flags, saved: Collectio
         vma = Vma(entry.start, entry.end, entry.prot, entry.flags, entry.status, entry.madv)
         # A shared mapping's pages are not read from the shadow, so only its madvise bits are corrected.
         if vma.status & (images.VMA_FILE_SHARED | images.VMA_ANON_SHARED):
-            text = shadow.get((vma.start, vma.end))
-            if text is None:  # a fork leaves out a shared mapping only for MADV_DONTFORK
-                madv = vma.madv | (1 << _MADVICE["dc"])
-            else:
-                _, madv = _patched_flags(vma, set(text.split()))
+            madv = _madvise_bits_of_shared(vma, shadow)
             entry.madv = madv
             changed |= madv != vma.madv
         # The rest concerns private mappings. The shadow must have each, unless its pages were read in the

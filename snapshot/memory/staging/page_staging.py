@@ -121,7 +121,8 @@ class PageStaging:
         self._write_finished = threading.Condition()
         self._writers = 0
         """How many calls of write() are copying; guarded by `_write_finished`."""
-        self._sealed = self._closed = False
+        self._sealed = False
+        self._closed = False
         self._sinks: Mapping[int, ProcessSink] = {}
         self._files = ExitStack()
         self.table = RemapTable()
@@ -130,7 +131,8 @@ class PageStaging:
         # rows.
         for mapping in self._mappings:
             detail = mapping.flags | (mapping.advice << 32)
-            self.table.add(RemapStep.WINDOW, 0, mapping.start, 0, mapping.end - mapping.start, detail)
+            size = mapping.end - mapping.start
+            self.table.add(RemapStep.WINDOW, pid=0, source=mapping.start, target=0, size=size, detail=detail)
         self.table.publish()
 
     def attach(self, criu: int) -> None:
@@ -202,11 +204,17 @@ class PageStaging:
         process = self._processes[pid]
         if self._mappings and pid in self._borrowers:
             self._end_loans(pid, _ranges_of(pieces))
-        if not isinstance(target, StagingMapping):
-            written = process.direct if target else process.kept
+        if isinstance(target, StagingMapping):
+            return self._record_write_to_criu(target, pieces)
+        if target is None:
             for start, data in pieces:
-                written.add_range(start, start + len(data))
-            return partial((target or process.pages).write, pieces)
+                process.kept.add_range(start, start + len(data))
+            return partial(process.pages.write, pieces)
+        for start, data in pieces:
+            process.direct.add_range(start, start + len(data))
+        return partial(target.write, pieces)
+
+    def _record_write_to_criu(self, target: StagingMapping, pieces: list[Piece]) -> Callable[[], None]:
         if target.lent:  # copy on write: processes that share these pages first get the old content
             ranges = _ranges_of(pieces)
             for borrower, lent in list(target.lent.items()):

@@ -67,13 +67,18 @@ class AcceptQueueDrain:
         addresses of the tree's connections.
         """
 
+    @property
+    def _is_disabled(self) -> bool:
+        return not self._table
+
     def begin(self, tree: Tree, announce: Callable[[str], None]) -> None:
         """Create the nftables table that drops new SYNs, and give the running job time to accept the
         connections that already wait. Idempotent.
 
         :param announce: gets the table's name before it exists.
         """
-        if self._namespace is not None or not self._table:
+        has_begun = self._namespace is not None
+        if has_begun or self._is_disabled:
             return
         try:
             self._namespace = (PROC / f"{tree.root.pid}/ns/net").open("rb")
@@ -81,9 +86,8 @@ class AcceptQueueDrain:
         except (FileNotFoundError, ProcessLookupError) as error:
             raise ProcessGoneError(pid=tree.root.pid) from error
         with self._network():
-            ports = {
-                listener.local_port for listener in self._block_new_connections(set(_socket_inodes(tree)))
-            }
+            listeners = self._block_new_connections(set(_socket_inodes(tree)))
+            ports = {listener.local_port for listener in listeners}
             if ports:
                 self._wait(ports)
 
@@ -92,9 +96,10 @@ class AcceptQueueDrain:
         return network_at(PROC / f"self/fd/{self._namespace.fileno()}")
 
     def _block_new_connections(self, inodes: set[int]) -> list[TcpSocket]:
-        listeners = (
-            [sock for sock in tcp_diag.sockets(TcpState.LISTEN) if sock.inode in inodes] if inodes else []
-        )
+        """Drop the SYNs to those of these sockets that listen, and return those."""
+        if not inodes:
+            return []
+        listeners = [sock for sock in tcp_diag.sockets(TcpState.LISTEN) if sock.inode in inodes]
         if listeners:
             self._announce(self._table)
             self._blocked_listeners = {listener.inode for listener in listeners}
@@ -136,7 +141,7 @@ class AcceptQueueDrain:
 
         :raises ConnectionInTransitError: the tree has the other end of one.
         """
-        if not self._table:
+        if self._is_disabled:
             return
         sockets = in_transit.tcp_sockets_in_images(folder)
         if self._alone and not sockets:
@@ -146,7 +151,8 @@ class AcceptQueueDrain:
             # Other trees may still connect until criu blocks their packets too. So our table must not expire
             # yet, and must cover the listeners that were opened since it was made.
             expires_soon = time.monotonic() - self._blocked_since > self._limit.total_seconds()
-            needs_renewal = expires_soon or not listeners <= self._blocked_listeners
+            new_listeners = listeners - self._blocked_listeners
+            needs_renewal = expires_soon or bool(new_listeners)
             if needs_renewal and not self._alone:
                 self._block_new_connections(listeners)
             unheld = in_transit.find(listeners)
@@ -179,7 +185,8 @@ class AcceptQueueDrain:
         if self._namespace is not None:
             with self._namespace:
                 try:
-                    if self._blocked_listeners:
+                    owns_table = bool(self._blocked_listeners)
+                    if owns_table:
                         with self._network():
                             lock.release(self._table)
                 finally:

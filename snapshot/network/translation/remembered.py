@@ -39,6 +39,8 @@ _LOCK = Path("/run/cw-snapshot-addresses.lock")
 _MOST_ENTRIES = 1 << 20
 _PRESENT = 0
 """The kind of the entry that keeps the programs attached for a tree which has no addresses yet."""
+_NO_ADDRESS = bytes(16)
+_ANY_PORT = 0
 _TICKS_MASK = 0xFFFFFFFF
 _FIRST_PID_NAMESPACE = 0xEFFFFFFC
 """The inode of the initial pid namespace (PROC_PID_INIT_INO)."""
@@ -95,7 +97,9 @@ def entries_for(targets: Mapping[str, str], own: Mapping[str, str], here: Collec
             by_port_targets[old] = new
 
     entries = {
-        (packed(old), 0, CONNECT): packed(new) for old, new in whole_addresses.items() if old not in here
+        (packed(old), _ANY_PORT, CONNECT): packed(new)
+        for old, new in whole_addresses.items()
+        if old not in here
     }
     # nftables redirects such a port, and maybe to another tree than the rest of its address. So the program
     # must leave it alone, and its entry maps the address to itself.
@@ -107,7 +111,9 @@ def entries_for(targets: Mapping[str, str], own: Mapping[str, str], here: Collec
     bindable: dict[str, str] = {}
     for mapping in (by_port_targets, whole_addresses, own):
         bindable |= {old: new for old, new in mapping.items() if new in here}
-    return entries | {(packed(old), 0, BIND): packed(new) for old, new in bindable.items() if old not in here}
+    return entries | {
+        (packed(old), _ANY_PORT, BIND): packed(new) for old, new in bindable.items() if old not in here
+    }
 
 
 class TreeAddresses:
@@ -130,12 +136,13 @@ class TreeAddresses:
             with _locked_root() as root, ExitStack() as stack:
                 table = _attach(root, stack)
                 self._entries: _Entries = {}
-                for key, value in _prune_table(table):
+                live_entries = _prune_table(table)
+                for key, value in live_entries:
                     inode, ticks, address, port, kind = KEY.unpack(key)
                     if (inode, ticks) == self._identity and kind != _PRESENT:
                         new_address, _, _ = VALUE.unpack(value)
                         self._entries[address, int.from_bytes(port), kind] = new_address
-                self._put(table, (bytes(16), 0, _PRESENT), bytes(16))
+                self._put(table, (_NO_ADDRESS, _ANY_PORT, _PRESENT), _NO_ADDRESS)
 
     def update(self, entries: _Entries, *, keep_bound: bool = False) -> None:
         """Replace the tree's entries. New ones are written before old ones go.
@@ -177,7 +184,10 @@ def remove_ended() -> None:
         return
     with suppress(UnavailableError), _as_unavailable(), _locked_root() as root, ExitStack() as stack:
         table = _open_table(root, stack)
-        if table is not None and not _prune_table(table):
+        if table is None:
+            return
+        live_entries = _prune_table(table)
+        if not live_entries:
             for hook, program in _our_programs(root).items():
                 calls.detach(root, hook, program.id)
 

@@ -172,6 +172,12 @@ def check_non_cuda_processes(facts: Sequence[ProcessInfo], pids: Collection[int]
 
 def _check_process(process: ProcessInfo, gpus: Sequence[GpuDevice], gpu_bytes: int) -> Iterator[Finding]:
     """Yield the findings about one GPU process. `gpu_bytes` is the GPU memory of the whole tree."""
+    yield from _check_nccl(process, gpu_bytes)
+    yield from sharing_findings.findings(process)
+    yield from _check_cuda_files(process, gpus)
+
+
+def _check_nccl(process: ProcessInfo, gpu_bytes: int) -> Iterator[Finding]:
     who = process.who
     thread_names = set()
     with suppress(procfs.ProcessGoneError):
@@ -203,9 +209,12 @@ def _check_process(process: ProcessInfo, gpus: Sequence[GpuDevice], gpu_bytes: i
             pid=process.member.pid,
         )
 
-    yield from sharing_findings.findings(process)
-    # That check needs our library in the process. The next two see shared and managed memory without it, by
-    # the files that CUDA opens and maps for them.
+
+def _check_cuda_files(process: ProcessInfo, gpus: Sequence[GpuDevice]) -> Iterator[Finding]:
+    """Detect shared and managed GPU memory by the files that CUDA opens and maps for them. Unlike
+    `sharing_findings`, this works without our library in the process.
+    """
+    who = process.who
     ipc = [name for name in process.files if name.startswith(_IPC)]
     if ipc:
         yield refusal(
@@ -309,7 +318,7 @@ def check_arena_memory(
     :param jobs: the job's memory cgroups. Its `rewritable` bytes matter only in those that are ours too.
     """
     shared = [group for group in ours if group.place in {job_group.place for job_group in jobs}]
-    worst = check_host_memory(gpu_bytes, 0, ours)
+    worst = check_host_memory(gpu_bytes, rewritable=0, groups=ours)
     if worst.severity is Severity.OK and shared:
         with_rewrites = check_host_memory(gpu_bytes, rewritable, shared)
         if with_rewrites.severity > worst.severity:

@@ -157,7 +157,11 @@ def without_closed_rdma(findings: Sequence[Finding], facts: Sequence[ProcessInfo
     holders = {
         process.member.pid for process in facts if any(name.startswith(paths) for name in process.files)
     }
-    return [finding for finding in findings if not _is_about_rdma(finding) or finding.pid in holders]
+
+    def is_resolved(finding: Finding) -> bool:
+        return _is_about_rdma(finding) and finding.pid not in holders
+
+    return [finding for finding in findings if not is_resolved(finding)]
 
 
 def _is_about_rdma(finding: Finding) -> bool:

@@ -71,7 +71,12 @@ def _read_number(tid: int, name: str, base: int) -> int | None:
 def _thread(tid: int, policy: NumaPolicy | None) -> ThreadTuning:
     priority = LIBC.syscall(call_number("ioprio_get"), IOPRIO_OF_THREAD, tid)
     slack = _read_number(tid, "timerslack_ns", 10) or None  # the kernel gives 0 to real-time threads
-    return ThreadTuning((procfs.ns_pid(tid),), None, policy, priority if priority >= 0 else None, slack)
+    return ThreadTuning(
+        tids=(procfs.ns_pid(tid),),
+        policy=policy,
+        io_priority=priority if priority >= 0 else None,
+        timer_slack=slack,
+    )
 
 
 def _unless_inherited(value: _T, inherited: _T) -> _T | None:
@@ -96,7 +101,7 @@ def _sample(member: TreeProcess) -> _ProcessSample:
             (policies.get(mapping.start) for mapping in mappings if mapping.name == "[vdso]"), None
         )
         if main_policy is not None:
-            sample.ranges = _ranges(policies, ends, main_policy)
+            sample.ranges = _ranges(policies, ends, excluded=main_policy)
             reads_each_thread = (
                 mappings[0].size <= _SMALL_MAPPING_BYTES and policies.get(mappings[0].start) == main_policy
             )
@@ -111,7 +116,7 @@ def _sample(member: TreeProcess) -> _ProcessSample:
             tid for tid, thread in sample.threads.items() if thread.policy not in (None, main_policy)
         ]
         if tids_with_other_policy and main_policy != NumaPolicy():
-            ranges = _ranges(numa_policies.of_mappings(tids_with_other_policy[0]), ends, None)
+            ranges = _ranges(numa_policies.of_mappings(tids_with_other_policy[0]), ends, excluded=None)
             sample.ranges += [span for span in ranges if span.policy == main_policy]
     return sample
 
@@ -146,7 +151,8 @@ class TuningCapture:
         """
         if self._origin is not None:
             return
-        self._origin = origin = allocations.InheritanceSource(tree.root.pid)
+        origin = allocations.InheritanceSource(tree.root.pid)
+        self._origin = origin
         self._inherited_coredump_filter = _read_number(origin.pid, "coredump_filter", 16)
         with suppress(*_GONE):
             # The first value stays if the second line fails, as on a kernel without NUMA.

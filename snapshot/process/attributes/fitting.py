@@ -145,11 +145,12 @@ class _TuningFitter:
         if not policy.nodes:
             return policy
         nodes = _mapped(policy.nodes, self._node_map)
-        if nodes:
-            everywhere = policy.nodes == self._old.nodes and len(policy.nodes) > 1
-            return replace(policy, nodes=self._new.nodes if everywhere else nodes)
-        if policy.nodes == self._old.nodes:
+        spans_all_nodes = policy.nodes == self._old.nodes
+        is_single_counterpart = len(nodes) == 1
+        if spans_all_nodes and not is_single_counterpart:
             return replace(policy, nodes=self._new.nodes)
+        if nodes:
+            return replace(policy, nodes=nodes)
         cpus_on = _format_id_list(self._new.cpu_nodes)
         memory_on = _format_id_list(self._new.nodes)
         here = f"here the job has CPUs on NUMA nodes {cpus_on} and memory on {memory_on}"

@@ -267,7 +267,9 @@ def _calls(
 
     def arguments(policy: NumaPolicy) -> tuple[int, bytes, int]:
         words = numa_policies.mask(policy)
-        return policy.mode, struct.pack(f"={len(words)}Q", *words), 64 * len(words) + 1
+        node_mask = struct.pack(f"={len(words)}Q", *words)
+        max_node = 64 * len(words) + 1  # the kernel reads one bit fewer than this
+        return policy.mode, node_mask, max_node
 
     for span in process.ranges:
         yield injected_calls.InjectedCall(
