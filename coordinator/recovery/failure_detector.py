@@ -163,7 +163,7 @@ class FailureDetector:
 
         # Then gather what each source knows about the silent nodes.
         survey = JobSurvey.of_record(job, answers.seen, answers.awake, other_hosts)
-        late = self._late_nodes(job, lease, survey.silent) if lease and may_wait else set()
+        late = self._track_late_nodes(job, lease, survey.silent) if lease and may_wait else set()
         silent = {
             node: SilentNode(
                 marked_off=node in off_nodes,
@@ -187,7 +187,9 @@ class FailureDetector:
         loss = assess(survey)
         return NodeLossReport(job, answers, loss, lease, causes=loss_causes(survey, loss), may_wait=may_wait)
 
-    def _late_nodes(self, job: ClusterJob, lease: leases.LeaseStatus, silent: Collection[str]) -> set[str]:
+    def _track_late_nodes(
+        self, job: ClusterJob, lease: leases.LeaseStatus, silent: Collection[str]
+    ) -> set[str]:
         """Return the silent nodes that are worth asking again, because their trees renew the lease."""
         now = runtime.monotonic()
         renewing_trees = [
@@ -238,9 +240,9 @@ class FailureDetector:
         # may still report dead trees of that failed incarnation, and those must not make the record seem old.
         # We ignore them only if no other machine can have restored the job: that would show in a shared
         # record, or as another lease.
-        is_newest = self.jobs.shared or (lease is not None and _is_lease_of(job, lease))
-        was_rolled_back = is_newest and bool(job.leaving)
-        trees = [tree for tree in answers.seen if not (was_rolled_back and _was_lost_or_killed(tree))]
+        record_is_newest = self.jobs.shared or (lease is not None and _is_lease_of(job, lease))
+        record_was_put_back = record_is_newest and bool(job.leaving)
+        trees = [tree for tree in answers.seen if not (record_was_put_back and _was_lost_or_killed(tree))]
         if not is_outdated(job, trees):
             return False
         # While a command changes the job, trees differ from its record for a good reason.
@@ -258,10 +260,10 @@ class FailureDetector:
                     job = reconstruct_job(candidate.commit, answers.seen)
                     if lease and _may_be_lease_of(job, lease, snapshot_record["started"]):
                         # Witnesses know the exact start, and trees that have moved to silent nodes.
-                        silent = {
+                        silent_hosts = {
                             tree: node for tree, node in lease.nodes.items() if node not in answers.awake
                         }
-                        nodes = [silent.get(tree, node) for tree, node in enumerate(job.nodes)]
+                        nodes = [silent_hosts.get(tree, node) for tree, node in enumerate(job.nodes)]
                         job = replace(job, started=lease.started, nodes=nodes)
                     return job
             raise JobNotFoundError(job=self.job, evidence=[*offered.notes, "the job has no snapshot either"])

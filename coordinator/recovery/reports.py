@@ -91,7 +91,7 @@ class RecoveryTimer:
         self._last_step: step_numbers.LastStep | None = None
         self._worked_until = 0.0
         """When a surviving tree is known to have made a step, which may be long after the death."""
-        self._last_output: float | None = None
+        self._last_output_at: float | None = None
         """When the survivor that logs the steps last wrote anything to its log."""
         self._is_retry = False
 
@@ -120,7 +120,7 @@ class RecoveryTimer:
         last_step = step_numbers.last_step(job.id, survivors, self._cluster, self._pattern)
         self._last_step = last_step
         output_at = _last_output_time(loss_report, last_step.tree) if last_step else None
-        self._last_output = output_at
+        self._last_output_at = output_at
         last_output_is_step = last_step is not None and last_step.ends_log
         if output_at and last_output_is_step:
             self._worked_until = output_at
@@ -165,8 +165,8 @@ class RecoveryTimer:
             redone_from = datetime.fromisoformat(job.started).timestamp()
         redone_until = max(self._died_at, self._worked_until)
         # If these estimates leave no lost work at all, the survivor's last output is used.
-        if redone_until <= redone_from and self._last_output:
-            redone_until = self._last_output
+        if redone_until <= redone_from and self._last_output_at:
+            redone_until = self._last_output_at
         self.report.since_snapshot_seconds = round(max(0.0, redone_until - redone_from), 1)
         self.report.redone_seconds = self.report.since_snapshot_seconds
 
@@ -189,7 +189,7 @@ class RecoveryTimer:
         last_step = self._last_step
         if last_step is None:
             return
-        first = step_numbers.first_step(
+        first_step_number = step_numbers.first_step(
             self.report.job,
             last_step.tree,
             node=self.report.trees[last_step.tree]["to"],
@@ -198,6 +198,6 @@ class RecoveryTimer:
             pattern=self._pattern,
             limit=deadlines.FIRST_STEP,
         )
-        if first is not None:
-            self.report.redone_steps = max(0, last_step.number - first + 1)
+        if first_step_number is not None:
+            self.report.redone_steps = max(0, last_step.number - first_step_number + 1)
             self.report.death_to_first_step_seconds = round(runtime.time() - self._died_at, 3)

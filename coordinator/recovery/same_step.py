@@ -167,13 +167,13 @@ class SameStepRecovery:
         :param survivors: the node and number of each tree that runs.
         :param restore_bytes: see :func:`restore_bytes_of`.
         """
-        number = runtime.random().getrandbits(48) + 1  # tells this rescue from earlier ones
+        rescue_number = runtime.random().getrandbits(48) + 1  # tells this rescue from earlier ones
         trees: dict[str, list[int]] = {}
         for node, tree in survivors:
             trees.setdefault(node, []).append(tree)
         try:
-            answers, new_plan = self._stop_and_plan(trees, number, snapshot)
-            stored = _choose(answers, trees, new_plan, snapshot)
+            answers, new_plan = self._stop_and_plan(trees, rescue_number, snapshot)
+            stored = _choose_plan(answers, trees, new_plan, snapshot)
             self._stored_plan = stored
             rescue_answers = {
                 node: answer for node, answer in answers.items() if not isinstance(answer, CwError)
@@ -184,7 +184,9 @@ class SameStepRecovery:
                 for rescue in _stored_rescues(answer):
                     if rescue["number"] == stored["number"]:
                         self._holders.note_offered(node, rescue["files"])
-            if stored["number"] == number:  # the new plan was chosen, so its tensors must still be saved
+            if (
+                stored["number"] == rescue_number
+            ):  # the new plan was chosen, so its tensors must still be saved
                 stored["restore_bytes"] = restore_bytes
                 self._save(rescue_answers, trees)
             try:
@@ -335,7 +337,7 @@ class SameStepRecovery:
         if self._early_copy is not None:
             self._early_copy.result()
         try:
-            states = self._restored_states(job)
+            states = self._poll_hooks(job)
             if not all(state["runs"] for state in states.values()):
                 raise RollbackNeededError("the restored job has ended before it learnt which steps to skip")
             if sum(len(state["ranks"]) for state in states.values()) < len(stored["plan"]["groups"]):
@@ -360,14 +362,14 @@ class SameStepRecovery:
         except (RollbackNeededError, CwError) as error:
             self.give_up(error)
 
-    def _restored_states(self, job: ClusterJob) -> dict[int, HookAnswer]:
+    def _poll_hooks(self, job: ClusterJob) -> dict[int, HookAnswer]:
         """Ask the hooks, and keep their steps: a job that has ended no longer tells them."""
         states = answers_of(hook_states(job, self._cluster))
         self._snapshot_step = max(self._snapshot_step, *(state["taken_at"] for state in states.values()))
         self._reached_step = max(self._reached_step, min(state["step"] for state in states.values()))
         return states
 
-    def _is_proven(self, states: Sequence[HookAnswer]) -> bool:
+    def _track_proof(self, states: Sequence[HookAnswer]) -> bool:
         """Return whether the replay is over and right, and note when the rescued state was installed.
 
         A rank's phase is `proving` once it has installed that state, and `proven` once the steps after it
@@ -396,7 +398,7 @@ class SameStepRecovery:
         :param is_lost: says whether the job has lost a tree, when a node does not answer.
         :raises ReplayBrokenError: the job does not go on.
         """
-        step = -1
+        last_seen_step = -1
         deadline = runtime.monotonic() + _STALL.total_seconds()
         pause = 0.0
         while self._stored_plan:
@@ -404,21 +406,21 @@ class SameStepRecovery:
             runtime.sleep(pause)
             pause = _POLL_SECONDS + len(job.nodes) / _QUESTIONS_PER_SECOND
             try:
-                states = list(self._restored_states(job).values())
+                states = list(self._poll_hooks(job).values())
             except CwError as error:
                 if is_lost() or runtime.monotonic() > deadline:
                     raise ReplayBrokenError(error.message) from error
                 continue
-            if self._is_proven(states):
+            if self._track_proof(states):
                 self._note_outcome(self._stored_plan, states)
                 break
             slowest = min(state["step"] for state in states)
-            if slowest != step:
-                step = slowest
+            if slowest != last_seen_step:
+                last_seen_step = slowest
                 deadline = runtime.monotonic() + _STALL.total_seconds()
             elif runtime.monotonic() > deadline:
                 self.report.reason = (
-                    f"the replay has stalled at step {step} and is not verified; see the job's log"
+                    f"the replay has stalled at step {last_seen_step} and is not verified; see the job's log"
                 )
                 return
         costs = self._ask(messages.DROP, dict.fromkeys(self._awake, JobQuestion(job=job.id)), _QUICK_LIMIT)
@@ -513,9 +515,9 @@ def _new_plan(
     return StoredReplayPlan(number=number, snapshot=snapshot, plan=plan, newest_step=newest)
 
 
-def _choose(
+def _choose_plan(
     answers: Mapping[str, RescueAnswer | CwError],
-    survivors: Collection[str],
+    surviving_nodes: Collection[str],
     new_plan: StoredReplayPlan | Exception,
     snapshot: str,
 ) -> StoredReplayPlan:
@@ -529,7 +531,7 @@ def _choose(
         problems += [
             answer.message
             for node, answer in answers.items()
-            if isinstance(answer, CwError) and node in survivors
+            if isinstance(answer, CwError) and node in surviving_nodes
         ]
         reason = "; ".join([str(new_plan), *problems[:1]])
         raise RollbackNeededError(reason[:_MAX_REASON_LENGTH]) from new_plan

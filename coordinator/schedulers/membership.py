@@ -215,11 +215,11 @@ class Membership:
         differs from the shared store, the store counts, and a warning is logged.
         """
         published = self.published()
-        for difference in self._difference(published):
+        for difference in self._difference_warnings(published):
             warn_once(difference)
-        return self._pool(published)
+        return self._pool_given(published)
 
-    def _pool(self, published: MemberList | None) -> Sequence[str] | None:
+    def _pool_given(self, published: MemberList | None) -> Sequence[str] | None:
         own = self.own
         if published is None:
             return own.spares
@@ -231,7 +231,7 @@ class Membership:
             node for node in offered if node in own.nodes and own.nodes[node] == published.nodes.get(node)
         ]
 
-    def _difference(self, published: MemberList | None) -> Iterator[str]:
+    def _difference_warnings(self, published: MemberList | None) -> Iterator[str]:
         """Yield one warning if this machine's cluster file differs from the published list."""
         if not published:
             return
@@ -253,7 +253,7 @@ class Membership:
         Kubernetes the nodes follow the pods, so nothing is published unasked.
         """
         published = self.published()
-        for difference in self._difference(published):
+        for difference in self._difference_warnings(published):
             warn_once(difference)
         uses_etcd = self.file and isinstance(self.file.store, EtcdConfig)
         if published is None and uses_etcd:
@@ -278,14 +278,14 @@ class Membership:
             shared_drains = self._shared_drains()
             published = self.published()
             drains = shared_drains  # only once both reads have succeeded
-            spares = self._pool(published) or ()
+            spares = self._pool_given(published) or ()
             if len(spares) <= _MAX_HOLDS_READ:
                 holders = {node: self.store.holder(spare_key(node)) for node in spares}
         except CwError as error:
             problems.append(f"drains and spares may be missing: {error.message} Fix: {error.fix}")
-        problems += self._difference(published)
+        problems += self._difference_warnings(published)
 
-        pool = self._pool(published)
+        pool = self._pool_given(published)
         nodes = []
         for node, address in self.own.nodes.items():
             try:

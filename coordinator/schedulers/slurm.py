@@ -163,27 +163,27 @@ class SlurmScheduler(Scheduler):
             slurm_flaw = _unfit_in_slurm(slurm_nodes.get(node), allocation.partition)
             flaws[node] = slurm_flaw or unfit_reason(node, state, node_pool)
         fit = [node for node in offered if not flaws[node]]
-        inside = [node for node in fit if node in allocated_nodes][:count]
-        outside = [node for node in fit if node not in allocated_nodes]
+        fit_allocated = [node for node in fit if node in allocated_nodes][:count]
+        fit_unallocated = [node for node in fit if node not in allocated_nodes]
 
-        if len(inside) < count:  # also for a plan, and before anybody frees a node in vain
+        if len(fit_allocated) < count:  # also for a plan, and before anybody frees a node in vain
             client.check_expansion(allocation)
         if len(fit) < count:
             raise NoSparesError.of(self._job.id, count, len(fit), flaws)
-        if plan_only or len(inside) == count:
+        if plan_only or len(fit_allocated) == count:
             soonest_first = sorted(
-                outside, key=lambda node: slurm_nodes[node].readiness(allocation.partition)
+                fit_unallocated, key=lambda node: slurm_nodes[node].readiness(allocation.partition)
             )
-            return [*inside, *soonest_first][:count]
+            return [*fit_allocated, *soonest_first][:count]
 
-        excluded = sorted(slurm_nodes.keys() - outside)
+        excluded = sorted(slurm_nodes.keys() - fit_unallocated)
         try:
-            added = client.expand(allocation, count - len(inside), excluded, self._limit)
+            added = client.expand(allocation, count - len(fit_allocated), excluded, self._limit)
         except client.SlurmRefusedError as error:
-            error.evidence += [f"{node}: {slurm_nodes[node].state}" for node in outside[:10]]
+            error.evidence += [f"{node}: {slurm_nodes[node].state}" for node in fit_unallocated[:10]]
             raise
         self._added += added
-        return inside + added
+        return fit_allocated + added
 
 
 def _unfit_in_slurm(slurm_node: SlurmNode | None, partition: str) -> str:

@@ -230,23 +230,27 @@ class StandbyClient:
         This looks for the migration's `ARRIVING` file, which is written before the pause. The tree's record
         would come too late: the agent may die while criu is still at work in the container.
         """
-        marks = (mark for _, store in self._places() for mark in store.folder(self.job).glob(f"*/{ARRIVING}"))
+        marks = (
+            mark
+            for _, store in self._possible_trees()
+            for mark in store.folder(self.job).glob(f"*/{ARRIVING}")
+        )
         return self.is_busy() and any(marks)
 
     def is_busy(self) -> bool:
         """Return whether a take, restore or migration is working on this standby's tree, or on one that it
         may get.
         """
-        locks = (lock_is_held(store.lock_path(self.job)) for _, store in self._places())
+        locks = (lock_is_held(store.lock_path(self.job)) for _, store in self._possible_trees())
         return any(held is True for held in locks) or self.is_prepared()
 
     def is_prepared(self) -> bool:
         """Return whether a tree that this standby has or may get has agreed to commit a migration, whose
         outcome is not fully applied yet.
         """
-        return any((store.folder(self.job) / PREPARED_FILE).exists() for _, store in self._places())
+        return any((store.folder(self.job) / PREPARED_FILE).exists() for _, store in self._possible_trees())
 
-    def _places(self) -> list[tuple[int, JobStore]]:
+    def _possible_trees(self) -> list[tuple[int, JobStore]]:
         """Return the trees that this standby may have, each with a folder that may hold its record."""
         state_dir = self.settings.state_dir
         if self.alone:
@@ -258,7 +262,7 @@ class StandbyClient:
     def _records(self) -> list[tuple[int, JobStore, JobView]]:
         """Return each tree that this standby has had, with its folder and record, the newest first."""
         records = []
-        for tree, store in self._places():
+        for tree, store in self._possible_trees():
             view = self._own_record(store)
             if view:
                 records.append((tree, store, view))

@@ -446,7 +446,7 @@ def _resume(
     return outcome
 
 
-def _resume_run(
+def _resume_wrapped_pods(
     caller: StandbyClient, silent: Sequence[str], bring_back: Callable[[SnapshotRef, Repository], None]
 ) -> ResumeResult:
     """As :func:`_resume`, for wrapped pods. Only their driver starts them from the beginning."""
@@ -513,7 +513,7 @@ def _resume_or_start(
             caller.log(f"note: {line}")
         caller.warn(report.start_findings)
 
-    resume_job = _resume_run if caller.request.run else _resume
+    resume_job = _resume_wrapped_pods if caller.request.run else _resume
     outcome = resume_job(caller, silent, bring_back)
     if not outcome.snapshot:
         if is_rollback:

@@ -172,21 +172,21 @@ def _add_filters(thread: Any, table: Any, filters: Sequence[bytes]) -> bool:
     """
     if thread.seccomp_mode == _STRICT:  # a thread in strict mode can't have filters
         return False
-    first = thread.seccomp_filter if thread.seccomp_mode == _FILTER else None
-    chain = _filter_chain(table, first)
+    head = thread.seccomp_filter if thread.seccomp_mode == _FILTER else None
+    chain = _filter_chain(table, head)
 
     # The chain starts with the oldest filter, the runtime's. runc orders one profile differently at each
     # start; if we only added, the chain would grow with each restore until the kernel refuses it.
-    if first in chain and filters:
-        oldest = chain[first]
+    if head in chain and filters:
+        oldest = chain[head]
         if len(oldest.filter) == len(filters[0]):
             oldest.filter = filters[0]
     present = {entry.filter for entry in chain.values()}
     synced = bool(chain) and all(entry.flags & _TSYNC for entry in chain.values())
     for program in reversed(filters):
         if program not in present:
-            table.add(filter=program, prev=first, flags=_TSYNC if synced else 0)
-            first = len(table) - 1
+            table.add(filter=program, prev=head, flags=_TSYNC if synced else 0)
+            head = len(table) - 1
             thread.seccomp_mode = _FILTER
-            thread.seccomp_filter = first
+            thread.seccomp_filter = head
     return synced

@@ -68,17 +68,19 @@ def find_streams(tree: Tree, init: int) -> ContainerStdio:
     with suppress(*_GONE):
         task_wrapper = init if slurm_tasks.of_pid(init) else 0
     for pid in dict.fromkeys([init, *members]):
-        for descriptor, name, file in _external_descriptors(pid, mounts, outputs=pid == task_wrapper):
+        for descriptor, name, file_stat in _external_descriptors(pid, mounts, outputs=pid == task_wrapper):
             # stdin can be replaced only if it is a pipe: a new container's input file would start over.
-            is_piped_input = descriptor.fd == 0 and stat.S_ISFIFO(file.st_mode)
+            is_piped_input = descriptor.fd == 0 and stat.S_ISFIFO(file_stat.st_mode)
             is_replaceable = descriptor.fd in (1, 2) or is_piped_input
             is_other_file = name.startswith("file[") and name not in stdio.streams
-            if stat.S_ISCHR(file.st_mode) and file.st_rdev == _NULL_DEVICE:
+            if stat.S_ISCHR(file_stat.st_mode) and file_stat.st_rdev == _NULL_DEVICE:
                 stdio.streams[name] = NULL
             elif is_replaceable and pid in (init, tree.root.pid):
                 stdio.streams.setdefault(name, descriptor.fd)
                 if pid == task_wrapper and descriptor.target.startswith("/dev/pts/"):
-                    stdio.streams.setdefault(_terminal_name(file.st_rdev, file.st_dev), descriptor.fd)
+                    stdio.streams.setdefault(
+                        _terminal_name(file_stat.st_rdev, file_stat.st_dev), descriptor.fd
+                    )
             elif is_other_file and pid in members:
                 stdio.findings.append(
                     Finding(
@@ -139,8 +141,8 @@ def _external_descriptors(
                     mount_id = int(match[1])
                     is_output = outputs and descriptor.fd in (1, 2)
                     if is_output or mount_id not in mounts:
-                        file = link.stat()
-                        yield descriptor, f"file[{mount_id:x}:{file.st_ino:x}]", file
+                        file_stat = link.stat()
+                        yield descriptor, f"file[{mount_id:x}:{file_stat.st_ino:x}]", file_stat
 
 
 def _one_ended_pipes(entries: list[Any]) -> dict[int, tuple[str, Any]]:
@@ -168,9 +170,9 @@ def reconnect(folder: Path, streams: Mapping[str, int]) -> dict[str, int]:
     # Collect what may be a stream. Each dict maps a file's id to criu's name for it, and its record.
     external = {entry.id: (entry.reg.name, entry.reg) for entry in entries if entry.reg.ext}
     fifos = {entry.id: external[entry.fifo.regf_id] for entry in entries if entry.fifo.regf_id in external}
-    names = _remove_terminals(folder, streams)
+    terminal_names = _remove_terminals(folder, streams)
     terminals = {
-        entry.id: (names.get(entry.tty.tty_info_id, ""), entry.tty)
+        entry.id: (terminal_names.get(entry.tty.tty_info_id, ""), entry.tty)
         for entry in entries
         if entry.HasField("tty")
     }

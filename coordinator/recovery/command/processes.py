@@ -111,13 +111,13 @@ class ProcessEffects(Effects):
 
     def _refused_files(self, commit: Commit) -> list[str]:
         """Return the files that refuse a snapshot; none if either placement that the restore tries fits."""
-        lines: list[str] = []
+        refusals: list[str] = []
         for nodes in dict.fromkeys([tuple(self._preferred_nodes(commit)), tuple(self._nodes)]):
             # The 0 stands for the pid of a container's standby, which this job does not have.
-            lines = self._command.refused_files([(node, 0) for node in nodes], [self._files], commit)
-            if not lines:
+            refusals = self._command.refused_files([(node, 0) for node in nodes], [self._files], commit)
+            if not refusals:
                 break
-        return lines
+        return refusals
 
     def _check_nvlink_domains(self) -> None:
         """Refuse spares outside the job's NVLink domain now. The restore would, but only after the kill."""
@@ -137,8 +137,8 @@ class ProcessEffects(Effects):
     def rescue(self, knowledge: Knowledge) -> None:
         """Save the survivors' newest training state, and begin to copy it to the new nodes."""
         commit = self._command.commits[0]
-        current = [tree for tree in self._command.running if tree.incarnation >= self._job.incarnation]
-        survivors = [(tree.node, tree.tree) for tree in current]
+        current_trees = [tree for tree in self._command.running if tree.incarnation >= self._job.incarnation]
+        survivors = [(tree.node, tree.tree) for tree in current_trees]
         self._replay.rescue(survivors, commit.snapshot, restore_bytes_of(commit))
         self._replay.begin_copy(self._nodes)
         self._command.timer.lap("rescue")

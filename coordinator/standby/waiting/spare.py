@@ -60,15 +60,15 @@ def _presence_in(spare: Standby, answers: Mapping[str, wire.NodeFacts | CwError]
     awake = {node: facts for node, facts in answers.items() if not isinstance(facts, CwError)}
     slurm_job = spare.target.labels.get(JOB_LABEL, "")
     of_owner = (standby for standby in standbys_in(awake) if standby.target.owner == spare.target.owner)
-    ranks = [
+    waiting_ranks = [
         standby.tree for standby in of_owner if not (standby.spare or standby.other_slurm_job(slurm_job))
     ]
     return PresenceSummary(
         awake=list(awake),
         running=[node for node, facts in awake.items() if spare.job in facts.running_jobs],
         first_nodes=[node for node, facts in awake.items() if 0 in facts.running_trees],
-        gathers=any(facts.restores for facts in awake.values()) or 0 in ranks,
-        has_waiting_ranks=bool(ranks),
+        gathers=any(facts.restores for facts in awake.values()) or 0 in waiting_ranks,
+        has_waiting_ranks=bool(waiting_ranks),
     )
 
 

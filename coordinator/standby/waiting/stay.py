@@ -89,7 +89,7 @@ def _rollback(caller: StandbyClient, lease: LeaseStatus | None = None) -> Contai
     return ContainerRollback(caller.job, owner, trees, caller.settings, jobs, cluster_of(caller), lease=lease)
 
 
-def _why(loss: JobAssessment) -> str:
+def _why_down(loss: JobAssessment) -> str:
     if not loss.lost:
         return "another of its containers waits for a rollback"
     ranks = ", ".join(map(str, loss.lost[:_RANKS_SHOWN]))
@@ -104,7 +104,7 @@ def _summary_of(survey: ContainerSurvey, obstacle: str = "") -> LossSummary:
     chosen = choose_replacements(loss, survey.waiting)
     return LossSummary(
         why_over="it was stopped" if survey.stopped else why_ended,
-        why_down=_why(loss) if loss.is_down else "",
+        why_down=_why_down(loss) if loss.is_down else "",
         obstacle=obstacle,
         unheard=survey.silent,
         left_behind=sorted(standbys - surviving),
@@ -169,7 +169,7 @@ def watch_for_loss(caller: StandbyClient) -> Iterator[None]:
 
     def watch() -> None:
         shared = _loss_survey(caller)
-        logged = ""
+        logged_obstacle = ""
         pause = deadlines.loss_poll_seconds(0, caller.request.trees)
         # Thousands of trees may have been ended at once. If all their standbys asked the arbiter now, the
         # restore would have to wait. So they pause first.
@@ -183,12 +183,12 @@ def watch_for_loss(caller: StandbyClient) -> Iterator[None]:
                 summary = None
                 if not can_skip_survey(caller, cluster):
                     summary = shared.look(cluster, lambda: _survey_and_act(caller), pause)
-                obstacle = _follow(caller, summary, is_own=shared.is_surveyor) if summary else logged
+                obstacle = _follow(caller, summary, is_own=shared.is_surveyor) if summary else logged_obstacle
             except CwError as error:
                 obstacle = str(error)
-            if obstacle and obstacle != logged:
+            if obstacle and obstacle != logged_obstacle:
                 caller.log(f"waiting: {obstacle}")
-            logged = obstacle
+            logged_obstacle = obstacle
             if stop.wait(pause):
                 return
 
@@ -337,7 +337,7 @@ class _StandbySteps(Party, Effects):
     def end_survivors(self, known: Knowledge) -> None:
         job = self._caller.job
         settings = self._caller.settings
-        self._caller.log(f"ending the surviving ranks of {job} for a rollback: {_why(known.loss)}")
+        self._caller.log(f"ending the surviving ranks of {job} for a rollback: {_why_down(known.loss)}")
         self._rollback.end_survivors(self.latest, self._no_replay)
         self._held.close()
         with dropping(CwError):  # they would wait long for the lost tree, or for the store

@@ -102,9 +102,9 @@ class OpenedFiles:
             elif entry.id not in created_ids:
                 existing_files.append(entry.reg)
             else:  # a terminal
-                resolved_path = self._check_path(path)
-                if resolved_path:
-                    self._redirectable_paths[entry.id] = resolved_path
+                path_to_recheck = self._check_path(path)
+                if path_to_recheck:
+                    self._redirectable_paths[entry.id] = path_to_recheck
 
         for required in from_images(folder, self._root):
             if required.need is PathKind.SOCKET:
@@ -149,9 +149,9 @@ class OpenedFiles:
                     self._recheck_access_paths.pop(reg.id, None)  # a link has no permissions
                 continue
             wanted = uses.of_record(record) if record and record.mapped else uses.of_entry(reg, working_ids)
-            resolved_path = self._check_path(path, reg.id, wanted)
-            if resolved_path:
-                self._redirectable_paths[reg.id] = resolved_path
+            path_to_recheck = self._check_path(path, reg.id, wanted)
+            if path_to_recheck:
+                self._redirectable_paths[reg.id] = path_to_recheck
                 if self._access.who:
                     self._recheck_access_paths[reg.id] = path
         for file_id, wd, path in watches:

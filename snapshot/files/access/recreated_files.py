@@ -164,14 +164,14 @@ class RecreatedFiles:
                 paths = [f"{folder}/{self._fallback_name}.{reg.id}" for reg in regs]
                 ghost.mode &= ~(stat.S_IRWXG | stat.S_IRWXO)  # other users can enter that folder
 
-        changed = ghost.SerializeToString() != original_header
+        header_changed = ghost.SerializeToString() != original_header
         for reg, new_path in zip(regs, paths, strict=True):
             if new_path and new_path == _as_utf8(new_path):
                 reg.name = new_path
-            if changed:
+            if header_changed:
                 # criu would compare the recreated file's mode with this one.
                 reg.ClearField("mode")
-        if changed:
+        if header_changed:
             ghosts.replace_header(self._folder, ghost_id, ghost)
 
     def _creatable_path(self, name: str, who: Credentials, is_folder: bool) -> str:

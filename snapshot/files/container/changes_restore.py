@@ -139,10 +139,10 @@ class RestoredChanges:
                 )
             for path in written_by_hooks(entries, self.held):
                 del entries[path]
-            entries = self._outside_mounts(entries)
+            entries = self._drop_covered_entries(entries)
             existing = self._existing_changes()
             self._refuse_leftovers(entries, existing)
-            changed_paths = self._changed_later(entries, existing)
+            changed_paths = self._check_later_changes(entries, existing)
             try:
                 writer = self._begin()
                 for path in changed_paths:
@@ -204,12 +204,12 @@ class RestoredChanges:
         }
         # The start time of an earlier restore that failed stays, so that its leftovers are still recognized.
         if not self._read_mark(_START_MARK):
-            self._start_ns = self._next_tick()
+            self._start_ns = self._await_clock_tick()
             self._mark(_START_MARK, self._start_ns)
         self._writer = ChangeWriter(self._areas, area_fds)
         return self._writer
 
-    def _next_tick(self) -> int:
+    def _await_clock_tick(self) -> int:
         """Wait until the coarse clock that stamps the container's files advances, and return its new time in
         nanoseconds. Every earlier change then has a smaller ctime, so the restore's own changes can be told
         apart.
@@ -223,7 +223,7 @@ class RestoredChanges:
             now_ns = self._mark(_START_MARK, 0)
         return now_ns
 
-    def _outside_mounts(self, entries: Mapping[str, ChangeEntry]) -> dict[str, ChangeEntry]:
+    def _drop_covered_entries(self, entries: Mapping[str, ChangeEntry]) -> dict[str, ChangeEntry]:
         """Return the snapshot's list of the paths that the old container had changed, without those that a
         mount of the new container covers. Only folders and deletions may be dropped this way: if a mount
         covers a stored file, the restore is refused.
@@ -284,7 +284,7 @@ class RestoredChanges:
             return True
         return bool(identity) and identity == self._summary.origin
 
-    def _changed_later(
+    def _check_later_changes(
         self, entries: Mapping[str, ChangeEntry], existing: Mapping[str, WalkedEntry]
     ) -> list[str]:
         """Return the files that a job has changed in this container's overlay since the snapshot, and that

@@ -117,24 +117,27 @@ class TakenLibraries:
         :param folder: criu's images.
         :param budget: the limit on the total size of the copies, in bytes. Old copies don't count.
         """
-        files = {
+        records_by_path = {
             record.path: record
             for record in primary_records(records)
             if not (record.writable or record.is_own_binary)
         }
-        paths = {record.id: record.path for record in records if record.path in files}
+        paths_by_id = {record.id: record.path for record in records if record.path in records_by_path}
         mappings: dict[str, list[tuple[int, images.Vma]]] = {}
         for member in members:
             for vma in images.vmas(folder, member.ns_pid):
-                if vma.status & (images.VMA_FILE_PRIVATE | images.VMA_FILE_SHARED) and vma.file_id in paths:
-                    mappings.setdefault(paths[vma.file_id], []).append((member.pid, vma))
+                if (
+                    vma.status & (images.VMA_FILE_PRIVATE | images.VMA_FILE_SHARED)
+                    and vma.file_id in paths_by_id
+                ):
+                    mappings.setdefault(paths_by_id[vma.file_id], []).append((member.pid, vma))
 
         mapped = []
         for path, file_mappings in mappings.items():
             is_code = any(vma.prot & PROT_EXEC for _, vma in file_mappings)
-            mapped.append(MappedLibrary(path, files[path].size, is_code, is_old_copy(path)))
+            mapped.append(MappedLibrary(path, records_by_path[path].size, is_code, is_old_copy(path)))
         for library in choose(mapped, budget):
-            source = _open(files[library.path], mappings[library.path], library.old_copy)
+            source = _open(records_by_path[library.path], mappings[library.path], library.old_copy)
             if source:
                 self._opened[library.path] = f"library/{len(self._opened)}", source
         return dict(self._opened.values())

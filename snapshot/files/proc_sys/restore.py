@@ -134,10 +134,10 @@ class RestoredKernelFiles:
         """
         file_images = KernelFileImages(folder)
         decisions = []
-        groups = {file.path: file.group for file in self._recorded}
+        cgroup_files = {file.path: file.group for file in self._recorded}
 
         def decide_and_record(file: KernelFile) -> KernelFileDecision:
-            with_group = replace(file, group=groups.get(file.path))
+            with_group = replace(file, group=cgroup_files.get(file.path))
             decision = decide(with_group, self._node, trust=self._trust)
             decisions.append(decision)
             return decision

@@ -36,7 +36,7 @@ from cw_snapshot.snapshot.reasons import with_advice
 _PERMISSIONS = 0o7777
 _EXECUTABLE = 0o111
 _NCCL_MEMORY = re.compile(r"/dev/shm/nccl-[A-Za-z0-9]{6}")
-_KINDS = {
+_FILE_TYPE_NAMES = {
     stat.S_IFDIR: "a directory",
     stat.S_IFIFO: "a FIFO",
     stat.S_IFSOCK: "a socket",
@@ -100,7 +100,7 @@ class FileAction(Enum):
 
 
 _TEMPORARY_KINDS = (FileKind.TEMPORARY, FileKind.IN_TEMPORARY_FOLDER)
-_OTHER_FOLDER = (
+_OTHER_FOLDER_ADVICE = (
     "other files in the same folder, which the job had closed, may be gone too: restore another snapshot"
 )
 
@@ -142,7 +142,7 @@ class CurrentFile:
         """What is at the path instead of a regular file, such as "a directory"; else empty."""
         if not self.exists or stat.S_ISREG(self.mode):
             return ""
-        return _KINDS.get(stat.S_IFMT(self.mode), "something that is not a file")
+        return _FILE_TYPE_NAMES.get(stat.S_IFMT(self.mode), "something that is not a file")
 
 
 @dataclass(frozen=True, slots=True)
@@ -292,7 +292,7 @@ def _decide_missing(record: FileRecord, now: CurrentFile, policy: FilePolicy, ki
     in_replaced_folder = now.folder_newer and not _fits_any_folder(record, kind)
     refuses_replaced_folder = in_replaced_folder and policy is not FilePolicy.KEEP
     if kind is FileKind.IN_TEMPORARY_FOLDER or refuses_replaced_folder:
-        return FileDecision(record, FileAction.REFUSE, with_advice("it does not exist", _OTHER_FOLDER))
+        return FileDecision(record, FileAction.REFUSE, with_advice("it does not exist", _OTHER_FOLDER_ADVICE))
     if record.carried:
         return FileDecision(record, FileAction.CREATE, "it is gone")
     if now.renamed_to and kind in (FileKind.PLAIN, FileKind.TEMPORARY):
@@ -346,7 +346,7 @@ def _decide_rewind(record: FileRecord, now: CurrentFile, kind: FileKind, why: st
     # must be the very file that the job wrote.
     is_original = not now.folder_newer and now.inode == record.ino and now.same_prefix
     if kind is FileKind.IN_TEMPORARY_FOLDER and not is_original:
-        return FileDecision(record, FileAction.REFUSE, with_advice(why, _OTHER_FOLDER))
+        return FileDecision(record, FileAction.REFUSE, with_advice(why, _OTHER_FOLDER_ADVICE))
 
     # Unproven first bytes won't do if the snapshot has an exact copy, or if the file will replace a good one.
     needs_proof = record.carried or kind in _TEMPORARY_KINDS
@@ -358,7 +358,7 @@ def _decide_rewind(record: FileRecord, now: CurrentFile, kind: FileKind, why: st
     if kind is FileKind.LOG:  # a log that truncating can't restore has been rotated
         return FileDecision(record, FileAction.KEEP, why)
     if now.folder_newer and not record.path.startswith("/dev/shm/"):
-        return FileDecision(record, FileAction.REFUSE, with_advice(why, _OTHER_FOLDER))
+        return FileDecision(record, FileAction.REFUSE, with_advice(why, _OTHER_FOLDER_ADVICE))
     if record.carried:
         return FileDecision(record, FileAction.REWRITE, why)
     return FileDecision(record, FileAction.REFUSE, with_advice(why, _why_no_copy(record, now)))

@@ -39,9 +39,9 @@ _SHOWN_OF_NAME = 24
 _INDEX = "batch.kubernetes.io/job-completion-index"
 _JOBSET = "jobset.sigs.k8s.io/"
 _KUBEFLOW = "training.kubeflow.org/"
-_ONLY_LAUNCH = ("RayJob", "MPIJob")
+_LAUNCHER_KINDS = ("RayJob", "MPIJob")
 """Their Job only starts the work, in other pods."""
-_ENDS = {"Complete", "Completed", "Succeeded", "Failed", "SuccessCriteriaMet", "FailureTarget"}
+_END_CONDITIONS = {"Complete", "Completed", "Succeeded", "Failed", "SuccessCriteriaMet", "FailureTarget"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,12 +64,12 @@ def member_of(pod: Any, read: ReadOwner) -> RunMember:
         elif is_of_leader_worker_set(pod):
             member = _of_leader_worker_set(pod, owners)
         else:
-            return _of_other(pod, reference, "other-owner" if reference else "no-owner")
+            return _unprotected_member(pod, reference, "other-owner" if reference else "no-owner")
     except _OwnerGoneError:
-        return _of_other(pod, reference, "no-owner")
+        return _unprotected_member(pod, reference, "no-owner")
     except (LookupError, TypeError, ValueError, ArithmeticError) as error:  # a label is missing, or no number
         log_dropped(error)
-        return _of_other(pod, reference, "no-ranks")
+        return _unprotected_member(pod, reference, "no-ranks")
     if member.run.size > MOST_PODS:
         return replace(member, reason=UnprotectedReason("too-many"))
     if not 0 <= member.rank < member.run.size:
@@ -82,7 +82,7 @@ def is_over(run: PodRun, read: ReadOwner) -> bool:
     owner = read(run.owner_path)
     if owner is None or owner["metadata"]["uid"] != run.owner_uid:
         return True
-    return bool(owner["metadata"].get("deletionTimestamp") or true_conditions(owner) & _ENDS)
+    return bool(owner["metadata"].get("deletionTimestamp") or true_conditions(owner) & _END_CONDITIONS)
 
 
 class _OwnerGoneError(Exception):
@@ -110,8 +110,8 @@ class _OwnerReader:
 def _of_job(pod: Any, owners: _OwnerReader) -> RunMember:
     job, run = owners.get("batch/v1", "jobs", controller_of(pod))
     controller = controller_of(job)
-    if controller.get("kind") in _ONLY_LAUNCH:
-        return _of_other(pod, controller, "other-owner")
+    if controller.get("kind") in _LAUNCHER_KINDS:
+        return _unprotected_member(pod, controller, "other-owner")
     if kind_of(controller) == "jobset.x-k8s.io/v1alpha2/JobSet":
         return _of_job_set(pod, controller, owners)
     spec = job["spec"]
@@ -119,7 +119,9 @@ def _of_job(pod: Any, owners: _OwnerReader) -> RunMember:
     run = _with_pods(run, _pod_count(spec), selector, [spec["template"]])
     if _has_independent_pods(spec):
         index = _index_of(pod)
-        return RunMember(replace(_part(run, str(index)), size=1, selector=f"{selector},{_INDEX}={index}"))
+        return RunMember(
+            replace(_separate_run(run, str(index)), size=1, selector=f"{selector},{_INDEX}={index}")
+        )
     return RunMember(run, _index_of(pod), _why_no_ranks([spec]))
 
 
@@ -134,19 +136,23 @@ def _of_job_set(pod: Any, reference: Mapping[str, Any], owners: _OwnerReader) ->
     # A part whose completion the others wait for, such as a TrainJob's download, is a run of its own.
     needs = [need for part in parts.values() for need in part.get("dependsOn", ())]
     prerequisites = {need["name"] for need in needs if need["status"] == "Complete"}
-    names = [own_part] if own_part in prerequisites else [name for name in parts if name not in prerequisites]
-    specs = {name: parts[name]["template"]["spec"] for name in names}
-    sizes = [parts[name].get("replicas", 1) * _pod_count(specs[name]) for name in names]
-    selector = f"{_JOBSET}jobset-name={reference['name']},{_JOBSET}replicatedjob-name in ({','.join(names)})"
+    run_parts = (
+        [own_part] if own_part in prerequisites else [name for name in parts if name not in prerequisites]
+    )
+    specs = {name: parts[name]["template"]["spec"] for name in run_parts}
+    sizes = [parts[name].get("replicas", 1) * _pod_count(specs[name]) for name in run_parts]
+    selector = (
+        f"{_JOBSET}jobset-name={reference['name']},{_JOBSET}replicatedjob-name in ({','.join(run_parts)})"
+    )
     run = _with_pods(run, sum(sizes), selector, [spec["template"] for spec in specs.values()])
 
     # Ranks count through the parts, then through a part's Jobs, then through a Job's pods.
     earlier_jobs = int(labels_of(pod)[f"{_JOBSET}job-index"])
-    pods_of_earlier_parts = sum(sizes[: names.index(own_part)])
+    pods_of_earlier_parts = sum(sizes[: run_parts.index(own_part)])
     rank = pods_of_earlier_parts + earlier_jobs * _pod_count(specs[own_part]) + _index_of(pod)
     # JobSet's webhook makes its Jobs indexed by default.
     reason = _why_no_ranks({"completionMode": "Indexed"} | spec for spec in specs.values())
-    return RunMember(_part(run, own_part) if own_part in prerequisites else run, rank, reason)
+    return RunMember(_separate_run(run, own_part) if own_part in prerequisites else run, rank, reason)
 
 
 def _of_pytorch_job(pod: Any, owners: _OwnerReader) -> RunMember:
@@ -176,14 +182,14 @@ def _of_leader_worker_set(pod: Any, owners: _OwnerReader) -> RunMember:
     templates = [spec[name] for name in ("leaderTemplate", "workerTemplate") if name in spec]
     selector = f"{LWS}name={reference['name']},{LWS}group-index={group}"
     run = _with_pods(
-        _part(run, group), int(pod["metadata"]["annotations"][f"{LWS}size"]), selector, templates
+        _separate_run(run, group), int(pod["metadata"]["annotations"][f"{LWS}size"]), selector, templates
     )
     # In a rolling update, the owner is ahead of most groups.
     run = replace(run, template=labels[f"{LWS}template-revision-hash"])
     return RunMember(run, int(labels[f"{LWS}worker-index"]))
 
 
-def _of_other(pod: Any, reference: Mapping[str, Any], code: str) -> RunMember:
+def _unprotected_member(pod: Any, reference: Mapping[str, Any], code: str) -> RunMember:
     owner = reference or {"kind": "Pod", **pod["metadata"]}
     run = PodRun(pod["metadata"]["namespace"], _digest(owner["uid"]), f"{owner['kind']}/{owner['name']}")
     return RunMember(run, reason=UnprotectedReason(code, owner["kind"] if code == "other-owner" else ""))
@@ -200,7 +206,7 @@ def _with_pods(run: PodRun, size: int, selector: str, templates: Iterable[Any]) 
     return replace(run, size=int(size), selector=selector, template=_digest([size, programs]), gpus=gpus)
 
 
-def _part(run: PodRun, part: str) -> PodRun:
+def _separate_run(run: PodRun, part: str) -> PodRun:
     """Return the run of those of an owner's pods that are independent of its others."""
     readable_prefix = run.name.rpartition("-")[0]
     return replace(

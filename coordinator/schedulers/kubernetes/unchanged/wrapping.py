@@ -20,11 +20,11 @@ DRIVER = "cw-snapshot"
 """The name of our CSI driver, and of its volume in a pod."""
 JOB = "batch/v1/Job"
 PYTORCH_JOB = "kubeflow.org/v1/PyTorchJob"
-_NO = ("false", "off", "no", "0", "disabled")
+_OPT_OUT_VALUES = ("false", "off", "no", "0", "disabled")
 _GPU = re.compile(r"(nvidia|amd)\.com/(gpu|mig).*")
-_OURS = re.compile("cw-standby|resume-or-run")
+_OUR_WRAPPERS = re.compile("cw-standby|resume-or-run")
 _NATIVE_RUNTIME = re.compile("nvidia.*|amd|runc|crun")
-_TRAINERS = ("pytorch", "node", "trainer", "train", "training")
+_TRAINER_NAMES = ("pytorch", "node", "trainer", "train", "training")
 _SIDECAR = re.compile("proxy|sidecar|exporter|fluent|vault|logger|tensorboard")
 _PROBES = ("livenessProbe", "readinessProbe", "startupProbe")
 _DEFAULT_GRACE_SECONDS = 30
@@ -70,14 +70,20 @@ def gpus_in(container: Any) -> int:
 def training_container(pod: Any) -> int:
     """Return the index of the container that trains. Each sign outweighs all later ones."""
     containers = pod["spec"]["containers"]
-    default = (pod["metadata"].get("annotations") or {}).get("kubectl.kubernetes.io/default-container")
+    default_name = (pod["metadata"].get("annotations") or {}).get("kubectl.kubernetes.io/default-container")
 
     def signs(index: int) -> tuple[bool, bool, bool, bool, Decimal]:
         container = containers[index]
         name = container["name"]
         memory = container.get("resources", {}).get("requests", {}).get("memory", "0")
         has_gpus = gpus_in(container) > 0
-        return has_gpus, name in _TRAINERS, name == default, not _SIDECAR.search(name), _quantity(memory)
+        return (
+            has_gpus,
+            name in _TRAINER_NAMES,
+            name == default_name,
+            not _SIDECAR.search(name),
+            _quantity(memory),
+        )
 
     return max(range(len(containers)), key=signs)
 
@@ -85,10 +91,10 @@ def training_container(pod: Any) -> int:
 def why_left_alone(pod: Any) -> UnprotectedReason | None:
     """Return why admission does not wrap a pod that is not wrapped yet."""
     spec = pod["spec"]
-    main = spec["containers"][training_container(pod)]
+    trainer = spec["containers"][training_container(pod)]
     if _has_own_wrapper(spec):
         return UnprotectedReason("own-wrapper")
-    if labels_of(pod).get(PROTECT_LABEL, "").lower() in _NO:
+    if labels_of(pod).get(PROTECT_LABEL, "").lower() in _OPT_OUT_VALUES:
         return UnprotectedReason("opted-out")
     owner = controller_of(pod)
     if not owner:
@@ -97,9 +103,9 @@ def why_left_alone(pod: Any) -> UnprotectedReason | None:
         return UnprotectedReason("other-owner", owner["kind"])
     if sum(gpus_in(container) > 0 for container in spec["containers"]) > 1:
         return UnprotectedReason("several-containers")
-    if main.get("tty") or main.get("stdin"):
+    if trainer.get("tty") or trainer.get("stdin"):
         return UnprotectedReason("terminal")
-    if any(probe in main for probe in _PROBES):
+    if any(probe in trainer for probe in _PROBES):
         return UnprotectedReason("probes")
     setting = _foreign_sandbox(spec)
     return UnprotectedReason("sandbox", setting) if setting else None
@@ -113,7 +119,7 @@ def empty_dir_of_sidecar(pod: Any) -> str:
     """
     spec = pod["spec"]
     sidecars = list(spec["containers"])
-    main = sidecars.pop(training_container(pod))
+    trainer = sidecars.pop(training_container(pod))
     # An init container that always restarts is a sidecar too.
     sidecars += [init for init in spec.get("initContainers", ()) if init.get("restartPolicy") == "Always"]
 
@@ -123,7 +129,7 @@ def empty_dir_of_sidecar(pod: Any) -> str:
 
     empty_dirs = (volume for volume in spec.get("volumes", ()) if "emptyDir" in volume)
     on_disk: set[str] = {volume["name"] for volume in empty_dirs if not volume["emptyDir"].get("medium")}
-    return min(on_disk & written_by([main]) & written_by(sidecars), default="")
+    return min(on_disk & written_by([trainer]) & written_by(sidecars), default="")
 
 
 def patch_for(pod: Any, save_seconds: int) -> list[dict[str, Any]]:
@@ -135,17 +141,17 @@ def patch_for(pod: Any, save_seconds: int) -> list[dict[str, Any]]:
         return []
     spec = pod["spec"]
     index = training_container(pod)
-    main = spec["containers"][index]
+    trainer = spec["containers"][index]
     grace = spec.get("terminationGracePeriodSeconds", _DEFAULT_GRACE_SECONDS)
     standby = [f"{WRAPPED_POD_MOUNT}/pod/cw-standby", f"--pod={grace}s", f"--grace={save_seconds}s"]
-    command = ["--", *main["command"]] if main.get("command") else ["--entry-point", "--"]
+    command = ["--", *trainer["command"]] if trainer.get("command") else ["--entry-point", "--"]
     volume = {"name": DRIVER, "csi": {"driver": DRIVER, "readOnly": True}}
     mount = {"name": DRIVER, "mountPath": WRAPPED_POD_MOUNT, "readOnly": True}
     values_by_path = {
         "/metadata/labels": labels_of(pod) | {WRAPPED_LABEL: "true"},
         "/spec/terminationGracePeriodSeconds": grace + save_seconds,
         "/spec/volumes": [*spec.get("volumes", ()), volume],
-        f"/spec/containers/{index}/volumeMounts": [*main.get("volumeMounts", ()), mount],
+        f"/spec/containers/{index}/volumeMounts": [*trainer.get("volumeMounts", ()), mount],
         f"/spec/containers/{index}/command": [*standby, *command],
     }
     return [{"op": "add", "path": path, "value": value} for path, value in values_by_path.items()]
@@ -163,7 +169,7 @@ def _has_own_wrapper(spec: Any) -> bool:
             return True
     for container in spec["containers"]:
         words = [*container.get("command", ()), *container.get("args", ())]
-        if any(_OURS.search(word) for word in words):
+        if any(_OUR_WRAPPERS.search(word) for word in words):
             return True
     return False
 
