@@ -237,16 +237,7 @@ class ContainerRollback:
         replacements = choose_replacements(loss, survey.waiting)
         unreplaced_ranks = [str(tree) for tree in loss.lost if tree not in replacements]
         if unreplaced_ranks:
-            slurm_job = _slurm_job(loss)
-            misfits = []
-            for standby in survey.waiting:
-                other_job = standby.other_slurm_job(slurm_job)
-                if other_job:
-                    misfits.append(
-                        f"rank {standby.tree} on {standby.node} waits in Slurm job {other_job}; "
-                        f"the job runs in {slurm_job}"
-                    )
-            misfits += [f"a container waits on {node}, which {why}" for node, why in survey.unfit.items()]
+            misfits = _why_standbys_do_not_fit(survey, _slurm_job(loss))
             raise NoReplacementContainerError(
                 job=self.job, ranks=", ".join(unreplaced_ranks[:_MAX_SHOWN]), evidence=misfits[:_MAX_SHOWN]
             )
@@ -256,7 +247,8 @@ class ContainerRollback:
         """Return the survey with the proofs of death for its silent nodes: a node is known to be switched
         off, its lease has run out, or Kubernetes has given it up.
         """
-        if survey.doubts is not None:
+        has_gathered_proofs = survey.doubts is not None
+        if has_gathered_proofs:
             return survey
         off = marked_off(self.settings, survey.job.silent)
         silent = {
@@ -266,8 +258,10 @@ class ContainerRollback:
             )
             for node in survey.job.silent
         }
-        proven, doubts = ask_kubernetes(replace(survey.job, silent=silent), self.settings, survey.awake)
-        return replace(survey, job=proven, doubts=doubts)
+        job_with_proofs, doubts = ask_kubernetes(
+            replace(survey.job, silent=silent), self.settings, survey.awake
+        )
+        return replace(survey, job=job_with_proofs, doubts=doubts)
 
     def require_proof(self, survey: ContainerSurvey) -> None:
         survey = self.with_proofs(survey)
@@ -377,9 +371,9 @@ class ContainerRollback:
         assert before.loss is not None
         ended = before.loss.incarnation if ended is None else ended
         deadline = runtime.monotonic() + deadlines.ROLLBACK.total_seconds()
-        skipped = before.silent
+        skipped_nodes = before.silent
         while runtime.monotonic() < deadline:
-            survey = self.survey(without=skipped)
+            survey = self.survey(without=skipped_nodes)
             new_trees = {
                 tree_record.tree: tree_record
                 for tree_record in survey.seen
@@ -388,12 +382,13 @@ class ContainerRollback:
             runs_in_part = len(new_trees) < self.trees and any(tree.runs for tree in new_trees.values())
             if self.is_restoring(survey):
                 deadline = runtime.monotonic() + deadlines.ROLLBACK.total_seconds()
-            elif len(new_trees) == self.trees and survey.seen == self.survey(without=skipped).seen:
+            elif len(new_trees) == self.trees and survey.seen == self.survey(without=skipped_nodes).seen:
                 # No restore is under way, and a second survey shows that the trees have not changed since the
                 # first.
                 return [new_trees[tree] for tree in range(self.trees)]
-            elif skipped and runs_in_part:
-                skipped = []  # a silent node may have returned, and its container have got the missing tree
+            elif skipped_nodes and runs_in_part:
+                # A silent node may have returned, and its container have got the missing tree.
+                skipped_nodes = []
             elif survey.loss is None and not survey.errors:
                 # No container is left, and no node that might still have one has failed to answer.
                 break
@@ -442,6 +437,20 @@ class ContainerRollback:
             trees = self.await_restore(before, node, ended=trees[0].incarnation)
 
 
+def _why_standbys_do_not_fit(survey: ContainerSurvey, slurm_job: str) -> list[str]:
+    """Return a line for each standby in another Slurm job, and for each unfit node with a standby."""
+    misfits = []
+    for standby in survey.waiting:
+        other_job = standby.other_slurm_job(slurm_job)
+        if other_job:
+            misfits.append(
+                f"rank {standby.tree} on {standby.node} waits in Slurm job {other_job}; "
+                f"the job runs in {slurm_job}"
+            )
+    misfits += [f"a container waits on {node}, which {why}" for node, why in survey.unfit.items()]
+    return misfits
+
+
 def _stopped_up_to(
     job: JobSurvey, answered: Mapping[str, topics.ContainerTreesAnswer], job_record: ClusterJob | None
 ) -> int:
@@ -452,9 +461,8 @@ def _stopped_up_to(
         for tree in job.trees
         if tree.has_container and tree.tree in answered[tree.node].get("stopped", ())
     ]
-    return max(
-        [*stopped_incarnations, job_record.incarnation if job_record and job_record.stop_asked else -1]
-    )
+    stopped_in_record = job_record.incarnation if job_record and job_record.stop_asked else -1
+    return max([*stopped_incarnations, stopped_in_record])
 
 
 def _slurm_job(loss: JobAssessment) -> str:
@@ -466,18 +474,18 @@ def choose_replacements(loss: JobAssessment, waiting: Sequence[Standby]) -> dict
     """Return a standby for as many of the lost trees as have one: that of its rank, or else a spare. All who
     see the same standbys choose the same.
     """
-    broken = (loss.order or {}).get("broken", ())
-    allowed = (loss.order or {}).get("spares", ())
+    broken_nodes = (loss.order or {}).get("broken", ())
+    named_spares = (loss.order or {}).get("spares", ())
     slurm_job = _slurm_job(loss)
     free = [
         standby
         for standby in waiting
-        if standby.node not in broken and not standby.other_slurm_job(slurm_job)
+        if standby.node not in broken_nodes and not standby.other_slurm_job(slurm_job)
     ]
     free.sort(key=lambda standby: (standby.tree, standby.node, standby.target.key))
-    by_rank = {standby.tree: standby for standby in reversed(free)}
+    by_rank = {standby.tree: standby for standby in reversed(free)}  # the first of each rank wins
     spares = [standby for standby in free if standby.spare]
-    unused_spares = (spare for spare in spares if not allowed or spare.node in allowed)
+    unused_spares = (spare for spare in spares if not named_spares or spare.node in named_spares)
 
     replacements = {}
     for tree in loss.lost:

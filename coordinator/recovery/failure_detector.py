@@ -111,7 +111,7 @@ class FailureDetector:
     def survey(self) -> NodeLossReport:
         """Survey the job, and begin the wait for proof."""
         self._wait_began_at = runtime.monotonic()
-        return self._probe_nodes(0.0)
+        return self._probe_nodes(waited=0.0)
 
     def survey_again(self, report: NodeLossReport) -> NodeLossReport:
         runtime.sleep(max(0, report.survey.at + deadlines.NETWORK.total_seconds() - runtime.time()))
@@ -155,15 +155,13 @@ class FailureDetector:
             off_nodes = self._nodes_off(job)
             other_hosts = list(self.cluster.nodes)  # without its record, the job may be anywhere
         answers.raise_agent_errors(job.nodes)
-        if lease and _is_left_by_failed_restore(job, lease):
-            # A failed restore has put the record back, and could not withdraw its own lease.
-            lease = leases.lease_status(self.job, with_witnesses_of(job, self.cluster), job.incarnation)
-        if lease and not _is_lease_of(job, lease):
-            lease = None  # of another run
+        lease = self._lease_of_record(job, lease)
 
         # Then gather what each source knows about the silent nodes.
         survey = JobSurvey.of_record(job, answers.seen, answers.awake, other_hosts)
-        late = self._track_late_nodes(job, lease, survey.silent) if lease and may_wait else set()
+        late: set[str] = set()
+        if lease and may_wait:
+            late = self._track_late_nodes(job, lease, survey.silent)
         silent = {
             node: SilentNode(
                 marked_off=node in off_nodes,
@@ -187,10 +185,21 @@ class FailureDetector:
         loss = assess(survey)
         return NodeLossReport(job, answers, loss, lease, causes=loss_causes(survey, loss), may_wait=may_wait)
 
+    def _lease_of_record(
+        self, job: ClusterJob, lease: leases.LeaseStatus | None
+    ) -> leases.LeaseStatus | None:
+        """Return the lease of the recorded incarnation, given the `lease` that the witnesses reported."""
+        if lease and _is_left_by_failed_restore(job, lease):
+            # A failed restore has put the record back, and could not withdraw its own lease.
+            lease = leases.lease_status(self.job, with_witnesses_of(job, self.cluster), job.incarnation)
+        if lease and not _is_lease_of(job, lease):
+            return None  # of another run
+        return lease
+
     def _track_late_nodes(
         self, job: ClusterJob, lease: leases.LeaseStatus, silent: Collection[str]
     ) -> set[str]:
-        """Return the silent nodes that are worth asking again, because their trees renew the lease."""
+        """Update `_late_since`. Return the silent nodes worth asking again: their trees renew the lease."""
         now = runtime.monotonic()
         renewing_trees = [
             tree for tree, quiet in lease.silent_for.items() if quiet < deadlines.SILENCE.total_seconds()
@@ -223,9 +232,8 @@ class FailureDetector:
     def _read_lease(self, job: ClusterJob | None, answers: NodeSurvey) -> leases.LeaseStatus | None:
         with_witnesses = with_witnesses_of(job, self.cluster)
         # Without a majority, asking would only wait for the silent witnesses.
-        has_quorum = len(with_witnesses.witnesses.keys() & answers.awake) >= majority(
-            with_witnesses.witnesses
-        )
+        awake_witnesses = with_witnesses.witnesses.keys() & answers.awake
+        has_quorum = len(awake_witnesses) >= majority(with_witnesses.witnesses)
         return leases.lease_status(self.job, with_witnesses) if has_quorum else None
 
     def _is_outdated(

@@ -87,7 +87,8 @@ class RecoveryTimer:
         self.report = report
         self._cluster = cluster
         self._pattern = pattern
-        self._died_at = self._phase_began_at = runtime.time()
+        self._phase_began_at = runtime.time()
+        self._died_at = self._phase_began_at
         self._last_step: step_numbers.LastStep | None = None
         self._worked_until = 0.0
         """When a surviving tree is known to have made a step, which may be long after the death."""
@@ -157,12 +158,15 @@ class RecoveryTimer:
         """
         if self._is_retry:
             return
-        redone_from = summary_of(commit).get("take", {}).get("paused_at") or commit.created.timestamp()
+        paused_at = summary_of(commit).get("take", {}).get("paused_at") or commit.created.timestamp()
         # The death can't precede that pause, although the lease's last renewal may.
-        self._died_at = min(max(self._died_at, redone_from), runtime.time())
-        if commit.snapshot == job.restored_from and "unfinished" not in self.report.causes.values():
+        self._died_at = min(max(self._died_at, paused_at), runtime.time())
+        last_restore_finished = "unfinished" not in self.report.causes.values()
+        if commit.snapshot == job.restored_from and last_restore_finished:
             # The job did no work between the snapshot and its last restore from it.
             redone_from = datetime.fromisoformat(job.started).timestamp()
+        else:
+            redone_from = paused_at
         redone_until = max(self._died_at, self._worked_until)
         # If these estimates leave no lost work at all, the survivor's last output is used.
         if redone_until <= redone_from and self._last_output_at:

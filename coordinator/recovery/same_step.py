@@ -119,20 +119,26 @@ class SameStepRecovery:
         self.report = SameStepReport()
         self.installed_at: float | None = None
         """When all ranks had the rescued state."""
+
+        # From the rescue.
         self._stored_plan: StoredReplayPlan | None = None
         """The plan. None before the rescue and after :meth:`give_up`: nothing is copied or replayed then."""
+        self._refusal = ""
+        """Why the replay that this rollback follows was refused."""
         self._holders = RescueHolders()
         self._excerpt_readers: set[str] = set()
         """The nodes whose agents need no whole plan."""
-        self._ranks: dict[str, list[int]] = defaultdict(list)
-        """The ranks of each node after the restore. A node may have several containers of the job."""
+
+        # For the copy to the job's next nodes.
         self._ports: dict[str, int] = {}
         """The port at which each node offers its rescued files."""
         self._key = runtime.token_hex(32)
         """The secret with which nodes fetch those files from each other."""
         self._early_copy: Future[None] | None = None
-        self._refusal = ""
-        """Why the replay that this rollback follows was refused."""
+
+        # From the restored job.
+        self._ranks: dict[str, list[int]] = defaultdict(list)
+        """The ranks of each node after the restore. A node may have several containers of the job."""
         self._snapshot_step = 0
         self._reached_step = 0
         """The last step that all restored ranks were seen to finish."""
@@ -178,15 +184,9 @@ class SameStepRecovery:
             rescue_answers = {
                 node: answer for node, answer in answers.items() if not isinstance(answer, CwError)
             }
-            # An older agent omits the key `excerpts`.
-            self._excerpt_readers = {node for node, answer in rescue_answers.items() if "excerpts" in answer}
-            for node, answer in rescue_answers.items():
-                for rescue in _stored_rescues(answer):
-                    if rescue["number"] == stored["number"]:
-                        self._holders.note_offered(node, rescue["files"])
-            if (
-                stored["number"] == rescue_number
-            ):  # the new plan was chosen, so its tensors must still be saved
+            self._note_answers(rescue_answers, stored)
+            is_new_plan = stored["number"] == rescue_number
+            if is_new_plan:  # its tensors must still be saved
                 stored["restore_bytes"] = restore_bytes
                 self._save(rescue_answers, trees)
             try:
@@ -197,6 +197,15 @@ class SameStepRecovery:
             self.report.reason = ""
         except (RollbackNeededError, CwError) as error:
             self.give_up(error)
+
+    def _note_answers(self, rescue_answers: Mapping[str, RescueAnswer], stored: StoredReplayPlan) -> None:
+        """Note which nodes can read an excerpt, and which already have files of the chosen plan."""
+        # An older agent omits the key `excerpts`.
+        self._excerpt_readers = {node for node, answer in rescue_answers.items() if "excerpts" in answer}
+        for node, answer in rescue_answers.items():
+            for rescue in _stored_rescues(answer):
+                if rescue["number"] == stored["number"]:
+                    self._holders.note_offered(node, rescue["files"])
 
     def _stop_and_plan(
         self, trees: Mapping[str, list[int]], number: int, snapshot: str
@@ -411,7 +420,8 @@ class SameStepRecovery:
                 if is_lost() or runtime.monotonic() > deadline:
                     raise ReplayBrokenError(error.message) from error
                 continue
-            if self._track_proof(states):
+            is_proven = self._track_proof(states)
+            if is_proven:
                 self._note_outcome(self._stored_plan, states)
                 break
             slowest = min(state["step"] for state in states)

@@ -296,9 +296,17 @@ class Membership:
             state = _with_drain(marked, drains.get(_drain_key(node)))
             spare = pool is None or node in pool
             nodes.append(
-                NodeStatus(node, address, spare, state.off, state.draining, state.reason, holders.get(node))
+                NodeStatus(
+                    node,
+                    address,
+                    spare=spare,
+                    off=state.off,
+                    drained=state.draining,
+                    reason=state.reason,
+                    held_by=holders.get(node),
+                )
             )
-        return NodeListing(nodes, pool is None, problems)
+        return NodeListing(nodes, any_spare=pool is None, problems=problems)
 
 
 def _with_drain(state: NodeState, reason: str | None) -> NodeState:

@@ -87,7 +87,7 @@ class SlurmScheduler(Scheduler):
 
     def claim(self, nodes: Sequence[str]) -> None:
         named = list(dict.fromkeys(nodes))
-        self._acquire(len(named), named, None, plan_only=False)
+        self._acquire(len(named), offered=named, pool=None, plan_only=False)
 
     def release(self, nodes: Sequence[str]) -> None:
         added = [node for node in nodes if node in self._added]
@@ -103,18 +103,20 @@ class SlurmScheduler(Scheduler):
         mark = self._plain.states([node])[node]
         is_out_of_service = slurm_node is not None and slurm_node.out_of_service
         is_marked = mark.off or mark.draining
+        drain_reason = reason
         if reason is None and is_marked:
-            reason = mark.reason  # or Slurm would give it to the next job
-        if reason is not None and not is_out_of_service:  # an administrator's reason stays
-            client.drain(node, reason)
+            drain_reason = mark.reason  # or Slurm would give it to the next job
+        if drain_reason is not None and not is_out_of_service:  # an administrator's reason stays
+            client.drain(node, drain_reason)
 
         if mark.off:  # Slurm drops a dead node by itself
             return
         if node == allocation.batch_host:  # the job's batch script runs there
             return
         # A healthy node that was swapped for the allocation's own spare stays, as the next spare.
-        is_unhealthy = is_out_of_service or reason is not None
-        if self._added or is_unhealthy:
+        is_unhealthy = is_out_of_service or drain_reason is not None
+        has_expanded = bool(self._added)
+        if has_expanded or is_unhealthy:
             client.shrink(allocation, [node])
 
     def _allocation(self) -> tuple[SlurmJob, list[str]]:
@@ -137,7 +139,8 @@ class SlurmScheduler(Scheduler):
         if allocation.state != "RUNNING":
             raise self._unusable(f"it is {allocation.state}")
         allocated_nodes = client.nodes_of(allocation)
-        if not self._verified and not set(allocated_nodes) & set(self._job.nodes):
+        holds_job = self._verified or bool(set(allocated_nodes) & set(self._job.nodes))
+        if not holds_job:
             raise self._unusable(f"it has {allocation.hostlist}, which includes none of the job's nodes")
         self._verified = True
         return allocation, allocated_nodes

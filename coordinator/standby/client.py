@@ -75,7 +75,8 @@ class StandbyClient:
         self.connection = connection
         self.node = node
         message = connection.recv(MAX_MESSAGE_BYTES)
-        self.peer = peer = peer_of(connection)
+        peer = peer_of(connection)
+        self.peer = peer
         self.key = process_key(peer.pid, peer.starttime)
         self.container = container_of(peer.pid)
         variables = os.fsdecode((procfs.PROC / str(peer.pid) / "environ").read_bytes()).split("\0")
@@ -85,7 +86,9 @@ class StandbyClient:
 
         settings = with_jobs_gpu_features(settings, self.environment)
         self.settings = with_container_strictness(settings, self.environment)
-        self.request = request = parse(message, self.environment)
+        # The request, and the job that it names.
+        request = parse(message, self.environment)
+        self.request = request
         namespace = self.container.namespace  # it has no dots, so two namespaces never share a job id
         claims_wrapped_pod = request.run or request.kind == "adopt"
         is_pod_with_run = request.run and namespace
@@ -95,6 +98,7 @@ class StandbyClient:
             "job id", shorten_id(f"{namespace}.{request.job}") if namespace else request.job
         )
 
+        # Where the job and this standby's tree are recorded.
         self.records = JobRecords.of(settings)
         self.standbys = StandbyRegistry(settings.state_dir)
         self.alone = request.trees == 1 and not self._needs_cluster_record()
@@ -107,6 +111,7 @@ class StandbyClient:
         """
         self.stayed: JobView | None = None
         """If this standby has stayed, the record of its ended tree."""
+
         # The handlers keep their state in the next three attributes; see `waiting/stay.py` and `on_begin.py`.
         self.is_first_replacement = False
         """Whether the job's last survey gives this standby the first of the lost trees."""
@@ -114,9 +119,13 @@ class StandbyClient:
         """Some of the survivors whose standbys did not wait yet when this one last tried a rollback."""
         self.afterwards: Callable[[], None] = lambda: None
         """What is left to do once the standby has its job."""
-        # A standby that has stayed waits for the same tree again, even if it began as a spare.
-        own_records = self._records() if request.stay or request.run else []
-        for tree, store, view in own_records:
+        if request.stay or request.run:
+            self._return_to_stayed_tree()
+
+    def _return_to_stayed_tree(self) -> None:
+        """If this standby has stayed, have it wait for the same tree again, even if it began as a spare."""
+        request = self.request
+        for tree, store, view in self._records():
             if has_stayed(view.record):
                 self.stayed = view
                 self.tree = tree
@@ -180,10 +189,12 @@ class StandbyClient:
         if request.run:
             labels[RUN_LABEL] = request.run
         target = replace(target, labels=labels, ends=allocation_end(self.environment))
-        identity = (self.job, request.tree, request.trees, self.node)
         hook = request.same_step if request.stay else None
         return Standby(
-            *identity,
+            self.job,
+            request.tree,
+            request.trees,
+            self.node,
             target,
             self.findings,
             connects_early=True,

@@ -133,7 +133,7 @@ def _admit_patiently(caller: StandbyClient, deadline: float) -> None:
         except ClusterStoreUnreachableError as error:
             if runtime.monotonic() > deadline:
                 raise
-            if not tries:
+            if tries == 0:
                 caller.log(f"waiting: {error_text(error)}")
         runtime.sleep(deadlines.SILENCE.total_seconds())
 
@@ -186,7 +186,10 @@ def _coordinate(caller: StandbyClient, arrival: ArrivalWatch, deadline: float) -
         answer = caller.standbys.pop_answer(caller.key) or {}
         if "error" in answer:
             raise RemoteError(answer["error"], caller.node)
-        if attempts.succeeds(last=lambda: runtime.monotonic() > deadline and not arrival.is_under_way()):
+        job_runs = attempts.try_once(
+            is_last=lambda: runtime.monotonic() > deadline and not arrival.is_under_way()
+        )
+        if job_runs:
             return
         pause = _pause(started_at)
 
@@ -207,8 +210,10 @@ def _wait_as_spare(caller: StandbyClient, arrival: ArrivalWatch, deadline: float
     while not arrival.wait(pause, deadlines.SPARE_POLL):
         job_state = watch.look(pause)
         if job_state is ObservedJobState.LACKS_FIRST:
-            if watch.may_lead and attempts.succeeds(last=lambda: False):
-                return
+            if watch.may_lead:
+                job_runs = attempts.try_once(is_last=lambda: False)
+                if job_runs:
+                    return
         elif job_state is ObservedJobState.ENDED and not arrival.is_under_way():
             caller.log(f"{caller.job} has ended, and has not needed this spare")
             send(caller.connection, "refused 0")
@@ -239,10 +244,10 @@ class _Attempts:
         self._unused_incarnation = 0
         """An incarnation above those on all nodes, if the last attempt has learnt one; otherwise 0."""
 
-    def succeeds(self, last: Callable[[], bool]) -> bool:
+    def try_once(self, is_last: Callable[[], bool]) -> bool:
         """Try once, and return whether the job runs in this standby's container now.
 
-        :param last: says whether to give up at an error that may pass.
+        :param is_last: says whether to give up even at a temporary error.
         """
         caller = self._caller
         standbys = list[Standby]()
@@ -265,7 +270,7 @@ class _Attempts:
         except CwError as error:
             if error.code in ("job-runs", "cluster-job-runs"):
                 self._down_since = None
-            if error.retry != Retry.LATER or last():
+            if error.retry != Retry.LATER or is_last():
                 with dropping(CwError):
                     _send_decision(caller, [*standbys, *spares], error=error_document(error))
                 raise
@@ -294,7 +299,7 @@ class _Attempts:
         self._unproven = []
         self._unused_incarnation = 0
         if caller.settings.cluster is None:
-            standbys, spares = self._choose(first, waiting, [])
+            standbys, spares = self._choose(first, waiting, silent=[])
             return standbys, spares, []
         from cw_snapshot.coordinator.standby import container_lease, peers  # gRPC is slow to import
 
@@ -398,7 +403,9 @@ def _leased_start(
 
 def _single_container(caller: StandbyClient) -> ClusterJob:
     """Describe a job of one container for its lease. Such a job has no record in the cluster's store."""
-    return ClusterJob(caller.job, 0, [caller.node], caller.request.command, now_text())
+    return ClusterJob(
+        caller.job, incarnation=0, nodes=[caller.node], command=caller.request.command, started=now_text()
+    )
 
 
 def _uses_spare(caller: StandbyClient, standbys: Sequence[Standby]) -> bool:
@@ -497,7 +504,9 @@ def _resume_or_start(
             ref, caller.request.files, assume_dead=dead, into=targets, findings=gpu_findings
         )
         executor = executor_on(None if caller.alone else nodes, caller.records, settings)
-        replay = stay.prepare_replay(caller, repository.read_commit(ref), nodes) if is_rollback else None
+        replay = None
+        if is_rollback:
+            replay = stay.prepare_replay(caller, repository.read_commit(ref), nodes)
         request = replace(request, least_incarnation=least_incarnation)
         if caller.alone:
             with _leased_start(caller, _single_container(caller), silent), replacing():
@@ -555,8 +564,10 @@ def _resume_or_start(
             should_run=True,
         )
         with caller.records.cluster.lock(job), _leased_start(caller, record, silent), replacing():
-            record = with_its_mirror(caller, standbys, record) if hook else record
-            mirror = mirror_budget(record.labels) if hook else 0
+            mirror = 0
+            if hook:
+                record = with_its_mirror(caller, standbys, record)
+                mirror = mirror_budget(record.labels)
             caller.records.cluster.save(record)
             early = all(standby.connects_early for standby in standbys)
             _send_decision(

@@ -103,7 +103,7 @@ def tighten(
         has.
     :param label: the security label that criu is to set; None if the job is to inherit criu's.
     """
-    _remove_labels(folder, label.name if label and label.module == lsm.SELINUX else "")
+    _remove_labels(folder, socket_label=label.name if label and label.module == lsm.SELINUX else "")
     (seccomp,) = images.load(folder / "seccomp.img", "seccomp", "seccomp_entry")
     for task in images.tasks(folder):
         covers_all_threads = False
@@ -112,10 +112,7 @@ def tighten(
             if not covers_all_threads:
                 covers_all_threads = _add_filters(core.thread_core, seccomp.seccomp_filters, filters)
             if core.HasField("tc"):  # the settings of the whole process, in its main thread's image
-                core.tc.oom_score_adj = max(core.tc.oom_score_adj, granted.oom_score_adj)
-                for limit, hard_limit in zip(core.tc.rlimits.rlimits, granted.hard_limits, strict=False):
-                    limit.cur = min(limit.cur, hard_limit)
-                    limit.max = min(limit.max, hard_limit)
+                _tighten_limits(core.tc, granted)
             images.store(path, [core])
     images.store(folder / "seccomp.img", [seccomp])
 
@@ -139,6 +136,13 @@ def _remove_labels(folder: Path, socket_label: str) -> None:
             if socket_label and descriptor.type == _INET_SOCKET:
                 descriptor.xattr_security_selinux = socket_label
         images.store(table, descriptors)
+
+
+def _tighten_limits(process: Any, granted: ProcessRights) -> None:
+    process.oom_score_adj = max(process.oom_score_adj, granted.oom_score_adj)
+    for limit, hard_limit in zip(process.rlimits.rlimits, granted.hard_limits, strict=False):
+        limit.cur = min(limit.cur, hard_limit)
+        limit.max = min(limit.max, hard_limit)
 
 
 def _tighten_credentials(creds: Any, granted: ProcessRights, label: str) -> None:
@@ -183,6 +187,7 @@ def _add_filters(thread: Any, table: Any, filters: Sequence[bytes]) -> bool:
             oldest.filter = filters[0]
     present = {entry.filter for entry in chain.values()}
     synced = bool(chain) and all(entry.flags & _TSYNC for entry in chain.values())
+    # Each missing filter becomes the chain's new head, so going backwards keeps them oldest first.
     for program in reversed(filters):
         if program not in present:
             table.add(filter=program, prev=head, flags=_TSYNC if synced else 0)

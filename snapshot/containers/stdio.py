@@ -61,14 +61,15 @@ def find_streams(tree: Tree, init: int) -> ContainerStdio:
         mountinfo = (procfs.PROC / str(tree.root.pid) / "mountinfo").read_bytes()
     mounts = {mount.id for mount in parse_mounts(mountinfo)}
     members = [member.pid for member in tree.living]
-    # A Slurm task counts as a container, whose `init` is our wrapper process; `task_wrapper` is 0 for any
-    # other container. Slurm opens a task's output file on the task's own mounts. It still counts as external:
-    # others write to it too, so a restore must never rewind it.
-    task_wrapper = 0
+    # A Slurm task counts as a container, whose `init` is our wrapper process. Slurm opens a task's output
+    # file on the task's own mounts. It still counts as external: others write to it too, so a restore must
+    # never rewind it.
+    is_slurm_task = False
     with suppress(*_GONE):
-        task_wrapper = init if slurm_tasks.of_pid(init) else 0
+        is_slurm_task = bool(slurm_tasks.of_pid(init))
     for pid in dict.fromkeys([init, *members]):
-        for descriptor, name, file_stat in _external_descriptors(pid, mounts, outputs=pid == task_wrapper):
+        is_task_wrapper = is_slurm_task and pid == init
+        for descriptor, name, file_stat in _external_descriptors(pid, mounts, outputs=is_task_wrapper):
             # stdin can be replaced only if it is a pipe: a new container's input file would start over.
             is_piped_input = descriptor.fd == 0 and stat.S_ISFIFO(file_stat.st_mode)
             is_replaceable = descriptor.fd in (1, 2) or is_piped_input
@@ -77,7 +78,7 @@ def find_streams(tree: Tree, init: int) -> ContainerStdio:
                 stdio.streams[name] = NULL
             elif is_replaceable and pid in (init, tree.root.pid):
                 stdio.streams.setdefault(name, descriptor.fd)
-                if pid == task_wrapper and descriptor.target.startswith("/dev/pts/"):
+                if is_task_wrapper and descriptor.target.startswith("/dev/pts/"):
                     stdio.streams.setdefault(
                         _terminal_name(file_stat.st_rdev, file_stat.st_dev), descriptor.fd
                     )
@@ -116,8 +117,10 @@ def output_terminals(container: Container | None) -> set[str]:
     """
     if container is None or container.runtime != SLURM:
         return set()
-    streams = {descriptor.fd: descriptor.target for descriptor in procfs.descriptors(container.init)}
-    return {streams.get(1, "")} - {streams.get(0, "")}
+    targets = {descriptor.fd: descriptor.target for descriptor in procfs.descriptors(container.init)}
+    stdin = targets.get(0, "")
+    stdout = targets.get(1, "")
+    return set() if stdout == stdin else {stdout}
 
 
 def _external_descriptors(

@@ -112,7 +112,7 @@ class FileRecord:
         if name not in _OWN_BINARIES or self.writable:
             return False
         # Any user can give a file such a name. Ours belong to root, and have no set-id bit.
-        return not self.uid and not self.mode & (stat.S_ISUID | stat.S_ISGID)
+        return self.uid == 0 and not self.mode & (stat.S_ISUID | stat.S_ISGID)
 
     @property
     def sequential(self) -> bool:
@@ -139,7 +139,10 @@ class FileRecord:
         versions recorded that only for mapped files, so an unmapped file also counts if the take has hashed
         it.
         """
-        return self.settled or not self.in_place or bool(self.digest and not self.mapped)
+        if self.settled or not self.in_place:
+            return True
+        is_hashed = bool(self.digest)
+        return is_hashed and not self.mapped
 
     def is_same_file(self, now: os.stat_result) -> bool:
         """Return whether `now` describes the same inode that the job had at the snapshot."""
@@ -189,7 +192,8 @@ def records_in_images(folder: Path) -> list[FileRecord]:
             continue
         reg = entry.reg
         mode = reg.mode if reg.HasField("mode") else 0
-        if mode and not stat.S_ISREG(mode):
+        is_mode_known = mode != 0
+        if is_mode_known and not stat.S_ISREG(mode):
             continue  # working directories are regular files to criu
         if absolute(reg.name).startswith(KERNEL_FS_PREFIXES):
             continue

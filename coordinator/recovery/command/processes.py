@@ -68,7 +68,7 @@ class ProcessEffects(Effects):
         # A same-step replay can skip a step that saved a checkpoint only if those files are still there. So
         # such a job's checkpoints are not set aside.
         default = FilePolicy.REWIND if wants_same_step(job.labels) else FilePolicy.SET_ASIDE
-        self._files = command.request.files or default
+        self._file_policy = command.request.files or default
         self._replay = SameStepRecovery(job.id, command.cluster, list(self._loss_report.survey.awake))
         self._replacement = NodeReplacement(
             job,
@@ -113,8 +113,9 @@ class ProcessEffects(Effects):
         """Return the files that refuse a snapshot; none if either placement that the restore tries fits."""
         refusals: list[str] = []
         for nodes in dict.fromkeys([tuple(self._preferred_nodes(commit)), tuple(self._nodes)]):
-            # The 0 stands for the pid of a container's standby, which this job does not have.
-            refusals = self._command.refused_files([(node, 0) for node in nodes], [self._files], commit)
+            no_standby_pid = 0  # only containers have a standby
+            targets = [(node, no_standby_pid) for node in nodes]
+            refusals = self._command.refused_files(targets, [self._file_policy], commit)
             if not refusals:
                 break
         return refusals
@@ -267,7 +268,7 @@ class ProcessEffects(Effects):
         all_nodes = {*command.cluster.nodes, *loss_report.loss.suspects, *(record.nodes if record else ())}
         request = RestoreRequest(
             commit.ref,
-            self._files,
+            self._file_policy,
             assume_dead=sorted(all_nodes - set(loss_report.survey.awake)),
             replaces=self._job,
             lease=loss_report.lease.term if loss_report.lease else None,
@@ -288,8 +289,10 @@ class ProcessEffects(Effects):
                 elif error.code in ("no-majority", "too-few-witnesses") and request.lease != timedelta():
                     command.report.notes.append(f"the job has no lease any more: {error.message}")
                     request = replace(request, lease=timedelta())
-                elif error.code != "busy" or runtime.monotonic() > deadline:
-                    raise
+                else:
+                    may_wait_for_nodes = error.code == "busy" and runtime.monotonic() <= deadline
+                    if not may_wait_for_nodes:
+                        raise
             command.abort_operations()  # a new take may have begun, or a node is still undoing one
             runtime.sleep(deadlines.HURRIED_ABORT.total_seconds())
 

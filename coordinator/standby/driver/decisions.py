@@ -73,7 +73,8 @@ def rest_seconds(size: int) -> float:
 def needs_census(record: PodRunRecord, now: float) -> bool:
     """Return whether the asking pod's driver should list the run's pods, on behalf of all drivers."""
     generation = record.generation
-    if generation.state != "adopted" and not _must_agree(record):
+    depends_on_census = generation.state == "adopted" or _must_agree(record)
+    if not depends_on_census:
         return False
     if record.reason:  # the run is not protected
         return False
@@ -90,7 +91,9 @@ def with_census(record: PodRunRecord, census: PodCensus) -> PodRunRecord:
     generation = replace(record.generation, census=census)
     # A pod may wait for a node for hours. A pod that is deleted but not gone may still run, and a tree must
     # never run twice. A missing pod also explains the restores that have failed.
-    if census.ready < record.run.size or census.evicted_at:
+    lacks_ready_pod = census.ready < record.run.size
+    has_deleted_pod = bool(census.evicted_at)
+    if lacks_ready_pod or has_deleted_pod:
         generation = replace(generation, incomplete_at=census.at, failures=0)
     # Waiting pods ask all the time, so a long gap means that the API server was away. No restore can begin
     # without it.
@@ -115,9 +118,10 @@ def decide_start(record: PodRunRecord, waited: float, now: float) -> PodStartDec
     # Resumed, a job that has failed by itself would fail again. It may have checkpoints of its own.
     if generation.state == "ended":
         return decide_start(record.anew(now, _OWN_END), waited, now)
-    # A list from before this pod existed may lack the deletion of the pod that it replaces.
+    # A census from before this pod existed may lack the deletion of the pod that it replaces.
     census = generation.census
-    if census is None or census.at < now - waited:
+    first_asked_at = now - waited
+    if census is None or census.at < first_asked_at:
         return PodStartDecision(PodStart.WAIT, record)
     why = _why_not_resumed(record, census, waited, now)
     if why:
@@ -139,12 +143,14 @@ def _first_start(record: PodRunRecord, waited: float, now: float) -> PodStart:
         return PodStart.RUN
     census = record.generation.census
     size = record.run.size
-    if census and census.at >= now - waited - rest_seconds(size):
+    first_asked_at = now - waited
+    if census and census.at >= first_asked_at - rest_seconds(size):
         if census.unwrapped:
             return PodStart.PLAIN
         if census.created >= size:
             return PodStart.RUN
-    return PodStart.RUN if waited > CREATED_WITHIN + size / _PODS_A_SECOND else PodStart.WAIT
+    has_waited_enough = waited > CREATED_WITHIN + size / _PODS_A_SECOND
+    return PodStart.RUN if has_waited_enough else PodStart.WAIT
 
 
 def _why_not_resumed(record: PodRunRecord, census: PodCensus, waited: float, now: float) -> str:
@@ -169,8 +175,9 @@ def _why_not_resumed(record: PodRunRecord, census: PodCensus, waited: float, now
         return "" if save_is_due else "it has no snapshot"
     if generation.failures >= MOST_FAILURES:
         return generation.obstacle or "its restore has failed"
+    first_asked_at = now - waited
     could_resume_since = max(
-        now - waited, generation.incomplete_at, generation.since, generation.restoring_at
+        first_asked_at, generation.incomplete_at, generation.since, generation.restoring_at
     )
     if census.at - could_resume_since > record.resume_wait:
         return f"it was not resumed within resume_wait: {generation.obstacle or 'an agent does not answer'}"

@@ -20,7 +20,7 @@ import sys
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
 from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_all
@@ -61,6 +61,13 @@ _MOST_FAILURES = 2
 _LONGEST_REASON = 600
 
 
+class _StepFailure(NamedTuple):
+    """Why a try has not resumed the step, and whether another may."""
+
+    why: str
+    is_temporary: bool
+
+
 class StepRestorer:
     def __init__(
         self, settings: Settings, documents: SlurmDocuments, record: SlurmJobRecord, step: str
@@ -82,53 +89,60 @@ class StepRestorer:
 
     def run(self, deadline: float) -> None:
         """Try until the step is resumed, can't be, or the monotonic time is over."""
-        while True:
-            why, is_temporary = self._try()
-            if not (is_temporary and runtime.monotonic() < deadline):
+        failure = self._try()
+        while failure and failure.is_temporary:
+            if runtime.monotonic() >= deadline:
                 break
             runtime.sleep(_BETWEEN_TRIES)
+            failure = self._try()
 
-        _log.info("%s: %s", self._saved.id, f"not resumed: {why}" if why else "resumed")
-        if not why:
+        _log.info("%s: %s", self._saved.id, f"not resumed: {failure.why}" if failure else "resumed")
+        if failure is None:
             self._documents.change(self._record, lambda stored: stored.note_resumed(self._step))
         elif self._may_have_trees:
             self._change_outcome("restoring", "failed")
         else:
             self._change_outcome("restoring", "waiting")
-            self._documents.change(
-                self._record, lambda stored: stored.start_anew(self._step, why[:_LONGEST_REASON])
-            )
+            why = failure.why[:_LONGEST_REASON]
+            self._documents.change(self._record, lambda stored: stored.start_anew(self._step, why))
 
-    def _try(self) -> tuple[str, bool]:
-        """Try once. Return why the step is not resumed ("" if it is), and whether another try may succeed."""
+    def _try(self) -> _StepFailure | None:
+        """Try once to resume the step. Return None on success."""
         name = f"{self._record.number}.{self._step}"
         nodes = node_lists.parse(self._record.nodes)
         survey = survey_steps(self._cluster, {name: (self._record.uid, nodes)})[name]
         if survey.reason or any(task["state"] != "waiting" for task in survey.tasks):
-            return "some of its tasks have not waited for a restore", False
+            return _StepFailure("some of its tasks have not waited for a restore", is_temporary=False)
         if not survey.is_complete:
             if survey.silent:
-                return f"the agent of {compress(survey.silent)} does not answer", True
-            return "some of its tasks are missing", bool(survey.tasks)
+                return _StepFailure(
+                    f"the agent of {compress(survey.silent)} does not answer", is_temporary=True
+                )
+            return _StepFailure("some of its tasks are missing", is_temporary=bool(survey.tasks))
         if self._saved.layout not in ("", survey.layout):
-            return "its tasks are spread over the nodes in another way than before", False
+            return _StepFailure(
+                "its tasks are spread over the nodes in another way than before", is_temporary=False
+            )
 
         try:
-            if self._may_have_trees and self._keep_whole_or_kill(survey):
-                return "", False
+            if self._may_have_trees:
+                is_whole = self._keep_whole_or_kill(survey)
+                if is_whole:
+                    return None
             repository = open_repository(self._settings)
         except CwError as error:  # a folder that is not mounted yet has no repository
-            return f"its restore can't begin: {error.message.rstrip('.')}", True
+            return _StepFailure(f"its restore can't begin: {error.message.rstrip('.')}", is_temporary=True)
 
         try:
-            return self._resume(survey, repository), False
+            why = self._resume(survey, repository)
+            return _StepFailure(why, is_temporary=False) if why else None
         except CwError as error:
             lines = error.evidence if isinstance(error, NotResumedError) else [error.message, *error.evidence]
             if error.retry != Retry.LATER and error.exit_code is not ExitCode.UNREACHABLE:
                 self._failures += 1
-            return (
+            return _StepFailure(
                 f"its restore has failed: {'; '.join(lines[:3]).rstrip('.')}",
-                self._failures < _MOST_FAILURES,
+                is_temporary=self._failures < _MOST_FAILURES,
             )
 
     def _keep_whole_or_kill(self, survey: StepSurvey) -> bool:
@@ -152,7 +166,8 @@ class StepRestorer:
 
     def _resume(self, survey: StepSurvey, repository: Repository) -> str:
         """Restore the newest snapshot that works. Return why none was restored, or "" on success."""
-        if not self._change_outcome("waiting", "restoring"):
+        is_restoring = self._change_outcome("waiting", "restoring")
+        if not is_restoring:
             return "its tasks were told to start"
         outcome = resume(
             repository,
@@ -182,7 +197,8 @@ class StepRestorer:
             self._jobs, self._settings, survey.nodes, self._cluster.only({*former_nodes, *survey.nodes})
         )
         try:
-            for line in merge_lines(restore(request, executor, repository, NoProgress()).notes):
+            report = restore(request, executor, repository, NoProgress())
+            for line in merge_lines(report.notes):
                 _log.info("%s: %s", ref.job, line)
         except RestoreInDoubtError:
             self._may_have_trees = True
@@ -221,6 +237,6 @@ if __name__ == "__main__":
     set_up_logging("restorer")
     raise_descriptor_limit()
     try:
-        main(int(sys.argv[1]), sys.argv[2], int(sys.argv[3]), float(sys.argv[4]))
+        main(number=int(sys.argv[1]), step=sys.argv[2], uid=int(sys.argv[3]), seconds=float(sys.argv[4]))
     except CwError as failure:  # the agent starts another
         _log.warning("Slurm job %s: %s", sys.argv[1], failure.message)

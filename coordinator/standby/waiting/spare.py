@@ -81,9 +81,10 @@ def _state_of(presence: PresenceSummary, hosts: Collection[str]) -> ObservedJobS
         return ObservedJobState.RUNS
     if presence["gathers"]:
         return ObservedJobState.GATHERS
+    has_seen_job = bool(hosts)
     if presence["has_waiting_ranks"]:
-        return ObservedJobState.LACKS_FIRST if hosts else ObservedJobState.GATHERS
-    are_silent = hosts and set(hosts).isdisjoint(presence["awake"])
+        return ObservedJobState.LACKS_FIRST if has_seen_job else ObservedJobState.GATHERS
+    are_silent = has_seen_job and set(hosts).isdisjoint(presence["awake"])
     return ObservedJobState.SILENT if are_silent else ObservedJobState.ABSENT
 
 
@@ -111,11 +112,15 @@ class SpareWatch:
         """Whether this spare tries to take the place of tree 0. Each that does asks all nodes."""
         return self._shared.is_surveyor or self._caller.is_first_replacement
 
+    @property
+    def _has_seen_job(self) -> bool:
+        return bool(self._hosts)
+
     def _new_survey(self) -> SharedSurvey[PresenceSummary]:
         """Only spares that could equally lead a restore share a survey, since the surveyor leads it."""
         caller = self._caller
         slurm_job = caller.standby.target.labels.get(JOB_LABEL, "")
-        abilities = (caller.request.stay, bool(caller.request.lease), bool(self._hosts))
+        abilities = (caller.request.stay, bool(caller.request.lease), self._has_seen_job)
         return SharedSurvey(caller, PresenceSummary, slurm_job, *abilities)
 
     def look(self, pause: float) -> ObservedJobState | None:
@@ -146,11 +151,11 @@ class SpareWatch:
             )
         if state is not ObservedJobState.ABSENT:
             return state
-        if not self._hosts and runtime.monotonic() > self._deadline:
+        if not self._has_seen_job and runtime.monotonic() > self._deadline:
             why = ["the job has not begun within --wait, and this container is only a spare"]
             raise ContainersIncompleteError(job=caller.job, trees=caller.request.trees, evidence=why)
         patience = min(deadlines.GONE, caller.request.wait / 4).total_seconds()
-        return ObservedJobState.ENDED if self._hosts and lasted > patience else state
+        return ObservedJobState.ENDED if self._has_seen_job and lasted > patience else state
 
     def _ask(self, pause: float) -> ObservedJobState | None:
         """Find out the job's state, trying three cheap checks before a survey of all nodes."""
@@ -159,9 +164,9 @@ class SpareWatch:
         try:
             cluster = cluster_of(self._caller)
         except CwError:  # the file is being replaced, or its store is away
-            return (
-                self._job_state if self._job_state is not ObservedJobState.ABSENT else ObservedJobState.SILENT
-            )
+            if self._job_state is ObservedJobState.ABSENT:
+                return ObservedJobState.SILENT  # a long absence would count as the job's end
+            return self._job_state
 
         if can_skip_survey(self._caller, cluster):
             return ObservedJobState.GATHERS

@@ -70,6 +70,8 @@ from cw_snapshot.storage.format.commit import Commit
 _RANKS_SHOWN = 8
 _LATE_TREES_POLLED = 16
 """How many of the standbys that don't wait yet are polled. Once these wait, nearly all do."""
+_LEAVES = ""
+"""In place of a reason to stay: the container ends with its tree."""
 
 
 class NoRollbackError(CwError):
@@ -127,7 +129,7 @@ def reason_to_stay(caller: StandbyClient, record: JobRecord) -> str:
     while True:
         order = rollback_order(record)
         if order is not None:
-            return "" if caller.node in order.get("broken", ()) else "it was ended for a recovery"
+            return _LEAVES if caller.node in order.get("broken", ()) else "it was ended for a recovery"
         refusal = wants_same_step(record.labels) and replay_refusal(caller.settings, caller.job, caller.tree)
         if refusal:
             return f"its replay has failed: {refusal}"
@@ -137,7 +139,7 @@ def reason_to_stay(caller: StandbyClient, record: JobRecord) -> str:
             summary = shared.look(cluster_of(caller), lambda: _summary_of(_rollback(caller).survey()), pause)
         except CwError as error:
             caller.log(f"the job's other nodes can't be asked: {error.message}")
-            return ""
+            return _LEAVES
         waited = timedelta(seconds=shared.began - ended_at)
         reason = _reason_in(summary, caller, waited, is_own=shared.is_surveyor) if summary else None
         if reason is not None:
@@ -151,15 +153,15 @@ def _reason_in(summary: LossSummary, caller: StandbyClient, waited: timedelta, *
     :param waited: the time from the tree's end to the survey's beginning.
     """
     if summary["why_over"] or caller.place in summary["left_behind"]:
-        return ""
+        return _LEAVES
     if caller.node in summary["unheard"]:
         if waited < deadlines.GIVE_UP:  # our own agent may be slow, and its silence looks like a loss
             return None
         # If another standby has surveyed, this node is cut off from it, as the tree may have been.
-        return "" if is_own else summary["why_down"]
-    if summary["why_down"] or waited > deadlines.SILENCE:
+        return _LEAVES if is_own else summary["why_down"]
+    if summary["why_down"]:
         return summary["why_down"]
-    return None
+    return _LEAVES if waited > deadlines.SILENCE else None
 
 
 @contextmanager
@@ -183,7 +185,9 @@ def watch_for_loss(caller: StandbyClient) -> Iterator[None]:
                 summary = None
                 if not can_skip_survey(caller, cluster):
                     summary = shared.look(cluster, lambda: _survey_and_act(caller), pause)
-                obstacle = _follow(caller, summary, is_own=shared.is_surveyor) if summary else logged_obstacle
+                obstacle = logged_obstacle
+                if summary:
+                    obstacle = _follow(caller, summary, is_own=shared.is_surveyor)
             except CwError as error:
                 obstacle = str(error)
             if obstacle and obstacle != logged_obstacle:
@@ -225,7 +229,7 @@ def _follow(caller: StandbyClient, summary: LossSummary, *, is_own: bool) -> str
 
 
 def _has_changed(rollback: ContainerRollback, survey: ContainerSurvey) -> bool:
-    return rollback.survey(survey.silent).seen != survey.seen
+    return rollback.survey(without=survey.silent).seen != survey.seen
 
 
 def _is_changing(rollback: ContainerRollback, survey: ContainerSurvey) -> bool:

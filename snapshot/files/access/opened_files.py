@@ -43,6 +43,8 @@ _TERMINALS = ("/dev/pts/", "/dev/ptmx")
 _LINK_ITSELF = os.O_PATH | os.O_NOFOLLOW
 """With both flags, open(2) returns a descriptor of a symbolic link itself, not of its target."""
 _ANY_EXECUTE_BIT = stat.S_IXUSR | stat.S_IXGRP | stat.S_IXOTH
+_NO_WATCH = 0
+"""A watch number (wd) that matches no watch."""
 
 _FileKey = tuple[int, int, int]
 """criu's file id, the device and the inode."""
@@ -85,6 +87,12 @@ class OpenedFiles:
 
         entries = images.load(folder / "files.img", "fdinfo", "file_entry")
         self._file_id_of_fifo = {entry.id: entry.fifo.regf_id for entry in entries if entry.fifo.regf_id}
+        self._check_before_criu(entries)
+
+    def _check_before_criu(self, entries: list[Any]) -> None:
+        """Make the first check on the `entries` of files.img, and note what the second must verify."""
+        folder = self._folder
+        access = self._access
         deleted_ids = images.remapped(folder)
         created_ids = uses.made_by_criu(folder, entries)
         existing_files = []
@@ -99,12 +107,12 @@ class OpenedFiles:
             if entry.id in deleted_ids:
                 # criu recreates a deleted file in its old folder.
                 self._check_path(str(Path(path).parent))
-            elif entry.id not in created_ids:
-                existing_files.append(entry.reg)
-            else:  # a terminal
+            elif entry.id in created_ids:  # a terminal
                 path_to_recheck = self._check_path(path)
                 if path_to_recheck:
                     self._redirectable_paths[entry.id] = path_to_recheck
+            else:
+                existing_files.append(entry.reg)
 
         for required in from_images(folder, self._root):
             if required.need is PathKind.SOCKET:
@@ -119,8 +127,7 @@ class OpenedFiles:
 
         A watch whose file is gone points at an empty substitute that we have made. That is checked only in a
         container that an ordinary user has created, where the substitute belongs to the job's owner. Its
-        number is given as 0, which matches no watch, because criu may put the watch on a deleted file of the
-        job's instead.
+        number is given as `_NO_WATCH`, because criu may put the watch on a deleted file of the job's instead.
         """
         watches = []
         for entry in entries:
@@ -129,7 +136,7 @@ class OpenedFiles:
                 if not path.startswith((*KERNEL_FS_PREFIXES, f"{self._folder}/", SUBSTITUTE_PREFIX)):
                     watches.append((entry.id, watch.wd, path))
                 elif self._access.sandbox and path.startswith(SUBSTITUTE_PREFIX):
-                    watches.append((entry.id, 0, path))
+                    watches.append((entry.id, _NO_WATCH, path))
         return watches
 
     def _check_paths(
@@ -155,7 +162,8 @@ class OpenedFiles:
                 if self._access.who:
                     self._recheck_access_paths[reg.id] = path
         for file_id, wd, path in watches:
-            if self._check_path(path, wanted=os.R_OK):
+            path_to_recheck = self._check_path(path, wanted=os.R_OK)
+            if path_to_recheck:
                 self._watches.setdefault(file_id, {})[wd] = path
 
     def _check_path(self, path: str, file_id: int = 0, wanted: int = os.F_OK, *, always: bool = False) -> str:
@@ -219,7 +227,7 @@ class OpenedFiles:
             for file_id, name in self._links(ns_pid, pid):
                 if file_id in self._watches:
                     inotify_fdinfos[file_id] = procfs.fdinfo(pid, int(name.removeprefix("fd/")))
-                if file_id not in self._redirectable_paths and file_id not in self._recheck_access_paths:
+                if not self._needs_second_check(file_id):
                     continue
                 link = procfs.PROC / str(pid) / name
                 file_stat = link.stat()
@@ -232,14 +240,17 @@ class OpenedFiles:
                     mapped = name.startswith("map_files/")
                     # Unchanged files are skipped, because this runs in the pause of a migration. A new file,
                     # mode or ACL shows in the change time.
-                    is_unchanged = self._checked_before.get(file_key) == (file_stat.st_ctime_ns, wanted)
+                    has_changed = self._checked_before.get(file_key) != (file_stat.st_ctime_ns, wanted)
                     # The first check accepts execute permission for reading. Only a mapping may rely on that.
                     may_be_execute_only = file_stat.st_mode & _ANY_EXECUTE_BIT and not mapped
-                    if not is_unchanged or may_be_execute_only:
+                    if has_changed or may_be_execute_only:
                         links_to_recheck[(*file_key, wanted, mapped)] = link
 
         if links_to_recheck or inotify_fdinfos:
             self._access.call(lambda: self._check_access(links_to_recheck, inotify_fdinfos))
+
+    def _needs_second_check(self, file_id: int) -> bool:
+        return file_id in self._redirectable_paths or file_id in self._recheck_access_paths
 
     def _check_opened(self, file_id: int, path: str, link: Path, file_stat: os.stat_result) -> None:
         """Refuse unless the file behind a restored process's `link` in /proc is the one at `path`."""
@@ -315,11 +326,7 @@ class OpenedFiles:
 
         file_backed = images.VMA_FILE_PRIVATE | images.VMA_FILE_SHARED
         file_vmas = (vma for vma in images.vmas(self._folder, ns_pid) if vma.status & file_backed)
-        vmas = [
-            vma
-            for vma in file_vmas
-            if vma.file_id in self._redirectable_paths or vma.file_id in self._recheck_access_paths
-        ]
+        vmas = [vma for vma in file_vmas if self._needs_second_check(vma.file_id)]
         mappings = procfs.mappings(pid) if vmas else []
         for vma in vmas:
             # The kernel may have merged neighbours, so look for the mapping that contains the old start.

@@ -181,7 +181,9 @@ class OwnerAccess:
             return is_roots_working_folder and not self._may_enter(handle.fd)
 
         # All that remains to exempt are our own binaries, and our copies of a snapshot's libraries.
-        record = FileRecord(0, path, 0, 0, 0, file_stat.st_mode, file_stat.st_uid)
+        record = FileRecord(
+            id=0, path=path, flags=0, pos=0, size=0, mode=file_stat.st_mode, uid=file_stat.st_uid
+        )
         if not (record.is_own_binary or OLD_COPY.match(path)):
             return False
         # They are recognized by name, and in a folder of their own a user can give that name to any file.
@@ -260,7 +262,7 @@ class OwnerAccess:
 
         def amended(decision: FileDecision) -> FileDecision:
             path = decision.record.path
-            refused = decision.act is FileAction.REFUSE
+            was_refused = decision.act is FileAction.REFUSE
             if only_changes and decision.act in (FileAction.USE, FileAction.APPEND):
                 return decision
             why = self._why_cannot_apply(decision, redirect_to)
@@ -268,13 +270,17 @@ class OwnerAccess:
                 return decision
             # The earlier reason may tell the file's size and owner, so it is kept only if the job's owner can
             # see the file.
-            if refused and not self.why_cannot_open(path, os.F_OK):
+            if was_refused and self._may_see(path):
                 why = with_advice(f"{cause_of(decision.why)}, and {cause_of(why)}", advice_of(why))
             return replace(decision, act=FileAction.REFUSE, why=why)
 
         if not self.who:
             return list(decisions)
         return self.call(lambda: [amended(decision) for decision in decisions])
+
+    def _may_see(self, path: str) -> bool:
+        """Return whether the owner may look a path up, even if no file is there."""
+        return self.why_cannot_open(path, os.F_OK) == ""
 
     def _why_cannot_apply(self, decision: FileDecision, redirect_to: Path | None) -> str:
         """Return why the job's owner may not carry out a decision, or ""."""
@@ -312,7 +318,7 @@ class OwnerAccess:
             return []
         reasons = self.call(lambda: [self.why_cannot_open(path, wanted) for path, wanted in opens.items()])
         return [
-            FileDecision(FileRecord(0, path, 0, 0, 0, 0), FileAction.REFUSE, why)
+            FileDecision(FileRecord(id=0, path=path, flags=0, pos=0, size=0, mode=0), FileAction.REFUSE, why)
             for path, why in zip(opens, reasons, strict=False)
             if why
         ]

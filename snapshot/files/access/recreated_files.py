@@ -66,7 +66,7 @@ def refusals(places: Iterable[RequiredPath], access: OwnerAccess) -> list[FileDe
         return []
     reasons = access.call(lambda: [access.why_cannot_create(path) for path in sockets])
     return [
-        FileDecision(FileRecord(0, path, 0, 0, 0, 0), FileAction.REFUSE, why)
+        FileDecision(FileRecord(id=0, path=path, flags=0, pos=0, size=0, mode=0), FileAction.REFUSE, why)
         for path, why in zip(sockets, reasons, strict=True)
         if why
     ]
@@ -108,6 +108,7 @@ class RecreatedFiles:
         self._fallback_folder = (
             None if isinstance(self._root, ContainerRoot) else own.resolve() / self._fallback_name
         )
+        """That folder's path on the host; None in a container, where criu sees no folder of ours."""
 
     def adapt_images(self) -> None:
         """Edit the job's unix sockets and deleted files in criu's images so that the job's owner can create
@@ -154,12 +155,7 @@ class RecreatedFiles:
             return
 
         if not all(paths):  # in a container criu sees no folder of ours, so try the container's /tmp
-            usable = (
-                path
-                for path in _TEMPORARY_FOLDERS
-                if self._creatable_path(f"{path}/{self._fallback_name}", who, False)
-            )
-            folder = next(usable, "")
+            folder = self._usable_temporary_folder(who)
             if folder:
                 paths = [f"{folder}/{self._fallback_name}.{reg.id}" for reg in regs]
                 ghost.mode &= ~(stat.S_IRWXG | stat.S_IRWXO)  # other users can enter that folder
@@ -173,6 +169,13 @@ class RecreatedFiles:
                 reg.ClearField("mode")
         if header_changed:
             ghosts.replace_header(self._folder, ghost_id, ghost)
+
+    def _usable_temporary_folder(self, who: Credentials) -> str:
+        """Return the first temporary folder in which the job's owner can create a file; "" if none."""
+        for folder in _TEMPORARY_FOLDERS:
+            if self._creatable_path(f"{folder}/{self._fallback_name}", who, is_folder=False):
+                return folder
+        return ""
 
     def _creatable_path(self, name: str, who: Credentials, is_folder: bool) -> str:
         """Return the path at which the job's owner (`who`) can recreate the deleted file `name`; "" if they

@@ -181,8 +181,9 @@ class RestoredChanges:
                 for path, walked in self._existing_changes().items()
                 if walked.stat.st_ctime_ns >= self._start_ns
             }
-            if self._start_ns and changed <= writer.existing_folders:
-                self._mark(_START_MARK, 0)
+            start_mark_is_ours = self._start_ns != 0
+            if start_mark_is_ours and changed <= writer.existing_folders:
+                self._set_mark(_START_MARK, 0)
 
     def end(self, *, running: bool) -> None:
         """Close our descriptors of the container's mounts. After a successful restore, also record in an
@@ -205,7 +206,7 @@ class RestoredChanges:
         # The start time of an earlier restore that failed stays, so that its leftovers are still recognized.
         if not self._read_mark(_START_MARK):
             self._start_ns = self._await_clock_tick()
-            self._mark(_START_MARK, self._start_ns)
+            self._set_mark(_START_MARK, self._start_ns)
         self._writer = ChangeWriter(self._areas, area_fds)
         return self._writer
 
@@ -216,11 +217,12 @@ class RestoredChanges:
         """
         # Setting a mark updates its folder's ctime, which is how we read that clock. The time is 0 if the
         # container has no folder for marks.
-        first_ns = now_ns = self._mark(_START_MARK, 0)
+        first_ns = self._set_mark(_START_MARK, 0)
+        now_ns = first_ns
         while first_ns and now_ns == first_ns:
             time.sleep(0.001)
-            self._mark(_START_MARK, first_ns)  # ext4 ignores a value that stays the same
-            now_ns = self._mark(_START_MARK, 0)
+            self._set_mark(_START_MARK, first_ns)  # ext4 ignores a value that stays the same
+            now_ns = self._set_mark(_START_MARK, 0)
         return now_ns
 
     def _drop_covered_entries(self, entries: Mapping[str, ChangeEntry]) -> dict[str, ChangeEntry]:
@@ -295,11 +297,9 @@ class RestoredChanges:
             file_stat = walked.stat
             if stat.S_ISDIR(file_stat.st_mode):
                 return entry.type not in FOLDERS
-            file = entries[entry.target] if entry.type is ChangeType.HARDLINK else entry
-            return stat.S_ISREG(file_stat.st_mode) and (file_stat.st_size, file_stat.st_mtime_ns) != (
-                file.size,
-                file.mtime_ns,
-            )
+            stored = entries[entry.target] if entry.type is ChangeType.HARDLINK else entry
+            differs = file_stat.st_size != stored.size or file_stat.st_mtime_ns != stored.mtime_ns
+            return stat.S_ISREG(file_stat.st_mode) and differs
 
         if self._root.upper is None or not self._is_used():
             return []
@@ -326,7 +326,7 @@ class RestoredChanges:
                     evidence=[f"{self._mark_folder}: {name}: {error.strerror}"]
                 ) from error
 
-    def _mark(self, name: str, number: int) -> int:
+    def _set_mark(self, name: str, number: int) -> int:
         """Set an extended attribute on a top folder of the container, to record that a restore has begun or a
         job has run there. Returns the time by that file system's clock, in nanoseconds.
         """
@@ -370,5 +370,6 @@ def _fetched(write_stored: WriteStoredFile, stream: str, amount: int) -> Iterato
     """
     with os.fdopen(os.memfd_create("cw-changes"), "rb") as file:
         if amount:
-            write_stored(FileRecord(0, "/", os.O_RDONLY, 0, 0, 0, carried=stream), file.fileno())
+            record = FileRecord(id=0, path="/", flags=os.O_RDONLY, pos=0, size=0, mode=0, carried=stream)
+            write_stored(record, file.fileno())
         yield file

@@ -166,7 +166,9 @@ class _ChangeScan:
                     if self.names > MAX_ENTRIES:
                         largest = _largest_folder(dict.fromkeys([*self.copies, self.at], 1))
                         raise ChangesNotCarriedError(why=f"more than {MAX_ENTRIES} names, most in {largest}")
-                    copy = self._unchanged(walked) or self._copy(walked, in_memory)
+                    copy = self._reuse_file(walked)
+                    if copy is None:
+                        copy = self._copy(walked, in_memory)
                     if copy:
                         self.copies[walked.path] = copy
         except OSError as error:
@@ -212,12 +214,7 @@ class _ChangeScan:
         folder = self.folders.get(path)
         if folder is None:
             return None
-        earlier_copy = folder.itself
-        current_copy = self.copies[path]
-        if current_copy is not earlier_copy and (_version(current_copy.stat), current_copy.entry) != (
-            _version(earlier_copy.stat),
-            earlier_copy.entry,
-        ):
+        if not _is_same_version(self.copies[path], folder.itself):
             return None
         fd = open_beneath(mount_fd, relative, os.O_PATH | os.O_DIRECTORY)
         try:
@@ -243,8 +240,8 @@ class _ChangeScan:
             largest = _largest_folder(costs | {self.at: self.spent - sum(costs.values())})
             raise ChangesNotCarriedError(why=f"more than {self.most_bytes >> 20} MiB, most in {largest}")
 
-    def _unchanged(self, walked: WalkedEntry) -> _EntryCopy | None:
-        """Return the copy of a file from before the pause, if it is still valid."""
+    def _reuse_file(self, walked: WalkedEntry) -> _EntryCopy | None:
+        """If a file's copy from before the pause is still valid, count it toward the limit and return it."""
         copy = self.earlier.get(walked.path)
         file_stat = walked.stat
         if copy is None or copy.content is None:
@@ -344,6 +341,12 @@ def _version(file_stat: os.stat_result) -> tuple[int, int, int]:
     return file_stat.st_ino, file_stat.st_ctime_ns, file_stat.st_size
 
 
+def _is_same_version(current: _EntryCopy, earlier: _EntryCopy) -> bool:
+    if current is earlier:
+        return True
+    return _version(current.stat) == _version(earlier.stat) and current.entry == earlier.entry
+
+
 def _entry(path: str, kind: ChangeType, file_stat: os.stat_result) -> ChangeEntry:
     mode = stat.S_IMODE(file_stat.st_mode)
     if not stat.S_ISDIR(file_stat.st_mode):  # a restore accepts these bits only on folders
@@ -441,7 +444,7 @@ class TakenChanges:
 
     def expected_metadata(self) -> dict[str, Any]:
         """Return what :meth:`metadata` would say of the files that :meth:`preflight` has listed."""
-        return self._summary(self._survey.copies, (), self._survey.spent)
+        return self._summary(self._survey.copies, held=(), size=self._survey.spent)
 
     def prefetch(self, mapped: Iterable[str]) -> None:
         """Copy, while the job still runs, those of the container's written files whose ctime would show a
@@ -464,7 +467,8 @@ class TakenChanges:
         """Start, in a thread, the last scan of the files that the container has written, and return at once.
         Call it as soon as the job has stopped.
         """
-        self._pause_scan_done = self._pause_scan_done or self._thread.submit(self._run, self._pause_scan)
+        if self._pause_scan_done is None:
+            self._pause_scan_done = self._thread.submit(self._run, self._pause_scan)
         return self._pause_scan_done
 
     def wait(self, left: Callable[[], timedelta]) -> None:
@@ -474,7 +478,8 @@ class TakenChanges:
         :param left: returns the time left in the pause.
         """
         try:
-            self.start_final_scan().result(min(left(), timedelta(days=1)).total_seconds())
+            scan_done = self.start_final_scan()
+            scan_done.result(timeout=min(left(), timedelta(days=1)).total_seconds())
         except TimeoutError:
             raise PauseSpentError(path=self._pause_scan.at) from None
 

@@ -125,14 +125,17 @@ class PostSnapshotSearch:
             self._listed.add(folder)
             self._names_left -= _FOLDER_COST
             with suppress(OSError):  # it is gone, or closed to the user
-                for name, is_new in self._list(folder):
+                for name, is_new in self._scan_folder(folder):
                     holds_checkpoints = _HOLDS_CHECKPOINTS.fullmatch(name)
                     if holds_checkpoints or depth > 1:
+                        subfolder = f"{folder}/{name}"
                         # Promising folders go first, or a data set's many folders could use up the budget.
-                        add = pending.appendleft if holds_checkpoints or is_new else pending.append
-                        add((f"{folder}/{name}", depth - 1))
+                        if holds_checkpoints or is_new:
+                            pending.appendleft((subfolder, depth - 1))
+                        else:
+                            pending.append((subfolder, depth - 1))
 
-    def _list(self, folder: str) -> Iterator[tuple[str, bool]]:
+    def _scan_folder(self, folder: str) -> Iterator[tuple[str, bool]]:
         """Note a folder's new entries. Yield the name of each subfolder to search, and whether it is new."""
         with open_path(folder, self._root) as handle:
             if self._devices is not None and handle.stat.st_dev not in self._devices:
@@ -152,7 +155,8 @@ class PostSnapshotSearch:
                         with suppress(OSError):  # removed meanwhile
                             self._record_if_new(path, entry)
                     if entry.is_dir(follow_symlinks=False) and not is_checkpoint_folder(path):
-                        yield entry.name, path in self._entries
+                        is_new = path in self._entries
+                        yield entry.name, is_new
 
     def _record_if_new(self, path: str, entry: os.DirEntry[str]) -> None:
         entry_stat = entry.stat(follow_symlinks=False)
@@ -162,7 +166,7 @@ class PostSnapshotSearch:
         created = birth_time(Path(entry.path)) or self._oldest_time(path, entry_stat)
         if self._since < created <= self._until:
             self._entries[path] = PostSnapshotEntry(
-                path, created, entry_stat.st_ino, is_folder and is_checkpoint_folder(path)
+                path, created, entry_stat.st_ino, is_checkpoint=is_folder and is_checkpoint_folder(path)
             )
 
     def _oldest_time(self, path: str, entry_stat: os.stat_result) -> float:

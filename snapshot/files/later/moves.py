@@ -176,7 +176,8 @@ class CheckpointMoves:
         enclosing = sorted(
             (folder for folder in journal_parents if folders.covers([folder], aside_parent)), key=len
         )
-        chosen = dict.fromkeys([*journal_parents[:1], *enclosing[-1:]])
+        closest_above = enclosing[-1:]  # the longest path, if any
+        chosen = dict.fromkeys([*journal_parents[:1], *closest_above])
         # A journal must last at least as long as the checkpoint.
         return [
             folder
@@ -199,16 +200,13 @@ class CheckpointMoves:
         aside_parent = self._aside_parent(dirname(path))
         aside_fd = self._open_private_folder(aside_parent, make=True)
         new_name = f"{basename(path)}.{secrets.token_hex(4)}"
-        record = MoveRecord(path, join(aside_parent, self._name, new_name), inode, created, time.time())
+        aside_path = join(aside_parent, self._name, new_name)
+        record = MoveRecord(origin=path, aside=aside_path, inode=inode, created=created, moved=time.time())
+        record_name = new_name + _PENDING
         for journal_fd in journal_fds:
-            fd = os.open(new_name + _PENDING, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=journal_fd)
-            with os.fdopen(fd, "wb") as file:
-                file.write(json.dumps(asdict(record)).encode())
-                file.flush()
-                os.fsync(fd)
-            os.fsync(journal_fd)
+            _write_record(journal_fd, record_name, record)
         self._pending.append(
-            PendingMove(origin_fd, basename(path), aside_fd, new_name, journal_fds, new_name + _PENDING)
+            PendingMove(origin_fd, basename(path), aside_fd, new_name, journal_fds, record_name)
         )
         return record
 
@@ -328,6 +326,16 @@ def _mount_of(folder: str, root: Root) -> str:
         fdinfo = procfs.fdinfo(os.getpid(), handle.fd)
     _, _, after_label = fdinfo.partition("mnt_id:")
     return after_label.partition("\n")[0]
+
+
+def _write_record(journal_fd: int, name: str, record: MoveRecord) -> None:
+    """Add a record to a journal, durably."""
+    fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=journal_fd)
+    with os.fdopen(fd, "wb") as file:
+        file.write(json.dumps(asdict(record)).encode())
+        file.flush()
+        os.fsync(fd)
+    os.fsync(journal_fd)
 
 
 def _read_record(journal_fd: int, name: str) -> MoveRecord:

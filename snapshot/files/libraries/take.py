@@ -58,9 +58,9 @@ class LibrarySource:
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
-        self._opened = os.fstat(fd)
+        self._stat_at_open = os.fstat(fd)
         self._failed = False
-        self.size = self._opened.st_size
+        self.size = self._stat_at_open.st_size
         self.intact = False
         """Whether the file has been read whole, and did not change meanwhile."""
 
@@ -84,7 +84,9 @@ class LibrarySource:
     def finish(self) -> None:
         with suppress(OSError):
             file_stat = os.fstat(self._fd)
-            unchanged = (file_stat.st_size, file_stat.st_mtime_ns) == (self.size, self._opened.st_mtime_ns)
+            unchanged = (
+                file_stat.st_size == self.size and file_stat.st_mtime_ns == self._stat_at_open.st_mtime_ns
+            )
             self.intact = unchanged and not self._failed
         self.close()
 
@@ -147,12 +149,12 @@ class TakenLibraries:
         for record in records:
             if record.path in self._opened:
                 continue
-            if not OLD_COPY.fullmatch(record.path):
-                source = access.call(partial(_open_input, record, access.root))
-            else:
+            if OLD_COPY.fullmatch(record.path):
                 # Only root can open an earlier restore's copy, so first make sure that it really is one.
                 is_real = access.root == ROOT and is_old_copy(record.path)
                 source = _open_input(record, ROOT) if is_real else None
+            else:
+                source = access.call(partial(_open_input, record, access.root))
             if source:
                 self._opened[record.path] = f"library/{len(self._opened)}", source
                 self._inputs.add(record.path)
@@ -194,14 +196,11 @@ def predicted_copies(mappings: Mapping[int, Iterable[procfs.Mapping]], budget: i
 
     mapped = []
     for path, link in links.items():
-        may_be_chosen = path in executable_paths or is_system(path) or is_old_copy(path)
+        is_code = path in executable_paths
+        may_be_chosen = is_code or is_system(path) or is_old_copy(path)
         if may_be_chosen and not path.endswith(" (deleted)"):
             with suppress(OSError):  # unmapped meanwhile
-                mapped.append(
-                    MappedLibrary(
-                        path, Path(link).stat().st_size, path in executable_paths, is_old_copy(path)
-                    )
-                )
+                mapped.append(MappedLibrary(path, Path(link).stat().st_size, is_code, is_old_copy(path)))
     return choose(mapped, budget)
 
 

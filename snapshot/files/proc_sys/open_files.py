@@ -113,6 +113,10 @@ class KernelFileImages:
             return
 
         self.entries = entries
+        self._classify_files(folder, regs, handles)
+
+    def _classify_files(self, folder: Path, regs: Iterable[Any], handles: Iterable[Any]) -> None:
+        """Fill :attr:`files` from the open files' `regs`, and :attr:`watches` from the watches' `handles`."""
         tasks = images.tasks(folder)
         # The thread ids of each process. Pid 1 of the job's pid namespace counts even if it is not dumped.
         threads = {1: (1,)} | {task.ns_pid: task.threads for task in tasks}
@@ -199,9 +203,9 @@ def kind_of(
     match = TASK_PATH.fullmatch(path)
     if not match:
         return KernelFileKind.NODE
-    pid = int(match[1])
-    name = match[3] or ""
-    tid = int(match[2] or pid)
+    process_id, thread_id, name = match.groups(default="")
+    pid = int(process_id)
+    tid = int(thread_id or process_id)
     process = _process_of(pid, threads)
     if tid not in threads.get(process, ()):
         return KernelFileKind.ENDED

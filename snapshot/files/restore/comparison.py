@@ -73,32 +73,34 @@ def _inspect_path(record: FileRecord, root: Root) -> CurrentFile:
         with open_path(record.path, root) as file:
             return replace(_inspect_existing(record, file), inode=file.stat.st_ino)
     except FileNotFoundError:
-        return CurrentFile(False, renamed_to=_renamed_to(record, root), folder_gone=folder_gone(record, root))
+        return CurrentFile(
+            exists=False, renamed_to=_renamed_to(record, root), folder_gone=folder_gone(record, root)
+        )
     except OSError as error:
-        return CurrentFile(False, obstacle=f"the file can't be opened: {error.strerror}")
+        return CurrentFile(exists=False, obstacle=f"the file can't be opened: {error.strerror}")
 
 
 def _inspect_existing(record: FileRecord, file: PathHandle) -> CurrentFile:
     file_stat = file.stat
     if not stat.S_ISREG(file_stat.st_mode):
-        return CurrentFile(True, mode=file_stat.st_mode)
+        return CurrentFile(exists=True, mode=file_stat.st_mode)
     why = why_wrong_owner(record, file_stat)
     if why:
-        return CurrentFile(True, obstacle=why)
+        return CurrentFile(exists=True, obstacle=why)
     head = b""
     if record.writable:
         with suppress(OSError), file.path.open("rb") as content:
             head = content.read(len(SQLITE_MAGIC))
-    current_build_id = build_id(file.path) if record.build_id else ""
-    current = CurrentFile(
-        True,
-        file_stat.st_size,
-        file_stat.st_mode,
-        file_stat.st_mtime_ns,
-        current_build_id,
-        same_prefix(record, file),
+    return CurrentFile(
+        exists=True,
+        size=file_stat.st_size,
+        mode=file_stat.st_mode,
+        mtime_ns=file_stat.st_mtime_ns,
+        build_id=build_id(file.path) if record.build_id else "",
+        same_prefix=same_prefix(record, file),
+        sqlite=head == SQLITE_MAGIC,
+        hdf5=head.startswith(HDF5_MAGIC),
     )
-    return replace(current, sqlite=head == SQLITE_MAGIC, hdf5=head.startswith(HDF5_MAGIC))
 
 
 def why_wrong_owner(record: FileRecord, now: os.stat_result) -> str:
@@ -186,7 +188,11 @@ def folder_gone(record: FileRecord, root: Root) -> bool:
     """
     path = record.path
     nearest = next((folder for folder in Path(path).parents if _exists(folder, root)), ROOT)
-    return nearest != Path(path).parent and not record.volatile and not on_tmpfs(nearest, root)
+    folder_exists = nearest == Path(path).parent
+    if folder_exists:
+        return False
+    vanishes_routinely = record.volatile or on_tmpfs(nearest, root)
+    return not vanishes_routinely
 
 
 def _exists(path: Path, root: Root) -> bool:

@@ -335,7 +335,8 @@ def _decide_changed(
         )
     # If even a rewind is impossible, the refusal says why, whatever the policy.
     rewound = _decide_rewind(record, now, kind, why)
-    if policy is FilePolicy.REFUSE and rewound.act is not FileAction.REFUSE:
+    can_rewind = rewound.act is not FileAction.REFUSE
+    if policy is FilePolicy.REFUSE and can_rewind:
         return FileDecision(record, FileAction.REFUSE, why)
     return rewound
 
@@ -350,7 +351,8 @@ def _decide_rewind(record: FileRecord, now: CurrentFile, kind: FileKind, why: st
 
     # Unproven first bytes won't do if the snapshot has an exact copy, or if the file will replace a good one.
     needs_proof = record.carried or kind in _TEMPORARY_KINDS
-    truncating_restores = _only_grew(record, now, kind) and (now.same_prefix or not needs_proof)
+    prefix_is_trusted = now.same_prefix or not needs_proof
+    truncating_restores = _only_grew(record, now, kind) and prefix_is_trusted
     # Truncating a mapped file would affect other processes' mappings.
     prefers_copy = record.carried and record.mapped
     if truncating_restores and not prefers_copy:

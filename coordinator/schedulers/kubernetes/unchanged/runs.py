@@ -131,14 +131,14 @@ def _of_job_set(pod: Any, reference: Mapping[str, Any], owners: _OwnerReader) ->
     if controller.get("kind") == "TrainJob":
         run = replace(run, title=f"TrainJob/{controller['name']}")
 
+    # A *part* is one of the JobSet's replicated jobs: several Jobs from one template.
     parts = {part["name"]: part for part in job_set["spec"]["replicatedJobs"]}
     own_part = labels_of(pod)[f"{_JOBSET}replicatedjob-name"]
     # A part whose completion the others wait for, such as a TrainJob's download, is a run of its own.
     needs = [need for part in parts.values() for need in part.get("dependsOn", ())]
     prerequisites = {need["name"] for need in needs if need["status"] == "Complete"}
-    run_parts = (
-        [own_part] if own_part in prerequisites else [name for name in parts if name not in prerequisites]
-    )
+    is_prerequisite = own_part in prerequisites
+    run_parts = [own_part] if is_prerequisite else [name for name in parts if name not in prerequisites]
     specs = {name: parts[name]["template"]["spec"] for name in run_parts}
     sizes = [parts[name].get("replicas", 1) * _pod_count(specs[name]) for name in run_parts]
     selector = (
@@ -152,7 +152,9 @@ def _of_job_set(pod: Any, reference: Mapping[str, Any], owners: _OwnerReader) ->
     rank = pods_of_earlier_parts + earlier_jobs * _pod_count(specs[own_part]) + _index_of(pod)
     # JobSet's webhook makes its Jobs indexed by default.
     reason = _why_no_ranks({"completionMode": "Indexed"} | spec for spec in specs.values())
-    return RunMember(_separate_run(run, own_part) if own_part in prerequisites else run, rank, reason)
+    if is_prerequisite:
+        run = _separate_run(run, own_part)
+    return RunMember(run, rank, reason)
 
 
 def _of_pytorch_job(pod: Any, owners: _OwnerReader) -> RunMember:
@@ -163,9 +165,8 @@ def _of_pytorch_job(pod: Any, owners: _OwnerReader) -> RunMember:
     run = _with_pods(run, sum(sizes.values()), selector, [spec["template"] for spec in replicas.values()])
 
     labels = labels_of(pod)
-    first_rank_of_role = (
-        sizes.get("master", 0) if labels[f"{_KUBEFLOW}replica-type"].lower() == "worker" else 0
-    )
+    is_worker = labels[f"{_KUBEFLOW}replica-type"].lower() == "worker"
+    first_rank_of_role = sizes.get("master", 0) if is_worker else 0
     elastic = job["spec"].get("elasticPolicy") or {}
     bounds = {elastic.get("minReplicas"), elastic.get("maxReplicas")} - {None}
     reason = UnprotectedReason("elastic") if len(bounds) > 1 else None
@@ -181,9 +182,8 @@ def _of_leader_worker_set(pod: Any, owners: _OwnerReader) -> RunMember:
     spec = owner["spec"]["leaderWorkerTemplate"]
     templates = [spec[name] for name in ("leaderTemplate", "workerTemplate") if name in spec]
     selector = f"{LWS}name={reference['name']},{LWS}group-index={group}"
-    run = _with_pods(
-        _separate_run(run, group), int(pod["metadata"]["annotations"][f"{LWS}size"]), selector, templates
-    )
+    group_size = int(pod["metadata"]["annotations"][f"{LWS}size"])
+    run = _with_pods(_separate_run(run, group), group_size, selector, templates)
     # In a rolling update, the owner is ahead of most groups.
     run = replace(run, template=labels[f"{LWS}template-revision-hash"])
     return RunMember(run, int(labels[f"{LWS}worker-index"]))

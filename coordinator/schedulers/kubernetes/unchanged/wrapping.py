@@ -68,7 +68,11 @@ def gpus_in(container: Any) -> int:
 
 
 def training_container(pod: Any) -> int:
-    """Return the index of the container that trains. Each sign outweighs all later ones."""
+    """Return the index of the container that trains.
+
+    The signs, the strongest first: it has GPUs, has a usual trainer's name, is kubectl's default container,
+    is not named like a sidecar, and requests the most memory.
+    """
     containers = pod["spec"]["containers"]
     default_name = (pod["metadata"].get("annotations") or {}).get("kubectl.kubernetes.io/default-container")
 
