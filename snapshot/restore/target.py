@@ -181,7 +181,7 @@ class ContainerTarget(RestoreTarget):
         super().__init__()
         self._into = into
         self._recorded = recorded
-        self._held = held
+        self._paths_in_use = held
         with self._step("inspecting it"):
             self._namespaces = {kind: Namespace(into.pid, kind) for kind in ("mnt", *_JOINED_NAMESPACES)}
             if not Namespace(into.pid, "user").is_ours:
@@ -246,7 +246,7 @@ class ContainerTarget(RestoreTarget):
                 evidence,
                 "start the container from the image digest that the snapshot names",
             )
-        yield from mount_checks.check_volumes(recorded, self._held, self.container, self.root)
+        yield from mount_checks.check_volumes(recorded, self._paths_in_use, self.container, self.root)
 
     def plan_needs_trust(
         self, metadata: MetadataParts, created_files: list[FileRecord], owner: int
@@ -284,22 +284,22 @@ class ContainerTarget(RestoreTarget):
         """
         with ExitStack() as opened:
 
-            def closed_later(fd: int) -> int:
+            def close_on_exit(fd: int) -> int:
                 opened.callback(os.close, fd)
                 return fd
 
             with self._step("fetching its descriptors"):
-                pidfd = closed_later(os.pidfd_open(self._into.pid))
+                pidfd = close_on_exit(os.pidfd_open(self._into.pid))
                 descriptors = {
                     "placeholder": [pidfd],
                     "mounts": [self._namespaces["mnt"].fileno()],
                     "join": [self._namespaces[kind].fileno() for kind in _JOINED_NAMESPACES],
-                    "stdio": [closed_later(_copy_descriptor(pidfd, fd)) for fd in range(3)],
+                    "stdio": [close_on_exit(_copy_descriptor(pidfd, fd)) for fd in range(3)],
                 }
                 # The tether is a socket by which the placeholder stays connected to cw-init; -1 if it has
                 # none.
                 if self._into.tether >= 0:
-                    tether = closed_later(_copy_descriptor(pidfd, self._into.tether))
+                    tether = close_on_exit(_copy_descriptor(pidfd, self._into.tether))
                     descriptors["tether"] = [tether]
                     if not _is_tether(tether):
                         why = (
@@ -339,16 +339,16 @@ class ContainerTarget(RestoreTarget):
         """
         session.run_until("pre-restore", limit)
         with self._step("joining its cgroups"):
-            criu = launch.host_pid(launched.init, launched.command)
-            if procfs.namespace(criu, "mnt") != procfs.namespace(launched.init, "mnt"):
+            criu_pid = launch.host_pid(launched.init, launched.command)
+            if procfs.namespace(criu_pid, "mnt") != procfs.namespace(launched.init, "mnt"):
                 raise PlaceholderUnusableError(
                     pid=self._into.pid, why="criu has not entered the container's mount namespace"
                 )
-            if self._inherits_label and lsm.label_of(criu) != self._label:
+            if self._inherits_label and lsm.label_of(criu_pid) != self._label:
                 raise PlaceholderUnusableError(
                     pid=self._into.pid, why="criu has another security label than the container"
                 )
-            cgroups.join(self._into.pid, (launched.init, criu))
+            cgroups.join(self._into.pid, (launched.init, criu_pid))
         session.answer(True)
 
     def after_rebuild(self, init: int, root: int) -> None:

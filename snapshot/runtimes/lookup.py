@@ -120,7 +120,9 @@ def by_name(text: str) -> Container:
     """
     running = bundles.running()
     if text.startswith("/"):
-        return _single_match(text, [bundle for bundle in running if _is_below(bundle.init, text)], running)
+        return _single_match(
+            text, [bundle for bundle in running if _is_in_cgroup(bundle.init, text)], running
+        )
     exact = [bundle for bundle in running if text in (bundle.name, bundle.id)]
     prefix = text.rpartition("://")[2]  # a pod's status shows ids as RUNTIME://ID
     by_id = [bundle for bundle in running if len(prefix) >= _SHORTEST_ID and bundle.id.startswith(prefix)]
@@ -155,8 +157,8 @@ def job_root(container: Container) -> int:
     :raises NoJobInContainerError: an init has no child, or has other children that a take would lose.
     """
     pid = container.init
-    name = procfs.read_stat(pid).comm
-    while name in orphans.CONTAINER_INITS:
+    program = procfs.read_stat(pid).comm
+    while program in orphans.CONTAINER_INITS:
         children = []
         for child in orphans.living(orphans.children_by_age(pid)):
             with suppress(ProcessGoneError):
@@ -164,10 +166,10 @@ def job_root(container: Container) -> int:
         if not _oldest_covers_all(children):
             evidence = [f"pid {child.pid}: {child.comm!r}" for child in children[:_MAX_LISTED]]
             raise NoJobInContainerError(
-                container=container, init=name, count=len(children), evidence=evidence
+                container=container, init=program, count=len(children), evidence=evidence
             )
         pid = children[0].pid
-        name = procfs.read_stat(pid).comm
+        program = procfs.read_stat(pid).comm
     return pid
 
 
@@ -253,10 +255,10 @@ def _cgroups(pid: int) -> dict[str, PurePosixPath]:
     begin with `..` (cgroup_namespaces(7)).
     """
     lines = os.fsdecode((PROC / str(pid) / "cgroup").read_bytes()).split("\n")[:-1]
-    return {number: PurePosixPath(path) for number, _, path in (line.split(":", 2) for line in lines)}
+    return {hierarchy: PurePosixPath(path) for hierarchy, _, path in (line.split(":", 2) for line in lines)}
 
 
-def _is_below(pid: int, group: str) -> bool:
+def _is_in_cgroup(pid: int, group: str) -> bool:
     with suppress(OSError), cgroups.node_cgroup_view():
         places = [*_cgroups(pid).values(), *cgroups.folders([pid], "memory"), *cgroups.folders([pid], "pids")]
         return any(place.is_relative_to(group) for place in places)
@@ -272,10 +274,10 @@ def _runtime_cgroups(bundle: OciBundle) -> Iterator[tuple[str, PurePosixPath]]:
     # With systemd, the path has the form SLICE:PREFIX:NAME, and the cgroup is PREFIX-NAME.scope.
     systemd_name = "-".join(configured_path.split(":")[1:]) + ".scope"
     names = (plain_name, systemd_name)
-    for number, path in _cgroups(bundle.init).items():
+    for hierarchy, path in _cgroups(bundle.init).items():
         matching = [group for group in (path, *path.parents) if group.name in names]
         if matching:
-            yield number, matching[0]
+            yield hierarchy, matching[0]
 
 
 def _bundle_of(pid: int, running: Sequence[OciBundle]) -> OciBundle | None:
@@ -288,7 +290,7 @@ def _bundle_of(pid: int, running: Sequence[OciBundle]) -> OciBundle | None:
     matches = []
     for bundle in running:
         with suppress(*UNREADABLE):
-            if any(groups[number].is_relative_to(group) for number, group in _runtime_cgroups(bundle)):
+            if any(groups[hierarchy].is_relative_to(group) for hierarchy, group in _runtime_cgroups(bundle)):
                 matches.append(bundle)
     if len(matches) == 1:
         return matches[0]

@@ -102,7 +102,7 @@ class TakenFiles:
         self._standby_libraries: dict[str, Any] = {}
         """The metadata about our own libraries that a container's job has loaded from beside cw-standby."""
         self._library_copies = TakenLibraries()
-        self._changes = TakenChanges(root) if isinstance(root, ContainerRoot) else None
+        self._container_writes = TakenChanges(root) if isinstance(root, ContainerRoot) else None
         """The files that the job's container has written; None for a job on the host."""
         self._container_records: list[file_records.FileRecord] = []
         """The records of those open or mapped files of the job that its container has written. The snapshot
@@ -122,11 +122,11 @@ class TakenFiles:
         """
         self._used_paths = {name for process in processes for name in process.files}
         self._mapped_paths = {mapping.name for process in processes for mapping in process.mappings}
-        return self._changes.preflight() if self._changes else []
+        return self._container_writes.preflight() if self._container_writes else []
 
     def expected_metadata(self) -> dict[str, Any]:
         """After :meth:`preflight`, return the summary of the files that the job's container has written."""
-        return self._changes.expected_metadata() if self._changes else {}
+        return self._container_writes.expected_metadata() if self._container_writes else {}
 
     def estimate_copy_bytes(self, processes: Sequence[ProcessInfo], job: RootProcessInfo) -> int:
         """Estimate how many bytes of large files that the job writes will be copied during the pause."""
@@ -161,8 +161,8 @@ class TakenFiles:
 
         :param mapped: files that are mapped shared and writable.
         """
-        if self._changes:
-            self._changes.prefetch({*mapped, *linked_files.written_paths(images)})
+        if self._container_writes:
+            self._container_writes.prefetch({*mapped, *linked_files.written_paths(images)})
         if not self._migrates:
             self._inputs = OwnInputs(job.uid, job.began, copy_budget(own_inputs.TAKE_BYTES))
         self.survey(job, tree).prefetch()
@@ -176,8 +176,8 @@ class TakenFiles:
         """
         self._stopped_at = time.time()
         self.temporary.start_listing()
-        if self._changes:
-            self._changes.start_final_scan()
+        if self._container_writes:
+            self._container_writes.start_final_scan()
 
     def at_stop(self, images: Path, time_left: Callable[[], timedelta]) -> None:
         """During the pause, record the state of the job's files, and copy those that could change
@@ -185,18 +185,24 @@ class TakenFiles:
         """
         records = file_records.with_tmpdirs(file_records.records_in_images(images), self.temporary.tmpdirs)
         mapped_ids = files_mapped_for_writing(images)
-        mapped = {record.path for record in records if record.id in mapped_ids}
-        changes = self._changes
-        if changes:
-            changes.wait(time_left)
+        mapped_for_writing = {record.path for record in records if record.id in mapped_ids}
+        container_writes = self._container_writes
+        if container_writes:
+            container_writes.wait(time_left)
             self._container_records = [
-                replace(changes.with_stat_at_stop(record), mapped=record.path in mapped)
+                replace(container_writes.with_stat_at_stop(record), mapped=record.path in mapped_for_writing)
                 for record in records
-                if record.path in changes
+                if record.path in container_writes
             ]
-            records = [record for record in records if record.path not in changes]
+            records = [record for record in records if record.path not in container_writes]
         self._evidence = file_evidence.capture_in_pause(
-            records, self._root, mapped, time_left, self._large_files, self._open_descriptors, self._inputs
+            records,
+            self._root,
+            mapped_for_writing,
+            time_left,
+            self._large_files,
+            self._open_descriptors,
+            self._inputs,
         )
         self.temporary.at_stop(
             {record.path for record in records} | linked_files.written_paths(images), time_left
@@ -207,7 +213,7 @@ class TakenFiles:
         name under which each is stored.
         """
         outputs = outputs_of(job.stdio)
-        self._add_log(images, job)
+        self._add_log_record(images, job)
         with self._open_descriptors:
             self._evidence = file_evidence.capture_after_pause(
                 self._evidence,
@@ -223,7 +229,7 @@ class TakenFiles:
         carried = [record for record in carried if not record.is_own_binary and record.path not in outputs]
         self._findings += privileges.findings(images, carried, job.uid)
         self._access_modes = access_modes.of_non_regular_files(images)
-        if not (self._changes and isinstance(self._root, ContainerRoot)):
+        if not (self._container_writes and isinstance(self._root, ContainerRoot)):
             return self._evidence.carried
 
         # The rest concerns only a job in a container.
@@ -232,7 +238,7 @@ class TakenFiles:
         return (
             self._evidence.carried
             | library_streams
-            | self._changes.streams([record.path for record in self._container_records])
+            | self._container_writes.streams([record.path for record in self._container_records])
         )
 
     def capture_temporary(
@@ -246,7 +252,9 @@ class TakenFiles:
         streams = temporary.capture(images, pids, in_pause=in_pause)
         needed = required_paths.from_images(images, self._root)
         places = temporary.with_places(needed, self._evidence.records)
-        self.places = [place for place in places if not (self._changes and place.path in self._changes)]
+        self.places = [
+            place for place in places if not (self._container_writes and place.path in self._container_writes)
+        ]
         return streams
 
     def copy_libraries(
@@ -272,11 +280,11 @@ class TakenFiles:
         limit = whole_digests.TIME if self._goes_on else whole_digests.TIME_WITH_STOP
         self._digests = whole_digests.of_inputs(self.records, self._root, timedelta() if in_pause else limit)
         copied = self._library_copies.copied
-        needed = [
+        needed_at_restore = [
             record for record in self.records if record.path not in copied or lacks_folder(record, self._root)
         ]
         findings = restorability.findings(
-            needed,
+            needed_at_restore,
             self.places,
             self._root,
             job,
@@ -285,9 +293,9 @@ class TakenFiles:
             mapped=self._mapped_paths,
         )
         findings += access_findings.findings(self.records, self._access_modes, self._root, job, self.places)
-        if self._changes:
+        if self._container_writes:
             self.records += self._container_records
-            findings += self._changes.findings() + restorability.check_container_files(
+            findings += self._container_writes.findings() + restorability.check_container_files(
                 self._container_records
             )
         return findings + self._findings + self.temporary.findings
@@ -300,7 +308,7 @@ class TakenFiles:
 
         A migration calls this instead of :meth:`capture` and :meth:`complete`.
         """
-        self._add_log(images, job)
+        self._add_log_record(images, job)
         self._evidence = file_evidence.complete_from_precopy(earlier, self._evidence, self._root)
         self.records = self._evidence.records
         self._note_folders(images)
@@ -311,9 +319,9 @@ class TakenFiles:
         container, the files that it has written.
         """
         fields = self._library_copies.metadata() | {whole_digests.KEY: self._digests}
-        if self._changes:
+        if self._container_writes:
             fields |= (
-                self._changes.metadata(record.path for record in self._container_records)
+                self._container_writes.metadata(record.path for record in self._container_records)
                 | self._standby_libraries
             )
         return fields
@@ -330,10 +338,10 @@ class TakenFiles:
         """End any background reading of the job's files."""
         self._open_descriptors.close()
         self._library_copies.close()
-        if self._changes:
-            self._changes.close()
+        if self._container_writes:
+            self._container_writes.close()
 
-    def _add_log(self, images: Path, job: RootProcessInfo) -> None:
+    def _add_log_record(self, images: Path, job: RootProcessInfo) -> None:
         if job.log:
             self._evidence.records.extend(log_pipe.to_file(images, job.log))
 

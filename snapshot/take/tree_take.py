@@ -367,12 +367,12 @@ class TreeTake:
         pids = [member.ns_pid for member in self.tree.living]
         journal.request_shadows(pids, self._threads, refuse=refusal_errno, hold=has_guessed_flags)
 
-        def while_held() -> None:
+        def while_frozen() -> None:
             if has_guessed_flags:
                 self._check_guesses(journal)
             self._copy_without_shadow(journal)
 
-        session.make_shadows(lambda: self._time_left(self._limits.shadow), while_held)
+        session.make_shadows(lambda: self._time_left(self._limits.shadow), while_frozen)
         self.times.mark("shadowed")
         # DIRTY means that the plugin has changed a process to make it fork, and has not changed it back.
         left_changed = [

@@ -79,7 +79,7 @@ def explain_command(
 
 
 def _explanations(
-    context: CommandContext, document: PolicyDocument, jobs: list[RunningJob], now: Instant
+    context: CommandContext, policy: PolicyDocument, jobs: list[RunningJob], now: Instant
 ) -> list[PolicyExplanation]:
     """Explain each job's policy, with what runners have saved about the job."""
     from cw_snapshot.coordinator.policy.explain import explanation
@@ -100,7 +100,7 @@ def _explanations(
         return state.StateStore(place, boot_id()).load(job, now, runs=True)
 
     healing_states = HealingStateStore(documents, boot_id())
-    return explanation.explain(document, jobs, state_of, repository, now, healing_states)
+    return explanation.explain(policy, jobs, state_of, repository, now, healing_states)
 
 
 def _drop_runs_of(outages: list[OutageReport], explanations: list[PolicyExplanation]) -> None:
@@ -125,8 +125,8 @@ def _explain(context: CommandContext, only: str | None, picture: Path | None, fi
     from cw_snapshot.coordinator.policy.schedule import clocks
 
     context.store()  # called for its effects: requires root, creates the state directory, and logs there
-    document = parser.read_policy(file)
-    settings = settings_of(document, context.settings)
+    policy = parser.read_policy(file)
+    settings = settings_of(policy, context.settings)
     overview = read_overview(settings, _TIMEOUT, snapshots=False) if settings.cluster else None
     outages = [outage for outage in overview.outages if only in (None, outage.job)] if overview else []
     if outages and not context.json:  # at once: what follows waits for the dead nodes, and needs the store
@@ -141,7 +141,7 @@ def _explain(context: CommandContext, only: str | None, picture: Path | None, fi
     if only is not None and not has_jobs:
         raise UsageError(what=f"no job {only} runs here")
 
-    explanations = _explanations(replace(context, settings=settings), document, jobs, now)
+    explanations = _explanations(replace(context, settings=settings), policy, jobs, now)
     _drop_runs_of(outages, explanations)
     if picture is not None:
         _plot(picture, explanations)

@@ -90,7 +90,7 @@ class PageServer:
         if page is not None:
             self._page, self._host = _listen("the page", page)
         self._environment = os.environ | ({"CW_SNAPSHOT_CONFIG": str(config.absolute())} if config else {})
-        self._newest: dict[str, str] = {}
+        self._newest_lines: dict[str, str] = {}
         """The newest JSON line of settings and of metrics, which a restarted server gets again."""
         self._changed = threading.Event()
         self._lock = threading.Lock()
@@ -110,7 +110,7 @@ class PageServer:
         """Send the policy runner's settings, such as its state directory and repository, to the HTTP server,
         which renders the status page with them from now on. Never blocks or raises.
         """
-        self._newest["settings"] = json.dumps(settings.to_environment())
+        self._newest_lines["settings"] = json.dumps(settings.to_environment())
         self._changed.set()
 
     def publish(self, families: Iterable[Metric]) -> None:
@@ -119,7 +119,7 @@ class PageServer:
         """
         if self._metrics:
             rows = [(family.name, family.documentation, family.type, family.samples) for family in families]
-            self._newest["metrics"] = json.dumps(rows)
+            self._newest_lines["metrics"] = json.dumps(rows)
         self._changed.set()  # a write also finds out whether the server lives
 
     def close(self) -> None:
@@ -132,14 +132,14 @@ class PageServer:
             listener.close()
 
     def _start(self) -> HelperProcess:
-        page = self._page.fileno() if self._page else -1
-        metrics = self._metrics.fileno() if self._metrics else -1
+        page_fd = self._page.fileno() if self._page else -1
+        metrics_fd = self._metrics.fileno() if self._metrics else -1
         return HelperProcess(
             "status page server",
-            python_module(__name__, page, self._host, metrics),
+            python_module(__name__, page_fd, self._host, metrics_fd),
             HelperMode.SESSION,
             stdio=(PIPE, INHERIT, INHERIT),
-            fds={page, metrics} - {-1},
+            fds={page_fd, metrics_fd} - {-1},
             env=self._environment | log_variables(),
         )
 
@@ -155,7 +155,7 @@ class PageServer:
             with suppress(OSError, ValueError), self._process.stdin as pipe:
                 while not self._closed:
                     self._changed.clear()
-                    lines = list(self._newest.values())  # a copy, since the runner's thread adds to it
+                    lines = list(self._newest_lines.values())  # a copy, since the runner's thread adds to it
                     pipe.write("".join(f"{line}\n" for line in lines).encode())
                     pipe.flush()
                     self._changed.wait()
@@ -199,12 +199,12 @@ class _PageCache:
             command = [*CLI_ARGV, "report", "--html", "--output", "-"]
             environment = os.environ | json.loads(self.settings)
             report = HelperProcess("report", command, stdio=(PIPE, PIPE, PIPE), env=environment)
-            process = report.finish(seconds=_RENDER_TIMEOUT)
-            policy = re.search(rb'Policy" content="([^"]+)', process.stdout)
-            if process.returncode == 0 and policy:
-                self.policy = html.unescape(policy[1].decode())
-                return gzip.compress(process.stdout, 3)
-            why = process.stderr.decode(errors="replace").strip() or f"exit status {process.returncode}"
+            completed = report.finish(seconds=_RENDER_TIMEOUT)
+            security_policy = re.search(rb'Policy" content="([^"]+)', completed.stdout)
+            if completed.returncode == 0 and security_policy:
+                self.policy = html.unescape(security_policy[1].decode())
+                return gzip.compress(completed.stdout, 3)
+            why = completed.stderr.decode(errors="replace").strip() or f"exit status {completed.returncode}"
         except (OSError, subprocess.TimeoutExpired) as error:
             why = str(error)
         print(f"the page can't be made: {why}", file=sys.stderr)

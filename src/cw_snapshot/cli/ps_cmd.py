@@ -259,11 +259,11 @@ def _noted_fields(job: JobRecord | ClusterJob, findings: list[Finding]) -> dict[
 
 def _read_jobs(store: JobRecords, *, everything: bool) -> tuple[list[JobView], list[ClusterJob]]:
     """Return this machine's jobs, and those on nodes."""
-    cluster_records = store.cluster
+    cluster_store = store.cluster
     if not everything:
-        return store.all_running(note), cluster_records.active(note)
+        return store.all_running(note), cluster_store.active(note)
     views = list(read_records(store.names(), store.find, note))
-    return views, [job for job in read_records(cluster_records.names(), cluster_records.find, note) if job]
+    return views, [job for job in read_records(cluster_store.names(), cluster_store.find, note) if job]
 
 
 @command("ps")
@@ -279,11 +279,11 @@ def ps_command(context: CommandContext, everything: bool) -> None:
     what `--gpu` has chosen, and why.
     """
     store = context.store()
-    cluster_records = store.cluster
+    cluster_store = store.cluster
     views, records = _read_jobs(store, everything=everything)
-    indexed_ids = cluster_records.listed()
+    indexed_ids = cluster_store.listed()
     local_findings = {view.record.id: running_findings.of_view(view) for view in views}
-    answers_by_job, cluster = _ask_all(context, cluster_records, records, indexed_ids)
+    answers_by_job, cluster = _ask_all(context, cluster_store, records, indexed_ids)
     states = {job: answers.state for job, answers in answers_by_job.items()}
 
     if everything:
@@ -291,21 +291,26 @@ def ps_command(context: CommandContext, everything: bool) -> None:
         # older release in another container, or another machine, has started.
         store.index.add_missing(view.record.id for view in views if view.runs)
         running = {job for job, state in states.items() if state in ("running", "partial")}
-        cluster_records.list_again(running - indexed_ids)
+        cluster_store.list_again(running - indexed_ids)
 
-    records = [_read_again(cluster_records, job, answers_by_job[job.id]) for job in records]
+    records = [_read_again(cluster_store, job, answers_by_job[job.id]) for job in records]
     cluster_jobs = [job for job in records if everything or states[job.id] not in ("ended", "lost")]
     # If the cluster store was unreachable, reads came from this machine's copies. `outage` returns the
     # error of the last read of a job, or with "" that of the list of jobs.
-    store_errors = (cluster_records.outage(job_id) for job_id in ["", *states])
+    store_errors = (cluster_store.outage(job_id) for job_id in ["", *states])
     store_outage = next((error for error in store_errors if error), None)
-    down = _down_jobs(context, cluster, answers_by_job, indexed_ids, store_usable=store_outage is None)
+    cause_by_down_job = _down_jobs(
+        context, cluster, answers_by_job, indexed_ids, store_usable=store_outage is None
+    )
     same_step = _same_step_states(cluster, cluster_jobs, states)
 
     live_jobs = [job for job in cluster_jobs if states[job.id] not in ("ended", "lost")]
 
     def text() -> None:
-        rows = [*map(_local_row, views), *_cluster_rows(cluster_jobs, states | dict.fromkeys(down, "down"))]
+        rows = [
+            *map(_local_row, views),
+            *_cluster_rows(cluster_jobs, states | dict.fromkeys(cause_by_down_job, "down")),
+        ]
         print_table(("JOB", "STATE", "INCARNATION", "PID OR NODES", "PROCESSES", "STARTED", "COMMAND"), rows)
         for record in (view.record for view in views if view.runs):
             _note_job(record, local_findings[record.id])
@@ -322,7 +327,7 @@ def ps_command(context: CommandContext, everything: bool) -> None:
                 for view in views
             ],
             "cluster_jobs": [
-                {**asdict(job), "state": states[job.id], "down": down.get(job.id)}
+                {**asdict(job), "state": states[job.id], "down": cause_by_down_job.get(job.id)}
                 | _same_step_fields(same_step.get(job.id))
                 | _noted_fields(job, answers_by_job[job.id].findings)
                 for job in cluster_jobs
@@ -331,7 +336,7 @@ def ps_command(context: CommandContext, everything: bool) -> None:
         text,
     )
     _note_problems(cluster, store_outage, live_jobs)
-    _note_states(down, answers_by_job)
+    _note_states(cause_by_down_job, answers_by_job)
     _note_failures(store, views, answers_by_job)
 
 
@@ -366,15 +371,15 @@ def _note_problems(
                 note(printable(f"warning: {line}"))
 
 
-def _note_states(down: dict[str, str], answers_by_job: dict[str, _JobAnswers]) -> None:
+def _note_states(cause_by_down_job: dict[str, str], answers_by_job: dict[str, _JobAnswers]) -> None:
     """Say on stderr why jobs are down, and why the state of other jobs is unknown."""
-    for job, cause in down.items():
+    for job, cause in cause_by_down_job.items():
         note(printable(f"note: job {job} is down: {cause}."))
         note(printable(f"  `cw-snapshot recover {job} --plan` shows how the job would come back."))
-    if down:
+    if cause_by_down_job:
         note("note: `cw-snapshot cluster status` shows whether a policy is already recovering a job")
     jobs_by_reason: dict[str, list[str]] = {}
-    for job in sorted(answers_by_job.keys() - down.keys()):
+    for job in sorted(answers_by_job.keys() - cause_by_down_job.keys()):
         for reason in answers_by_job[job].errors:
             jobs_by_reason.setdefault(reason, []).append(job)
     lines = (

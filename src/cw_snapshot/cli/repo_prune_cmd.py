@@ -239,22 +239,25 @@ def prune_command(
     document = _document(result, dry_run=dry_run, versioned=versioned, skipped=agreed_grace is None)
     ran_on_agents = agents is not None and bool(agents.folders_by_node)
     # `behind` is a warning if prunes are too slow for the rate at which takes store packs.
-    behind = falling_behind(
+    pace_warning = falling_behind(
         result.seconds_for_an_hour, large=repository.config.large, on_agents=ran_on_agents
     )
-    document |= {"behind": behind or None, "folders_by_node": dict(agents.folders_by_node) if agents else {}}
+    document |= {
+        "behind": pace_warning or None,
+        "folders_by_node": dict(agents.folders_by_node) if agents else {},
+    }
     # A dry run exists only for its output, so it fails if that is lost (`answer`). A real prune does not.
-    output = context.answer if dry_run else context.emit
+    print_result = context.answer if dry_run else context.emit
     if agreed_grace is None:
-        output(
+        print_result(
             "repo-prune",
             document,
             lambda: click.echo("skipped: another scheduled prune is running, or has run within 50 minutes"),
         )
         return 0
-    output("repo-prune", document, lambda: _print(result, options, versioned=versioned))
-    if behind:
-        note(f"warning: {behind}")
+    print_result("repo-prune", document, lambda: _print(result, options, versioned=versioned))
+    if pace_warning:
+        note(f"warning: {pace_warning}")
     _note_problems(result, versioned=versioned)
     return int(ExitCode.INTEGRITY) if result.problems else 0
 

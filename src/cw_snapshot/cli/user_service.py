@@ -181,11 +181,11 @@ class OutputRelay:
         self._client = client
         self._child = child
         self._pipes = pipes
-        self._may_wait = may_wait
+        self._is_read_only = may_wait
         self._unsent: deque[bytes] = deque()
         self._backlog = 0
         """The bytes in `_unsent`."""
-        self._gone = False
+        self._client_is_gone = False
         """The client has hung up, or we have given up on it. Further output is dropped."""
         self._interrupted = False
         """We have sent the command SIGINT, which we do only once."""
@@ -213,14 +213,14 @@ class OutputRelay:
             for fd in ready.keys() & self._pipes.keys():
                 self._read(fd)
             self._send()
-            if self._may_wait:
+            if self._is_read_only:
                 self._give_up_if_stalled()
 
             client_events = ready.get(client, 0)
             if client_events & select.POLLHUP or self._backlog > _LARGEST_BACKLOG:
-                self._gone = True
+                self._client_is_gone = True
             # After its request, any packet from the client counts as INTERRUPT.
-            should_interrupt = self._gone or client_events & select.POLLIN
+            should_interrupt = self._client_is_gone or client_events & select.POLLIN
             if should_interrupt and not self._interrupted:
                 self._interrupted = True
                 os.kill(self._child, signal.SIGINT)
@@ -253,18 +253,18 @@ class OutputRelay:
         poller.register(child_pidfd, select.POLLIN)
 
         # While we don't read the command's pipes, they fill up and make it wait.
-        is_throttled = self._may_wait and self._backlog > _BACKLOG
+        is_throttled = self._is_read_only and self._backlog > _BACKLOG
         if not is_throttled:
             for fd in self._pipes:
                 poller.register(fd, select.POLLIN)
 
-        if not self._gone:
+        if not self._client_is_gone:
             # We notice the client's first packet but never read one, so a flood of packets costs nothing.
             events = 0 if self._interrupted else select.POLLIN
             if self._unsent:
                 events |= select.POLLOUT
             poller.register(self._client.fileno(), events)
-        return dict(poller.poll(self._timeout_ms() if self._may_wait else None))
+        return dict(poller.poll(self._timeout_ms() if self._is_read_only else None))
 
     def _timeout_ms(self) -> float | None:
         """Return how much longer the client may leave its output unread; None if no output waits."""
@@ -273,7 +273,7 @@ class OutputRelay:
 
     def _give_up_if_stalled(self) -> None:
         if self._timeout_ms() == 0:
-            self._gone = True
+            self._client_is_gone = True
             self._stalled = True
             self._send()  # drops the unsent output
 
@@ -290,7 +290,7 @@ class OutputRelay:
             size = self._client.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF)
             self._client.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, size)
             self._client.send(text)
-            self._client.send(refusal_status if self._may_wait else status)
+            self._client.send(refusal_status if self._is_read_only else status)
 
     def _queue(self, packet: bytes) -> None:
         if not self._unsent:
@@ -308,12 +308,12 @@ class OutputRelay:
     def _send(self) -> None:
         while self._unsent:
             try:
-                if not self._gone:
+                if not self._client_is_gone:
                     self._client.send(self._unsent[0])
             except BlockingIOError:
                 return
             except OSError:
-                self._gone = True
+                self._client_is_gone = True
             self._backlog -= len(self._unsent.popleft())
             self._last_progress = time.monotonic()
 

@@ -89,7 +89,7 @@ class RankControl:
         self.hook = hook
         self._fault = fault
         self._rescue: Any = None
-        self._taken_at = 0
+        self._step_of_last_take = 0
         """The last finished step at the time of the latest take."""
 
     @property
@@ -154,7 +154,7 @@ class RankControl:
             # Whether a replay may differ by rounding. None if an older release's hook rules that out.
             "tolerant": None if hook.gate.has_older_hooks else hook.log.determinism.is_refuted,
             "replay": self.phase,
-            "taken_at": self._taken_at,
+            "taken_at": self._step_of_last_take,
             "last_stop": min(step, last_stop),
             "why_last_stop": why_last_stop,
             "journal_from": hook.gate.own.first_step,
@@ -218,8 +218,8 @@ class RankControl:
                     hook.replay.end_if_late(hook)
                 hook.update.release()
             if not self.phase:
-                hook.gate.own.needed_from = hook.gate.mirrored.needed_from = self._taken_at
-                self._taken_at = hook.log.step - 1
+                hook.gate.own.needed_from = hook.gate.mirrored.needed_from = self._step_of_last_take
+                self._step_of_last_take = hook.log.step - 1
         return self.on_status(files)
 
     def on_rescue(self, files: list[IO[bytes]]) -> Any:

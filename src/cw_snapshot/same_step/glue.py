@@ -213,7 +213,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
 
     def _follow_pure(self, name: str, call: _OperatorCall, inputs: list[Any], written: list[Any]) -> Any:
         """Follow an operator whose results depend on its inputs alone."""
-        state_tensors = [tensor for tensor in written if self._is_state(tensor, inputs, name)]
+        state_tensors = [tensor for tensor in written if self._register_write(tensor, inputs, name)]
         if not state_tensors:
             return self._journaled(name, call, inputs, written)
 
@@ -319,7 +319,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         if level == marks.TAINTED:
             self._log.cannot_skip(f"{reader} reads weights, gradients or activations")
 
-    def _is_state(self, tensor: Any, inputs: list[Any], name: str) -> bool:
+    def _register_write(self, tensor: Any, inputs: list[Any], name: str) -> bool:
         """Tell whether a tensor that is about to be written is state.
 
         This also registers a new moving average as state, and makes the step a stop if the average is new or

@@ -60,7 +60,7 @@ STEP = "the optimizer's step"
 _COUNTERS = "the counters in the optimizer's `param_groups`"
 _SEARCH_EVERY = 256
 """Steps between two searches for the objects to watch."""
-_MOST_LATE = 8
+_MOST_NEWCOMERS = 8
 """The most new models, and new optimizers, after the first steps. The hook keeps all of them alive."""
 _MOST_NOTES = 200_000
 _TOKEN_BITS = 52
@@ -116,10 +116,10 @@ class RankHook:
         """Finishes the step, while the rank is at the gate."""
         self.compiled: dict[Any, Any] = {}
         """The compiled functions that the glue has called. The models that they call are not seen."""
-        self._last_search: Found = {}
+        self._pending_search: Found = {}
         """Objects to watch are searched in two steps in a row. Between those, this has the first result."""
-        self._next_search = UNWATCHED_STEPS - 1
-        self._late_counts: Counter[str] = Counter()
+        self._next_search_step = UNWATCHED_STEPS - 1
+        self._newcomer_counts: Counter[str] = Counter()
         self.step_hooks = StepHooks(self.log)
         self.schedules = PipelineSchedules()
         self._writes_between_updates = False
@@ -152,7 +152,7 @@ class RankHook:
         if id(model) in state.positions:
             return
         log.cannot_skip(f"a new {type(model).__name__} is called")
-        self._count_late("models")
+        self._count_newcomer("models")
         with log.guard:
             state.add_model(model)
             for module in model.modules():
@@ -168,13 +168,13 @@ class RankHook:
         if self.ban or optimizer in self.state.optimizers:
             return
         self.state.optimizers.append(optimizer)
-        self._count_late("optimizers")
+        self._count_newcomer("optimizers")
 
-    def _count_late(self, category: str) -> None:
+    def _count_newcomer(self, category: str) -> None:
         """Count a model or optimizer that is new after the first steps. Too many ban the job."""
         if self.log.step > UNWATCHED_STEPS:
-            self._late_counts[category] += 1
-        if self._late_counts[category] > _MOST_LATE:
+            self._newcomer_counts[category] += 1
+        if self._newcomer_counts[category] > _MOST_NEWCOMERS:
             self.log.forbid(f"the script makes new {category} again and again")
 
     def check_length(self) -> None:
@@ -208,15 +208,15 @@ class RankHook:
         holding_comparison = None
         with self.update:
             self.pending_update = None
-            stop = ""
+            next_steps_stop = ""
             if log.skipping or log.ban:
-                self._last_search = {}
+                self._pending_search = {}
                 yield
             else:
                 with self._watched(optimizer):
                     yield
                 with log.guard:
-                    stop = self._after_update()
+                    next_steps_stop = self._after_update()
             with log.guard:
                 self._writes_between_updates |= bool(state.writes)
                 state.begin_step()
@@ -235,7 +235,7 @@ class RankHook:
 
             log.next_step()
             self.kept.step = log.step
-            log.stop = "" if log.skipping else stop
+            log.stop = "" if log.skipping else next_steps_stop
             with log.guard:
                 self._note_counters()
         if log.ban and not self._is_off:
@@ -311,15 +311,15 @@ class RankHook:
             return self.comparison
         return None
 
-    def _may_be_target(self, record: StepRecord, optimizer: int) -> bool:
+    def _may_be_target(self, record: StepRecord, optimizer_position: int) -> bool:
         """Return whether a replay could go on from the state after this step, so that a version is of use."""
         is_stop = any(step == self.log.step for step, _ in record.stops)
         is_always_computed = is_stop or self.log.step <= UNWATCHED_STEPS
         if is_always_computed or self.replay:
             return False
-        return self.state.order.ends_with(optimizer)
+        return self.state.order.ends_with(optimizer_position)
 
-    def _stops(self) -> list[tuple[int, str]]:
+    def _collect_stops(self) -> list[tuple[int, str]]:
         """Return the steps that this one shows to be unskippable, each with the reason."""
         log = self.log
         changed_schedule = self.schedules.end_step()
@@ -360,11 +360,11 @@ class RankHook:
                     log.cannot_skip("the script replaces the `.data` of a parameter")
                     log.unusable = log.stop
                 self.glue.end_step()
-                stops = self._stops()
+                stops = self._collect_stops()
 
                 # In the first step only the optimizer knows the parameters.
                 devices.wait_for_streams(state.parameters or optimizer.param_groups[0]["params"])
-                begins_periodic_search = log.step >= self._next_search and not self._last_search
+                begins_periodic_search = log.step >= self._next_search_step and not self._pending_search
                 if self.kept.search_due or begins_periodic_search:
                     self.kept.search(state.own_tensors(), self.schedules.scratch_tensors())
                 unexplained = self.kept.unexplained()
@@ -427,21 +427,21 @@ class RankHook:
         log = self.log
         state = self.state
         stop = "the optimizer has new state" if state.retaint() else ""
-        if stop or log.step >= self._next_search:
+        if stop or log.step >= self._next_search_step:
             log.ban = log.ban or frameworks.why_unsupported(state, mirrored=bool(self.mirror))
         log.ban = log.ban or self.kept.ban()
-        if log.step < self._next_search:
+        if log.step < self._next_search_step:
             return stop
 
         roots = [(type(root).__name__, root) for root in (*state.modules, *state.optimizers)]
         roots += [("a compiled function", function) for function in self.compiled.values()]
         # A rescue saves the optimizers' state, so the search is told that it has seen those dicts already.
         rescued = {id(optimizer.state): ("", None) for optimizer in state.optimizers}
-        previous_search = self._last_search
-        self._last_search = find_state(roots + users_globals(), state.positions, rescued)
+        previous_search = self._pending_search
+        self._pending_search = find_state(roots + users_globals(), state.positions, rescued)
         if previous_search:
             # Only what two searches in a row find is held: the rest would keep activations alive.
-            lasting = {key: entry for key, entry in self._last_search.items() if key in previous_search}
+            lasting = {key: entry for key, entry in self._pending_search.items() if key in previous_search}
             if self.compiled:  # the hook does not see the calls of models inside a compiled function
                 for _, candidate in lasting.values():
                     if isinstance(candidate, torch.nn.Module) and id(candidate) not in state.positions:
@@ -449,8 +449,8 @@ class RankHook:
                         state.add_model(candidate)
                         state.taint()
             self.regions.watch = StateWatch(state.modules, {**lasting, **rescued})
-            self._last_search = {}
-            self._next_search = log.step + _SEARCH_EVERY - 1
+            self._pending_search = {}
+            self._next_search_step = log.step + _SEARCH_EVERY - 1
         return stop if log.step > UNWATCHED_STEPS else ""
 
     def _turn_off(self) -> None:
@@ -465,7 +465,7 @@ class RankHook:
         self.kept.let_go()
         self.state.let_go()
         self.regions.watch = StateWatch()
-        self._last_search = {}
+        self._pending_search = {}
         self.compiled = {}
 
 

@@ -98,9 +98,9 @@ class StepJournal:
         for step in steps:
             if step not in self.records:
                 continue
-            full_record = self.records[step]
-            self.records[step] = full_record._replace(buffers=[], large_results={})
-            self.bytes -= full_record.size - self.records[step].size
+            whole_record = self.records[step]
+            self.records[step] = whole_record._replace(buffers=[], large_results={})
+            self.bytes -= whole_record.size - self.records[step].size
 
     @property
     def first_step(self) -> int:

@@ -63,7 +63,7 @@ class _Patches:
         self.forked = False
         self.running = ""
         """The kind of the region that runs; "" in the glue."""
-        self._wrappers: set[types.CodeType] = set()
+        self._wrapper_codes: set[types.CodeType] = set()
         """The code of our wrappers, which dynamo must not compile."""
         self._libraries = LibraryPatches(self.as_save, self.as_generate, self.as_schedule)
         self._deepspeed = DeepSpeedPatches(self)
@@ -114,7 +114,7 @@ class _Patches:
         """Like `functools.wraps`, and also remember the wrapper's code for `_hide_from_dynamo`."""
 
         def wrap(patched: Any) -> Any:
-            self._wrappers.add(patched.__code__)
+            self._wrapper_codes.add(patched.__code__)
             return functools.wraps(original)(patched)
 
         return wrap
@@ -202,14 +202,14 @@ class _Patches:
                     setattr(kept, name, torch.compiler.disable(getattr(kept, name)))
             self.hook.regions.may_trace = False
             # Dynamo limits the variants of each function, so all models would share our wrappers' limit.
-            for code in (*self._wrappers, _Patches.in_glue.fget.__code__, _Patches._step.__code__):  # type: ignore[attr-defined]
+            for code in (*self._wrapper_codes, _Patches.in_glue.fget.__code__, _Patches._step.__code__):  # type: ignore[attr-defined]
                 torch._dynamo.eval_frame.skip_code(code)
             return
 
         # The guard has turned an error into a ban. Take our wrapper off the models, since dynamo sees it.
         call = torch.nn.Module.__call__
         # With `fullgraph`, reaching dynamo's limit of variants would be an error in the script.
-        if getattr(call, "__code__", None) in self._wrappers:
+        if getattr(call, "__code__", None) in self._wrapper_codes:
             torch.nn.Module.__call__ = call.__wrapped__
 
     def as_step(self, original: Callable[..., Any]) -> Any:
@@ -402,7 +402,7 @@ class _Patches:
                     return
             original.__set__(tensor, new_data)
 
-        self._wrappers.update((get.__code__, assign.__code__))
+        self._wrapper_codes.update((get.__code__, assign.__code__))
         return property(get, assign, doc=original.__doc__)
 
     def as_capture(self, original: Callable[..., Any]) -> Any:
@@ -449,7 +449,7 @@ class _Patches:
                 await_if_peer_lost(error)
                 raise
 
-        self._wrappers.add(patched.__code__)
+        self._wrapper_codes.add(patched.__code__)
         return patched
 
 

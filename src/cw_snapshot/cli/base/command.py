@@ -392,11 +392,11 @@ def settings_options(*names: str) -> Decorator:
             if output is not None:
                 output.as_json = as_json
                 if os.geteuid() != 0:
-                    status = _ask_agent(output, overrides, config)
+                    status = _run_through_agent(output, overrides, config)
                     if status is not None:
                         return status
 
-            own_settings = _own_settings(overrides, config)
+            own_settings = _own_repository_settings(overrides, config)
             if own_settings:
                 _set_up_logging(own_settings, to_files=False)
                 return function(CommandContext(own_settings, as_json, config, own_repository=True), **values)
@@ -442,7 +442,7 @@ def _needs_only_repository() -> bool:
     return click_context is not None and click_context.find_root().invoked_subcommand in ON_OWN_REPOSITORY
 
 
-def _own_settings(overrides: Mapping[str, Any], config: Path | None) -> Settings | None:
+def _own_repository_settings(overrides: Mapping[str, Any], config: Path | None) -> Settings | None:
     """Return the settings of an ordinary user's command on a repository that they have named, or None for any
     other command. The machine's configuration file and cluster are left out: their keys and caches belong to
     the machine's repository.
@@ -462,7 +462,9 @@ def _is_own_folder(repository: str) -> bool:
     return False
 
 
-def _ask_agent(output: CommandOutput, overrides: Mapping[str, Any], config: Path | None) -> int | None:
+def _run_through_agent(
+    output: CommandOutput, overrides: Mapping[str, Any], config: Path | None
+) -> int | None:
     """Run an ordinary user's command through the agent and return its exit status. Return None if there is no
     agent, users may not run this command, or it is meant for a repository of their own.
     """

@@ -216,12 +216,14 @@ def _notable_nodes(predictions: Mapping[str, Mapping[str, Any]]) -> tuple[list[s
             deviation[node] = max(deviation[node], abs(predicted[figure] - median) / (median or 1))
     typical_node, *others = sorted(deviation, key=deviation.__getitem__)
     differing = [node for node in reversed(others) if deviation[node] > _USUAL_DEVIATION]
-    left_out = {
+    nodes_without_row = {
         f"similar to {typical_node}": [node for node in others if deviation[node] <= _USUAL_DEVIATION],
         "also different": differing[SPELLED_OUT:],
     }
     remarks = [
-        f"{how}: {nodes_text(nodes)}; --json has each node" for how, nodes in left_out.items() if nodes
+        f"{how}: {nodes_text(nodes)}; --json has each node"
+        for how, nodes in nodes_without_row.items()
+        if nodes
     ]
     return [typical_node, *differing[:SPELLED_OUT]], remarks
 
@@ -236,7 +238,7 @@ def gpu_lines(times: Mapping[str, float], *, kept: bool) -> Iterator[str]:
     has_copied_gpu_memory = "held" in times
     if has_copied_gpu_memory:
         nccl_up = "to resume NCCL" if kept else "to bring NCCL up"
-        parts = {
+        label_by_step = {
             "cut": "to reach a common NCCL call",
             "down": "to finish the GPUs' work" if kept else "to take NCCL down",
             "locked": "to lock the GPUs",
@@ -248,10 +250,10 @@ def gpu_lines(times: Mapping[str, float], *, kept: bool) -> Iterator[str]:
         # A step begins where the one before it ends.
         durations = []
         begin = 0.0
-        for name, part in parts.items():
-            if name in times:
-                durations.append(f"{seconds_text(times[name] - begin)} {part}")
-                begin = times[name]
+        for step, step_label in label_by_step.items():
+            if step in times:
+                durations.append(f"{seconds_text(times[step] - begin)} {step_label}")
+                begin = times[step]
         yield ", ".join(durations)
 
 

@@ -115,24 +115,26 @@ def _problems(overview: StatusOverview) -> Iterator[Html]:
 
 def _totals(overview: StatusOverview) -> Html:
     live = [risk for risk in overview.jobs if risk.job.may_run]
-    unknown = sum(risk.loss is None for risk in live)
-    cost = "unknown" if live and unknown == len(live) else _cost(sum(risk.node_seconds for risk in live))
+    unknown_losses = sum(risk.loss is None for risk in live)
+    cost = (
+        "unknown" if live and unknown_losses == len(live) else _cost(sum(risk.node_seconds for risk in live))
+    )
     operations = [op for risk in overview.jobs for op in risk.job.operations]
     ended = [op for op in operations if not op.runs and overview.at - op.at < _DAY]
     remark = (
-        f"leaves out {count_text(unknown, 'job')} with an unknown loss"
-        if unknown
+        f"leaves out {count_text(unknown_losses, 'job')} with an unknown loss"
+        if unknown_losses
         else "summed over all running jobs"
     )
     protected = sum(risk.level is RiskLevel.SAFE for risk in live)
-    down = len(overview.outages)
+    down_count = len(overview.outages)
     return tag(
         "section.totals",
         figure("A failure now would cost", cost, remark),
         figure(
             "Protected",
-            f"{protected:,} of {len(live) + down:,}",
-            f"jobs, with {down:,} down" if down else "running jobs",
+            f"{protected:,} of {len(live) + down_count:,}",
+            f"jobs, with {down_count:,} down" if down_count else "running jobs",
         ),
         figure(
             "Failed operations in 24 h",

@@ -58,10 +58,10 @@ class _StepEnds(threading.local):
     def __init__(self, torch: Any, library: ctypes.CDLL) -> None:
         self._torch = torch
         torch._C._current_graph_task_id()  # private: if it is gone, fail now and not in a step
-        self._step_ended = library.cwsnapStepEnded
-        self._trimmed = library.cwsnapTrimmed
-        self._trimmed.argtypes = [ctypes.c_uint64] * 3 + [ctypes.c_char_p]
-        self._trimmed.restype = None
+        self._report_step_end = library.cwsnapStepEnded
+        self._report_trim = library.cwsnapTrimmed
+        self._report_trim.argtypes = [ctypes.c_uint64] * 3 + [ctypes.c_char_p]
+        self._report_trim.restype = None
         self._turns = OptimizerTurns()
         self._in_step = False
 
@@ -74,13 +74,13 @@ class _StepEnds(threading.local):
         finally:
             self._in_step = False
 
-        is_between_steps = self._may_stop() and self._turns.ends_step(id(optimizer))
+        is_between_steps = self._may_hold_thread() and self._turns.ends_step(id(optimizer))
         # The library holds the thread in this call if a take asks, and answers whether to trim.
-        if is_between_steps and self._step_ended():
+        if is_between_steps and self._report_step_end():
             self._trim()
         return loss
 
-    def _may_stop(self) -> bool:
+    def _may_hold_thread(self) -> bool:
         """Return whether a take may hold this thread here, and free its GPU memory.
 
         A backward pass still needs its activations, and freeing memory would break a graph's capture.
@@ -97,7 +97,7 @@ class _StepEnds(threading.local):
         except Exception as error:  # the take goes on with all bytes, and the job must not get our error
             sizes = (0, 0, 0)
             failure = repr(error)[:200]
-        self._trimmed(*sizes, failure.encode(errors="replace"))
+        self._report_trim(*sizes, failure.encode(errors="replace"))
 
 
 def start() -> None:

@@ -100,7 +100,7 @@ class PeerLinks:
         silent_for = 0.0
         last_sign = _BUSY
         while True:
-            while message := self._next_message(rank):
+            while message := self._pop_message(rank):
                 kind, payload = message
                 if kind == _DATA:
                     return payload
@@ -114,7 +114,7 @@ class PeerLinks:
                     raise GateOffError(
                         f"rank {rank} has not called the optimizer within {patience:.0f} s of another rank"
                     )
-            waited, has_new_bytes = self._poll(rank)
+            waited, has_new_bytes = self._exchange_bytes(rank)
             silent_for = 0.0 if has_new_bytes else silent_for + waited
             if last_sign == _BUSY and silent_for < _SILENT_SECONDS:
                 busy_for += waited
@@ -124,7 +124,7 @@ class PeerLinks:
                 waiting.give_up()
                 raise GateOffError(f"rank {rank} has not answered for {silent_for:.0f} s")
 
-    def _next_message(self, rank: int) -> tuple[int, bytes] | None:
+    def _pop_message(self, rank: int) -> tuple[int, bytes] | None:
         unread = self._unread[rank]
         if len(unread) < _HEADER.size:
             return None
@@ -136,7 +136,7 @@ class PeerLinks:
         del unread[:end]
         return kind, payload
 
-    def _poll(self, rank: int) -> tuple[float, bool]:
+    def _exchange_bytes(self, rank: int) -> tuple[float, bool]:
         """Send and receive what is possible. Return the seconds waited, and whether the rank was heard."""
         link = self._incoming[rank]
         poll = select.poll()
@@ -189,8 +189,8 @@ class PeerLinks:
                 self._flush_all()
                 is_due = time.monotonic() - self._sent_at > _SIGN_SECONDS / 2
                 kind = _WAITING if self._receiving or waiting.is_waiting() else _BUSY
-                idle_ranks = [rank for rank in self._outgoing if not self._unsent[rank]]
-                for rank in idle_ranks:
+                flushed_ranks = [rank for rank in self._outgoing if not self._unsent[rank]]
+                for rank in flushed_ranks:
                     if self._is_off:
                         self._outgoing.pop(rank).close()
                     elif is_due:

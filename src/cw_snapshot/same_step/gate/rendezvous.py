@@ -128,16 +128,16 @@ class Rendezvous:
         nodes = nodes_of([peer["place"] for peer in registrations])
         domains = failure_domains(nodes, [peer.get("zone", "") for peer in registrations])
         revision = min(peer.get("revision", 0) for peer in registrations)
-        for rank, (following, previous) in enumerate(neighbours_of_all(domains)):
-            dialled = {following, *((rank + distance) % world for distance in distances(world))}
+        for rank, (next_rank, previous_rank) in enumerate(neighbours_of_all(domains)):
+            dialled = {next_rank, *((rank + distance) % world for distance in distances(world))}
             dial = [[peer_rank, registrations[peer_rank]["address"]] for peer_rank in sorted(dialled)]
-            assignment = {"next": following, "previous": previous, "dial": dial, "revision": revision}
+            assignment = {"next": next_rank, "previous": previous_rank, "dial": dial, "revision": revision}
             self._store.set(f"{self._prefix}peers/{rank}", json.dumps(assignment))
 
     def _await_key(self, key: str, why_missing: str) -> Any:
         pause = 0.001
         while not self._store.check([self._prefix + key]):
-            self._count_wait(pause, why_missing)
+            self._spend_time_or_raise(pause, why_missing)
             time.sleep(pause)
             pause = min(2 * pause, _LONGEST_POLL)
         return json.loads(self._store.get(self._prefix + key))
@@ -152,17 +152,17 @@ class Rendezvous:
             try:
                 link, _ = listener.accept()
             except socket.timeout:
-                self._count_wait(_LONGEST_POLL, f"rank {min(missing)} has not connected")
+                self._spend_time_or_raise(_LONGEST_POLL, f"rank {min(missing)} has not connected")
                 continue
             peer_rank = _authenticated_rank(link, token)
             if peer_rank in missing:
                 incoming[peer_rank] = on_failure.enter_context(link)
             else:
                 link.close()
-                self._count_wait(_LONGEST_POLL, f"rank {min(missing)} has not connected")
+                self._spend_time_or_raise(_LONGEST_POLL, f"rank {min(missing)} has not connected")
         return incoming
 
-    def _count_wait(self, seconds: float, why_late: str) -> None:
+    def _spend_time_or_raise(self, seconds: float, why_late: str) -> None:
         """Count a wait against the deadline. Raise `GateOffError` if it is over, or a peer has given up.
 
         No clock is read, so that the time stands still while the process is stopped.

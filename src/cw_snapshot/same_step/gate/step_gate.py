@@ -110,16 +110,16 @@ class StepGate:
         """
         for step, record in records.items():
             self.own.add(step, record)
-        own_vote = self.mirror_vote
+        own_mirror_vote = self.mirror_vote
         self.mirror_vote = NOT_READY
         if self.off or self._peers is None:
             return 0
-        links, following, previous, _ = self._peers
+        links, next_rank, previous_rank, _ = self._peers
         try:
-            links.send(following, pickle.dumps(records))
-            for step, record in pickle.loads(links.receive(previous, patience)).items():  # noqa: S301
+            links.send(next_rank, pickle.dumps(records))
+            for step, record in pickle.loads(links.receive(previous_rank, patience)).items():  # noqa: S301
                 self.mirrored.add(step, record)
-            return self._vote(max(records), optimizer, number, own_vote, patience)
+            return self._vote(max(records), optimizer, number, own_mirror_vote, patience)
         except GateOffError as error:
             self.turn_off(str(error))
         except SystemExit:  # from a signal handler
@@ -154,13 +154,13 @@ class StepGate:
             sender = (rank - distance) % self.world
             receiver = (rank + distance) % self.world
             links.send(receiver, _VOTE.pack(step, optimizer, number, mirror_vote, digest))
-            peer_step, peer_optimizer, peer_number, peer_vote, peer_digest = _VOTE.unpack(
+            peer_step, peer_optimizer, peer_number, peer_mirror_vote, peer_digest = _VOTE.unpack(
                 links.receive(sender, patience)
             )
             if (peer_step, peer_optimizer) != (step, optimizer):
                 raise GateOffError(f"the ranks {sender} and {rank} call different optimizers")
             number = number if peer_number == number else 0
-            mirror_vote = min(mirror_vote, peer_vote)
+            mirror_vote = min(mirror_vote, peer_mirror_vote)
             digest = digest if peer_digest == digest else _UNEQUAL
 
         if digest == _UNEQUAL:

@@ -105,15 +105,15 @@ class MappedSlot:
     def _copy_from_host(self, sources_at_offsets: Sequence[tuple[int, Any]]) -> None:
         """Copy tensors to their offsets. The rank waits for this, so a large state gets several threads."""
         # Each move holds its tensor, which keeps the address valid.
-        moves = [(len(source), offset, source.data_ptr(), source) for offset, source in sources_at_offsets]
+        copies = [(len(source), offset, source.data_ptr(), source) for offset, source in sources_at_offsets]
         # All threads draw from this iterator. The largest come first, so that the threads end together.
-        remaining = iter(sorted(moves, key=lambda move: -move[0]))
+        remaining = iter(sorted(copies, key=lambda move: -move[0]))
 
         def copy() -> None:
             for size, offset, address, _ in remaining:
                 ctypes.memmove(self._address + offset, address, size)
 
-        total_bytes = sum(size for size, _, _, _ in moves)
+        total_bytes = sum(size for size, _, _, _ in copies)
         thread_count = min(total_bytes // _BYTES_FOR_A_THREAD, _MOST_THREADS, len(os.sched_getaffinity(0)))
         for _ in range(thread_count - 1):  # this thread copies too
             helper = threading.Thread(target=copy, name="cw-mirror", daemon=True)
