@@ -257,9 +257,9 @@ class ContainerTarget(RestoreTarget):
         return lines + privileges.needed_by_files(created_files, self._rights.uid)
 
     def images_need_trust(self, folder: Path, owner: int) -> list[str]:
-        # Passing root as the owner leaves only the checks of files. confine() limits the processes' rights
-        # instead.
-        return privileges.needed_by_images(folder, 0)
+        # With root as the owner, only the files are checked. confine() limits the processes' rights instead.
+        root_uid = 0
+        return privileges.needed_by_images(folder, root_uid)
 
     def confine(self, folder: Path, limit: timedelta) -> list[Finding]:
         with self._step("reading its seccomp filters"):
@@ -268,10 +268,11 @@ class ContainerTarget(RestoreTarget):
         return confinement.check_container_rights(confinement.required_rights(folder), self._rights)
 
     def adapt_images(self, folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
-        if images.tasks(folder)[0].ns_pid == 1:
-            # A root with pid 1 needs a new pid namespace, so record an id that differs from all others. criu
-            # makes the namespaces in which the root differed from the criu that dumped it
-            # (criu/pstree.c, prepare_pstree_kobj_ids).
+        root_task = images.tasks(folder)[0]
+        if root_task.ns_pid == 1:
+            # A root with pid 1 needs a new pid namespace. criu creates each namespace whose id differs
+            # between the root and the criu that dumped it (criu/pstree.c, prepare_pstree_kobj_ids). The
+            # inventory has that criu's ids, so give it a pid namespace id that differs from all others.
             (inventory,) = images.load(folder / "inventory.img", "inventory", "inventory_entry")
             inventory.root_ids.pid_ns_id = 1 + max(number for _, number in inventory.root_ids.ListFields())
             images.store(folder / "inventory.img", [inventory])
@@ -296,9 +297,9 @@ class ContainerTarget(RestoreTarget):
                     "join": [self._namespaces[kind].fileno() for kind in _JOINED_NAMESPACES],
                     "stdio": [close_on_exit(_copy_descriptor(pidfd, fd)) for fd in range(3)],
                 }
-                # The tether is a socket by which the placeholder stays connected to cw-init; -1 if it has
-                # none.
-                if self._into.tether >= 0:
+                # The tether is a socket by which the placeholder stays connected to cw-init.
+                has_tether = self._into.tether >= 0
+                if has_tether:
                     tether = close_on_exit(_copy_descriptor(pidfd, self._into.tether))
                     descriptors["tether"] = [tether]
                     if not _is_tether(tether):

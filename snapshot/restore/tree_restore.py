@@ -130,45 +130,56 @@ class TreeRestore:
         caller: int = 0,
         inherited: InheritedSettings | None = DEFAULT_SETTINGS,
     ) -> None:
-        self._builds = builds
-        self._affinity_pid = into.pid if into else caller
-        self._target = restore_target(metadata, into)
-        self._old = LibraryCopies(status.parent)
-        """The snapshot's copies of the libraries that this node has in another version."""
+        # The caller's choices.
+        self._criu = criu
+        self._name = name
+        self._number = number
+        self._output = log
+        self._status = status
+        self._guard_log = guard_log
+        self._log_level = log_level
+        self._limits = limits or RestoreLimits(skeleton=timedelta(), go=timedelta())
+        self._addresses = addresses or AddressMap({})
         self._table = table
         self._until = until
         self._inherited = inherited
         self._user = user
         self._trust = trust
+        self._builds = builds
+        self._affinity_pid = into.pid if into else caller
+
+        # What `plan` works with.
+        self._target = restore_target(metadata, into)
+        self._old = LibraryCopies(status.parent)
+        """The snapshot's copies of the libraries that this node has in another version."""
         self._metadata = metadata
         given_streams = given_streams_in_metadata(metadata, by_pid=user is None)
         self._access = OwnerAccess(self._target.root, self.owner, given_streams, log, trust=trust)
         self._load_metadata(metadata)
-        self._number = number
+        self._keeps_files = False
+
+        # The work folder and criu's images: `image_sinks` and `prepare`.
+        self._work: WorkFolder | None = None
+        self._guard: Guard | None = None
+        self._image_sinks: list[FileSink] = []
+        self._log_pipes: dict[str, int] = {}
+
+        # The running cw-init and criu: `_launch`.
+        self.launched: LaunchedTree | None = None
+        self._session: CriuSession | None = None
+        self._images_fd = -1
+        self._staging: PageStaging | None = None
+
+        # The rebuilt processes: from `skeleton` on.
         self._pids: dict[int, int] = {}
         """Maps each restored process's pid in criu's images to its pid in this process's pid namespace."""
-        self._addresses = addresses or AddressMap({})
-        self._criu = criu
-        self._name = name
-        self._work: WorkFolder | None = None
-        self._limits = limits or RestoreLimits(timedelta(), timedelta())
-        self._output = log
-        self._log_pipes: dict[str, int] = {}
-        self._guard_log = guard_log
-        self._log_level = log_level
-        self._guard: Guard | None = None
+        self._sinks: dict[int, ProcessSink] = {}
+        self._drops_packets = False
+        """Whether the job's TCP packets are being dropped."""
         self._went = False
         """Whether :meth:`go` has resumed the job."""
-        self._keeps_files = False
-        self._locked = False
-        """Whether the job's TCP packets are being dropped."""
-        self._status = status
-        self._image_sinks: list[FileSink] = []
-        self._sinks: dict[int, ProcessSink] = {}
-        self._staging: PageStaging | None = None
-        self._images_fd = -1
-        self._session: CriuSession | None = None
-        self.launched: LaunchedTree | None = None
+
+        # Results for the caller.
         self.notes: list[str] = []
         self.uses_log = False
         """Whether the restored job's stdout or stderr, which was a pipe to a process outside the tree, now
@@ -182,6 +193,10 @@ class TreeRestore:
         """The files of /proc and /sys that the job has open."""
         self.tuning = RestoredTuning(metadata, self._affinity_pid)
         """The job's CPU affinity, NUMA policies and other settings that criu drops."""
+
+    @property
+    def _is_migration(self) -> bool:
+        return bool(self._table)
 
     @property
     def images(self) -> Path:
@@ -260,8 +275,10 @@ class TreeRestore:
         the snapshot stores. `streams` has their sizes, by name.
         """
         if self._work is None:
-            work = self._work = WorkFolder(self._name)
-            self._guard = Guard(work, "restore", os.getpid(), give_up=self._limits.go, log=self._guard_log)
+            self._work = WorkFolder(self._name)
+            self._guard = Guard(
+                self._work, "restore", os.getpid(), give_up=self._limits.go, log=self._guard_log
+            )
             self.images.mkdir(mode=0o700)
         sinks = skeleton.image_sinks(self.images, streams)
         self._image_sinks += sinks.values()
@@ -271,15 +288,18 @@ class TreeRestore:
         while self._image_sinks:
             self._image_sinks.pop().close()
         while self._sinks:
-            self._sinks.popitem()[1].close()
+            _, sink = self._sinks.popitem()
+            sink.close()
 
     def start(self) -> PageStaging:
         """Start criu early, so that the job's pages can be loaded into its memory, from where the restored
         tasks inherit them. The images may be those of a pre-copy.
         """
         large_mappings.skip_reservation(self.images)
-        staging = self._staging = PageStaging(mappings.layout_for_tree(self.images), self._criu)
-        self._launch(skeleton.distant_pid).wait_warm(self._limits.skeleton)
+        staging = PageStaging(mappings.layout_for_tree(self.images), self._criu)
+        self._staging = staging
+        session = self._launch(skeleton.distant_pid)
+        session.wait_warm(self._limits.skeleton)
         images.load_restore_messages()
         obstacle = staging.obstacle
         if obstacle:
@@ -370,7 +390,9 @@ class TreeRestore:
         self.uses_log = self._target.logs and any(pipes.values())
         skeleton.add_missing_pagemap_entries(self.images)
 
-        session = self._session or self._launch(skeleton.pid_floor)
+        session = self._session
+        if not session:  # neither start() nor family_sinks() has started criu
+            session = self._launch(skeleton.pid_floor)
         # Only after the launch: the guard looks for the nftables table in cw-init's network namespace.
         with self._target.network():
             self._lock()
@@ -415,8 +437,8 @@ class TreeRestore:
         """Drop the packets of the job's TCP connections. The guard is told first, in case we die."""
         assert self._guard is not None, "image_sinks() comes first"
         self._guard.record_criu_table(images.run_id(self.images))
-        self._locked = True
-        if self._table:
+        self._drops_packets = True
+        if self._is_migration:
             self._guard.record_lock_table(self._table)
         network_lock.lock(self.images, self._table)
 
@@ -432,11 +454,11 @@ class TreeRestore:
         exist: until then, the kernel's retransmission backoff keeps growing.
         """
         with self._target.network():
-            if self._table:
+            if self._is_migration:
                 network_lock.release(self._table)
             else:
                 network_lock.unlock(self.images)
-        self._locked = False
+        self._drops_packets = False
 
     def sinks(self) -> dict[str, NumaPlacingSink]:
         """Return, for each restored process, an object that writes pages into its memory, by the name under
@@ -458,7 +480,7 @@ class TreeRestore:
         """
         assert self._session is not None and self.launched is not None
         self._close_sinks()
-        if self._locked and not self._table:
+        if self._drops_packets and not self._is_migration:
             self.unlock()
         self._session.answer(True)
         self._session.finish(self._limits.go)
@@ -525,12 +547,12 @@ class TreeRestore:
         self._close_sinks()
         if self.launched is not None:
             # In a migration the connections live on at the source, so their peers must not see these close.
-            if self._table and self._locked:
+            if self._is_migration and self._drops_packets:
                 with suppress(CwError, OSError), self._target.network():
                     network_lock.close_silently(self._table, list(self._pids.values()))
             kill_tree(self.launched)
             wait_for_exit(self.launched, self._limits.go)
-        if self._locked:
+        if self._drops_packets:
             with suppress(network_lock.NetworkLockFailedError):
                 self.unlock()
         self._files.abort()

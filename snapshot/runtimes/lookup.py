@@ -1,4 +1,8 @@
-"""Looks up a container by a process, a name, a cgroup or a pod, and finds the job's root process in it."""
+"""Looks up a container by a process, a name, a cgroup or a pod, and finds the job's root process in it.
+
+A *bundle* (`OciBundle`) is a runtime's record of a running container: its names, its OCI configuration, and
+the pid of its first process, `init`.
+"""
 
 from __future__ import annotations
 
@@ -168,7 +172,8 @@ def job_root(container: Container) -> int:
             raise NoJobInContainerError(
                 container=container, init=program, count=len(children), evidence=evidence
             )
-        pid = children[0].pid
+        oldest_child = children[0]
+        pid = oldest_child.pid
         program = procfs.read_stat(pid).comm
     return pid
 
@@ -246,8 +251,9 @@ def _single_match(text: str, matches: Sequence[OciBundle], running: Sequence[Oci
             lines.append(f"running: {name} ({bundle.runtime}, id {bundle.id[:12]}, pid {bundle.init})")
         error_class = AmbiguousContainerError if matches else NoSuchContainerError
         raise error_class(name=text, evidence=sorted(lines)[:_MAX_LISTED])
-    with _translate_read_errors(matches[0].init):
-        return _refuse_unclaimed_pod(container_details.describe(matches[0]))
+    (only_match,) = matches
+    with _translate_read_errors(only_match.init):
+        return _refuse_unclaimed_pod(container_details.describe(only_match))
 
 
 def _cgroups(pid: int) -> dict[str, PurePosixPath]:

@@ -105,18 +105,12 @@ class GpuTreeTake(TreeTake):
     """The object through which we ask the GPU driver to save and bring back the job's GPU state. It is a
     no-op `NoGpu` before the take needs the driver, and again once the state is back.
     """
-    _lost: CwError | None = None
-    """The error that says why the job's GPU memory could not be copied back after the pause, if so. It is
-    raised only at the end of the take, so that the snapshot can still become durable.
-    """
+
+    # What `preflight` finds out.
+    _gpus: Sequence[GpuDevice] = ()
+    """The GPUs that the job may open, with only the job's own memory counted as used."""
     arena_gpus = 0
     """How many GPUs' memory goes to arenas (arena_take.py); 0 if it goes into the job's processes."""
-    bytes_with_cache: Mapping[str, int] = {}
-    """For each GPU's UUID, the job's memory before it freed its cache for this take. Its next step needs that
-    much again, so a restore must find it free.
-    """
-    communicators: str | None = None
-    """Whether the take has `kept` or `recreated` NCCL's communicators; None if the tree has none."""
     _layout = kept_layout.empty()
     """What the communicators need of a node if they are kept."""
     _may_keep = False
@@ -126,25 +120,38 @@ class GpuTreeTake(TreeTake):
     _pci_addresses: Mapping[str, str] | None = None
     """The GPUs' PCI addresses by UUID, as far as they are known; None unless the tree has communicators."""
     _cuda_processes = 0
-    _ended = False
-    _restored = False
-    """Whether we have asked the driver to copy the memory back, successfully or not."""
+    _rdma: Sequence[str] = ()
+    """The RDMA devices that the job had open before its NCCL communicators were destroyed."""
+    _rails: Sequence[RailRequirement] = ()
+    """The RDMA ports ("rails") that the processes which use our NCCL net plugin need of a node."""
+
+    # What the job's ranks have done for this take.
+    bytes_with_cache: Mapping[str, int] = {}
+    """For each GPU's UUID, the job's memory before it freed its cache for this take. Its next step needs that
+    much again, so a restore must find it free.
+    """
+    communicators: str | None = None
+    """Whether the take has `kept` or `recreated` NCCL's communicators; None if the tree has none."""
+
+    # Moving GPU memory to the host: `prepare`, `lock` and `hold`.
     _copy = timedelta()
     """How long the driver may take to copy the job's GPU memory, in either direction."""
     _pause_began_at = 0.0
     _locked_at = 0.0
     _held_at = 0.0
     _node_gpus: Sequence[GpuDevice] = ()
-    _gpus: Sequence[GpuDevice] = ()
-    """The GPUs that the job may open, with only the job's own memory counted as used."""
-    _rdma: Sequence[str] = ()
-    """The RDMA devices that the job had open before its NCCL communicators were destroyed."""
-    _rails: Sequence[RailRequirement] = ()
-    """The RDMA ports ("rails") that the processes which use our NCCL net plugin need of a node."""
     _to_restore: Sequence[Mapping[str, int]] = ()
     """For each CUDA process, its `pid` and the driver's `thread` in it, in the job's pid namespace."""
     _wanted: Mapping[str, int] = {}
     """For each GPU's UUID, the bytes that must be free there to copy the job's memory back."""
+
+    # Moving it back: `restore`, `release` and `end`.
+    _has_tried_copy_back = False
+    _lost: CwError | None = None
+    """The error that says why the job's GPU memory could not be copied back after the pause, if so. It is
+    raised only at the end of the take, so that the snapshot can still become durable.
+    """
+    _ended = False
     _dismissal: Future[None] | None = None
     """The exit of cw-gpu after the pause. Its workers take long to release their contexts and arenas."""
 
@@ -395,13 +402,13 @@ class GpuTreeTake(TreeTake):
 
     def _restore_memory(self) -> None:
         """Try once to copy the job's memory back to the GPUs. :meth:`end` reports a failure."""
-        if self._restored or self._lost is not None:
+        if self._has_tried_copy_back or self._lost is not None:
             return
         try:
             # If we can't see whether the GPUs have room, try anyway: without its GPU memory the job is lost.
             with suppress(NoInventoryError):
                 gpu_inventory.wait_for(self._wanted, self._copy, self._inventory.read)
-            self._restored = True
+            self._has_tried_copy_back = True
             with suppress(GpuStepFailedError):  # the unlock retries, and reports a failure
                 self._gpu.restore(self._copy)
         except GpuMemoryGoneError as error:
@@ -412,9 +419,11 @@ class GpuTreeTake(TreeTake):
         had_cuda = bool(self._gpu.pids)
         self._resume_gpus()
         self._monitors.resume()
-        if not had_cuda:
-            return
-        # The base class counts from SIGSTOP, but a GPU job's pause began at the lock.
+        if had_cuda:
+            self._count_times_from_lock()
+
+    def _count_times_from_lock(self) -> None:
+        """Shift `times`: the base class counts from SIGSTOP, but a GPU job's pause began at the lock."""
         seconds_before_stop = self.times.begin - self._pause_began_at
         marks = {
             name: seconds_before_stop + getattr(self.times, name)
@@ -442,8 +451,8 @@ class GpuTreeTake(TreeTake):
         gpu = self._gpu
         if not gpu.pids:
             return
-        # How to end the session, if not by the usual `gpu.end`.
-        dismiss: Callable[[], None] | None = None
+        end_session: Callable[[], None] = gpu.end
+        has_stopped_process = False
         try:
             self._restore_memory()
             if self._lost is None:
@@ -452,7 +461,8 @@ class GpuTreeTake(TreeTake):
             rejected = gpu.rejects_saved_state() and self._gpus_are_healthy()
             self._lost = GpuStateRejectedError(evidence=error.evidence) if rejected else error
         except GpuProcessStoppedError as error:
-            dismiss = gpu.leave
+            has_stopped_process = True
+            end_session = gpu.leave
             self.notes.append(
                 Finding("gpu-waits", Severity.WARNING, error.message, "; ".join(error.evidence), error.fix)
             )
@@ -463,14 +473,14 @@ class GpuTreeTake(TreeTake):
             # Everything is still in host memory. Threads that ran without their GPUs would crash.
             with suppress(GpuStepFailedError):
                 gpu.open(_THREADS_TIMEOUT)
-            dismiss = gpu.end_stopped
+            end_session = gpu.end_stopped
 
         # Only now: if a signal interrupts the steps above, abort() needs the backend to repeat them.
         self._gpu = NoGpu()
-        if dismiss is None and self._lost is None:  # the job runs, and NCCL need not wait for this
-            self._dismissal = in_daemon_thread(lambda: self._dismiss(gpu.end))
-        else:
-            self._dismiss(dismiss or gpu.end)
+        if has_stopped_process or self._lost is not None:
+            self._dismiss(end_session)
+        else:  # the job runs, and NCCL need not wait for this
+            self._dismissal = in_daemon_thread(lambda: self._dismiss(end_session))
 
     def _dismiss(self, end_session: Callable[[], None]) -> None:
         end_session()

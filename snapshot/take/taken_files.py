@@ -80,34 +80,42 @@ class TakenFiles:
     def __init__(self, root: Root, *, goes_on: bool, carry_size: int | None = None) -> None:
         self._root = root
         self._goes_on = goes_on
-        self._large_files = LargeFiles(root, carry_size or 0)
-        self._write_protects = goes_on and carry_size is not None
         self._migrates = carry_size is None
+        self._write_protects = goes_on and not self._migrates
+
+        # Each of these handles one kind of file.
+        self._large_files = LargeFiles(root, carry_size or 0)
         self._inputs: OwnInputs | None = None
         """Chooses the inputs that are carried; None in a migration."""
-        self._input_folders: list[required_paths.RequiredPath] = []
-        self._open_descriptors = ExitStack()
-        """Owns the descriptors that :meth:`at_stop` opens for :meth:`capture` to read."""
         self._temporary: TemporaryFiles | None = None
+        self._library_copies = TakenLibraries()
+        self._container_writes = TakenChanges(root) if isinstance(root, ContainerRoot) else None
+        """The files that the job's container has written; None for a job on the host."""
+
+        # Found before the pause.
         self._used_paths: set[str] = set()
         """The paths that preflight has seen open or mapped."""
         self._mapped_paths: set[str] = set()
         """The paths that preflight has seen mapped."""
-        self._digests: dict[str, str] = {}
-        self._stopped_at = 0.0
         self._path_variables: dict[str, str] = {}
-        self._evidence = file_evidence.CapturedFiles([], {})
+
+        # Found in the pause.
+        self._stopped_at = 0.0
+        self._open_descriptors = ExitStack()
+        """Owns the descriptors that :meth:`at_stop` opens for :meth:`capture` to read."""
+        self._evidence = file_evidence.CapturedFiles(records=[], carried={})
         """The records and copies that have been made so far."""
-        self._findings: list[Finding] = []
-        self._standby_libraries: dict[str, Any] = {}
-        """The metadata about our own libraries that a container's job has loaded from beside cw-standby."""
-        self._library_copies = TakenLibraries()
-        self._container_writes = TakenChanges(root) if isinstance(root, ContainerRoot) else None
-        """The files that the job's container has written; None for a job on the host."""
         self._container_records: list[file_records.FileRecord] = []
         """The records of those open or mapped files of the job that its container has written. The snapshot
         stores such files whole, so these records need no hash by which a restore would check their content.
         """
+
+        # Found after the pause.
+        self._input_folders: list[required_paths.RequiredPath] = []
+        self._digests: dict[str, str] = {}
+        self._findings: list[Finding] = []
+        self._standby_libraries: dict[str, Any] = {}
+        """The metadata about our own libraries that a container's job has loaded from beside cw-standby."""
         self._locked_paths: list[str] = []
         self._access_modes: dict[str, int] = {}
         self.records: list[file_records.FileRecord] = []
@@ -264,9 +272,9 @@ class TakenFiles:
         which it is stored. The caller must read them before it calls :meth:`complete`.
         """
         records = self._evidence.records
-        libraries = (
-            self._library_copies.open(images, members, records, budget) if has_nodes_files(self._root) else {}
-        )
+        libraries: dict[str, LibrarySource] = {}
+        if has_nodes_files(self._root):
+            libraries = self._library_copies.open(images, members, records, budget)
         inputs = small_inputs.choose(records, self._mapped_paths, self._locked_paths, job.began)
         return libraries | self._library_copies.open_inputs(inputs, self.temporary.access)
 

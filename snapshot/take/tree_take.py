@@ -16,6 +16,10 @@ The order keeps the pause short and the snapshot consistent:
 We talk to the plugin through the *journal*, a shared file: we request the shadows there, and the plugin
 records how far it got with each (memory/shadows/journal.py). A process that gets no shadow has its pages
 copied in the pause. Subclasses add GPUs (gpu_take.py) and a migration's dumps (migration/dumps.py).
+
+The flags of a mapping say, among other things, whether a fork copies it. Reading them is slow, so it is done
+before the pause. For anonymous mappings that :meth:`TreeTake.update_inspection` finds later, the usual flags
+are *guessed*, and `shadow` checks that the fork has really copied those mappings.
 """
 
 from __future__ import annotations
@@ -123,44 +127,56 @@ class TreeTake:
         self._log_level = log_level
         self._fault = fault
         self._alone = alone
+
+        # Where the tree runs.
         root_folder = trees.root_folder(tree.root.pid)
-        self.container = container = container_of(tree.root.pid)
+        self.container = container_of(tree.root.pid)
         """The container that the tree runs in; None if it has none, or if we run inside it too."""
-        self._root_dir = root_of(tree.root.pid, container) if container else root_folder
+        self._root_dir = root_of(tree.root.pid, self.container) if self.container else root_folder
         self._pid_namespace = 0
         self._namespaces: HeldNamespaces | None = None
+
+        # What we begin to read about the job while it still runs.
+        self._preflight_codes: set[str] = set()
         self._mapping_info: dict[int, MappingInfo] = {}
         """Each process's mappings as read before the stop, by its pid in the job's namespace (`ns_pid`)."""
-        self._work: WorkFolder | None = None
-        self._session: DumpSession | None = None
-        self._journal: ShadowJournal | None = None
-        self._pages: ShadowPages | None = None
-        """Owns the shadows, and kills them when closed; None until we begin to read them."""
-        self._memory: dict[int, TaskMemory] = {}
-        self._files = TakenFiles(self._root_dir, goes_on=limits.pause is not None, carry_size=carry_size)
         self._processes: list[ProcessJson] = []
+        self._root_facts: describe.RootProcessInfo | None = None
+        self._files = TakenFiles(self._root_dir, goes_on=limits.pause is not None, carry_size=carry_size)
+        self._tuning = TuningCapture()
+
+        # What `open` sets up for the pause.
+        self._work: WorkFolder | None = None
+        self._guard: Guard | None = None
+        self._journal: ShadowJournal | None = None
+        self._session: DumpSession | None = None
+        self._watch: MemoryWatch | None = None
+        self.drain = AcceptQueueDrain(self._drain_for, name, limits.open, alone=alone)
+        """Holds back new TCP connections, so that the job empties its accept queues: criu can't dump them."""
+
+        # The pause.
+        self._stopped = False
         self._threads: list[tuple[int, int]] = []
         """(pid, tid) of the threads that we have stopped, whose interrupted system calls are restarted."""
-        self._root_facts: describe.RootProcessInfo | None = None
-        self._preflight_codes: set[str] = set()
-        self._tuning = TuningCapture()
-        self._stopped = False
-        self._guard: Guard | None = None
-        self._watch: MemoryWatch | None = None
+        self._memory: dict[int, TaskMemory] = {}
         self._needs_repair = False
         """Whether an abort must run the guard's program, to undo what criu has left behind in the job."""
-        self._has_real_addresses = False
-        self._paused_for = timedelta()
         self._resumed_by_others: frozenset[int] = frozenset()
         """The pids to which we send no SIGCONT at the end of the pause, because cw-gpu, our helper for the
         GPU driver, resumes them.
         """
+        self._paused_for = timedelta()
+
+        # Storing.
+        self._pages: ShadowPages | None = None
+        """Owns the shadows, and kills them when closed; None before :meth:`_keep_shadows`."""
         self._shrinking: frozenset[int] = frozenset()
         """The pids of the processes whose shadows free each page as soon as we have read it, to save memory.
         These are the GPU processes, whose shadows hold a copy of the GPU memory.
         """
-        self.drain = AcceptQueueDrain(self._drain_for, name, limits.open, alone=alone)
-        """Holds back new TCP connections, so that the job empties its accept queues: criu can't dump them."""
+        self._has_real_addresses = False
+
+        # Results for the caller.
         self.times = PauseTimes()
         self.without_shadow: list[str] = []
         """The processes that got no shadow, so that their pages were copied during the pause, each with the
@@ -234,9 +250,8 @@ class TreeTake:
         written_paths = {path for info in self._mapping_info.values() for path in info.files_written}
         self._files.prepare(self._images, written_paths, self._root_facts, self.tree)
         capacity = 2 * len(self.tree.members) + _SPARE_ROOM
-        self._journal = ShadowJournal(
-            work.path / "journal", capacity, hold=self._limits.hold, fault=self._fault
-        )
+        longest_freeze = self._limits.hold
+        self._journal = ShadowJournal(work.path / "journal", capacity, hold=longest_freeze, fault=self._fault)
         flags_fd = self._write_flags()
         try:
             self._session = DumpSession.start(
@@ -353,16 +368,10 @@ class TreeTake:
         """
         journal = self._journal
         session = self._running_session
-        assert journal is not None and self._watch is not None
-        # If a fork exceeds the memory limit, the OOM killer hits the job: there is no shadow yet to kill.
-        fits = self._watch.spare() >= headroom.clone_bytes(self.tree)
-        # With an errno here, the plugin forks no shadows, and we copy the pages during the pause.
-        refusal_errno = 0 if fits else errno.ENOMEM
-        # The container's pid 1 could mistake a shadow's exit for that of its command, and end the container.
-        if waiting_init.CODE in self._preflight_codes:
-            refusal_errno = errno.ECANCELED
-        # Flags that update_inspection() has only guessed must be checked while criu still holds the
-        # processes.
+        assert journal is not None
+        refusal_errno = self._errno_against_shadows()
+        # A wrong guess can be corrected only while the processes are frozen. With `hold`, the plugin keeps
+        # them frozen even if each has got its shadow.
         has_guessed_flags = any(info.guessed for info in self._mapping_info.values())
         pids = [member.ns_pid for member in self.tree.living]
         journal.request_shadows(pids, self._threads, refuse=refusal_errno, hold=has_guessed_flags)
@@ -384,9 +393,21 @@ class TreeTake:
             self._needs_repair = True
             raise ShadowMakerFailedError(evidence=left_changed)
 
+    def _errno_against_shadows(self) -> int:
+        """Return why the plugin must fork no shadows, as an errno; 0 if it may fork them."""
+        assert self._watch is not None
+        forks_fit = self._watch.spare() >= headroom.clone_bytes(self.tree)
+        # The container's pid 1 could mistake a shadow's exit for that of its command, and end the container.
+        if waiting_init.CODE in self._preflight_codes:
+            return errno.ECANCELED
+        # If a fork exceeds the memory limit, the OOM killer hits the job: there is no shadow yet to kill.
+        if not forks_fit:
+            return errno.ENOMEM
+        return 0
+
     def _check_guesses(self, journal: ShadowJournal) -> None:
         """Check that the shadows have the mappings whose flags :meth:`update_inspection` has not read. If a
-        shadow lacks one, read the real flags and the missing pages, while criu still holds the process.
+        shadow lacks one, read the real flags and the missing pages, while the process is still frozen.
         """
         shadows = shadow_host_pids(self._pid_namespace, _shadow_ns_pids(journal))
         for member in self.tree.living:
@@ -425,9 +446,16 @@ class TreeTake:
         The shadows free each page once it is read.
         """
         pids = [member.pid for member in self.tree.living]
-        return self._keep_shadows().streams(self._memory, self._images, pids, stopped=True)
+        shadow_pages = self._keep_shadows()
+        return shadow_pages.streams(self._memory, self._images, pids, stopped=True)
+
+    @property
+    def _owns_shadows(self) -> bool:
+        """Whether :meth:`_keep_shadows` has run, so that :meth:`end` kills the shadows."""
+        return self._pages is not None
 
     def _keep_shadows(self) -> ShadowPages:
+        """Take over the shadows that the plugin has made: create their owner, `_pages`, and return it."""
         assert self._journal is not None and self._watch is not None
         shadows = _shadow_ns_pids(self._journal)
         self._pages = ShadowPages(self._pid_namespace, shadows, self._limits.open, self._watch)
@@ -477,22 +505,28 @@ class TreeTake:
                 seconds=self._paused_for.total_seconds(), allowed=allowed.total_seconds()
             )
 
-        # If `_pages` is set, page_streams() has handed out the memory during the pause.
-        unread_shadows = None if self._pages else self._keep_shadows()
+        memory_is_handed_out = self._owns_shadows  # by page_streams(), during the pause
+        if not memory_is_handed_out:
+            self._keep_shadows()
+        assert self._pages is not None
+
         carried = self._files.capture(self._images, self._root_facts)
         # Look for the names of temporary files in the shadows' memory. The running job may already have used
         # up a file, and forgotten its name.
-        shadows = self._pages.pids if self._pages else {}
+        shadows = self._pages.pids
         memory_pids = [shadows.get(member.ns_pid, member.pid) for member in self.tree.living]
         carried = carried | self._files.capture_temporary(self._images, memory_pids)
         libraries = self._files.copy_libraries(
             self._images, self._root_facts, self.tree.living, self._library_bytes
         )
-        pages = unread_shadows.streams(self._memory, self._images, self._shrinking) if unread_shadows else []
+
+        memory_streams: list[TakeStream] = []
+        if not memory_is_handed_out:
+            memory_streams = self._pages.streams(self._memory, self._images, self._shrinking)
         skeleton.restart_system_calls(self._images, self._journal.restarted_threads())
         self.notes += repairs.after_pause(self._images)
         self._use_real_addresses()
-        return pages + _file_streams(self._images, {**carried, **libraries})
+        return memory_streams + _file_streams(self._images, {**carried, **libraries})
 
     def dumped_sockets(self) -> list[dict[str, Any]]:
         """Return the sockets that the tree's metadata will list. Call it after the pause."""
@@ -573,29 +607,43 @@ class TreeTake:
     def _undo(self) -> None:
         """Abort criu, repair the job if needed, resume it, and clean up. No failure skips a later step."""
         try:
-            if self._session is not None and self._guard is not None:
-                # Without entries, shadow() has not yet asked the plugin to restart interrupted system calls.
-                # An abort needs that too: some programs, such as script(1), exit at an EINTR.
-                if self._journal is not None and not self._journal.entries():
-                    self._journal.request_restarts(self._threads)
-                self._session.abort(self._limits.give_up, self._guard.raise_if_took_over)
+            self._abort_criu()
         finally:
-            # A dead criu leaves sockets in repair mode, a table that drops packets, changed tasks.
-            self._needs_repair |= self._session is not None and self._session.died
-            # Shadows that `_pages` does not own yet would be left behind.
-            if self._pages is None and self._journal is not None:
-                self._needs_repair |= any(entry.shadow for entry in self._journal.entries())
+            self._note_criu_leftovers()
             try:
-                if self._stopped and self._pages is not None:
-                    self._pages.close()  # first: the shadows may not fit in memory beside a job that runs
-                if self._needs_repair and self._work is not None:
-                    repair_job(self._work.path)
+                self._remove_shadows_and_repair()
             finally:
-                try:
-                    if self._stopped:
-                        self.go()
-                finally:
-                    self.end()
+                self._resume_and_end()
+
+    def _abort_criu(self) -> None:
+        if self._session is None or self._guard is None:
+            return
+        # Without entries, shadow() has not yet asked the plugin to restart interrupted system calls.
+        # An abort needs that too: some programs, such as script(1), exit at an EINTR.
+        if self._journal is not None and not self._journal.entries():
+            self._journal.request_restarts(self._threads)
+        self._session.abort(self._limits.give_up, self._guard.raise_if_took_over)
+
+    def _note_criu_leftovers(self) -> None:
+        """Set `_needs_repair` if criu or its plugin has left something behind in the job."""
+        # A dead criu leaves sockets in repair mode, a table that drops packets, changed tasks.
+        self._needs_repair |= self._session is not None and self._session.died
+        # Only the repair removes shadows that we have not taken over.
+        if not self._owns_shadows and self._journal is not None:
+            self._needs_repair |= any(entry.shadow for entry in self._journal.entries())
+
+    def _remove_shadows_and_repair(self) -> None:
+        if self._stopped and self._pages is not None:
+            self._pages.close()  # first: the shadows may not fit in memory beside a job that runs
+        if self._needs_repair and self._work is not None:
+            repair_job(self._work.path)
+
+    def _resume_and_end(self) -> None:
+        try:
+            if self._stopped:
+                self.go()
+        finally:
+            self.end()
 
     def _close(self) -> None:
         self._namespaces = None

@@ -90,7 +90,7 @@ def up_command(
     document = {**_describe(lab), "made": is_new}
 
     def text() -> None:
-        _print_nodes([document])
+        _print_labs([document])
         click.echo(f"\nexport CW_SNAPSHOT_CLUSTER={document['cluster_file']}")
 
     context.emit("lab-up", document, text)
@@ -109,7 +109,7 @@ def status_command(context: CommandContext, name: str | None) -> None:
     chosen_labs = [labs.find(name)] if name is not None else labs.list_labs()
     descriptions = [_describe_if_there(lab) for lab in chosen_labs]
     documents = [document for document in descriptions if document is not None]
-    context.answer("lab-status", {"labs": documents}, lambda: _print_nodes(documents))
+    context.answer("lab-status", {"labs": documents}, lambda: _print_labs(documents))
 
 
 @command("down", ExitCode.NOT_FOUND)
@@ -163,7 +163,8 @@ def cut_command(context: CommandContext, name: str, silent: bool, node: str, nic
     """
     require_root()
     lab = labs.find(name)
-    if node in lab.plan.routers and nic in lab.plan.routers:
+    is_between_routers = node in lab.plan.routers and nic in lab.plan.routers
+    if is_between_routers:
         link = fabric.find_link(lab.plan, node, nic)
         # A silent cut keeps the link in the routes, and drops all its packets.
         fabric.set_cut(lab.plan, lab.folder, link, cut=not silent)
@@ -192,7 +193,8 @@ def reconnect_command(context: CommandContext, name: str, node: str, nic: str) -
     """
     require_root()
     lab = labs.find(name)
-    if node in lab.plan.routers or nic in lab.plan.routers:
+    names_link_by_its_ends = node in lab.plan.routers or nic in lab.plan.routers
+    if names_link_by_its_ends:
         fabric.set_cut(lab.plan, lab.folder, fabric.find_link(lab.plan, node, nic), cut=False)
     else:
         network.repair(lab.plan, lab.node(node), nic)
@@ -293,8 +295,8 @@ def kill_command(context: CommandContext, name: str, unconfirmed: bool, node: st
         context,
         name,
         node,
-        lambda lab: lab.kill(node, confirmed=not unconfirmed),
-        lambda lab, members: lab.etcd.kill(*members),
+        change=lambda lab: lab.kill(node, confirmed=not unconfirmed),
+        change_etcd=lambda lab, members: lab.etcd.kill(*members),
     )
 
 
@@ -427,6 +429,12 @@ def _describe(lab: Lab) -> dict[str, Any]:
     }
 
 
+def _print_labs(documents: list[dict[str, Any]]) -> None:
+    _print_nodes(documents)
+    _print_routers(documents)
+    _print_etcd_members(documents)
+
+
 def _print_nodes(documents: list[dict[str, Any]]) -> None:
     rows = [
         (
@@ -446,6 +454,8 @@ def _print_nodes(documents: list[dict[str, Any]]) -> None:
     ]
     print_table(("LAB", "NODE", "MANAGEMENT", "NIC", "IPV4", "IPV6", "LINK", "PROCESSES", "STATE"), rows)
 
+
+def _print_routers(documents: list[dict[str, Any]]) -> None:
     for lab in documents:
         if not lab["spines"]:
             continue
@@ -458,6 +468,9 @@ def _print_nodes(documents: list[dict[str, Any]]) -> None:
         print_table(("LAB", "LEAF", "NODES", "SPINES"), rows_of_leaves)
         for fault in lab["link_faults"]:
             click.echo(_fault_text(fault))
+
+
+def _print_etcd_members(documents: list[dict[str, Any]]) -> None:
     members = [(lab["lab"], *member.values()) for lab in documents for member in lab["etcd"]]
     if members:
         click.echo()

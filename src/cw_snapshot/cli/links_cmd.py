@@ -59,10 +59,8 @@ _RAIL_HEADS = (
     "SWITCHES",
     "LAST EVENT",
 )
-_MODES = {"--test": ("nodes", "nics", "within", "factor"), "JOB": ("watch", "last")}
-"""The options that are valid in only one of the two forms, `links --test` and `links JOB`. `links --test` is
-the former spelling of `network test`.
-"""
+_JOB_OPTIONS = ("watch", "last")
+_TEST_OPTIONS = ("nodes", "nics", "within", "factor")
 
 
 @command(
@@ -114,17 +112,22 @@ def links_command(
         raise UsageError(what="name a job. To test links without one, use `cw-snapshot network test`")
     if sum(chosen_modes) > 1:
         raise UsageError(what="give only one of JOB, --test, --plugin and --profiler")
-    other_mode = "JOB" if test else "--test"
-    for name in _MODES[other_mode]:
-        if click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE:
-            raise UsageError(what=f"--{name} goes only with {other_mode if test else '`network test`'}")
     if test:
+        _refuse_options(_JOB_OPTIONS, only_with="JOB")
         return run_network_test(context, **test_options)
+    _refuse_options(_TEST_OPTIONS, only_with="`network test`")
     if plugin or job is None:
         print_plugin_path(context, profiler=profiler)
     else:
         _show(context, job, watch, last)
     return 0
+
+
+def _refuse_options(names: tuple[str, ...], *, only_with: str) -> None:
+    """Refuse a command line with any of these options, which belong to another form of the command."""
+    for name in names:
+        if click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE:
+            raise UsageError(what=f"--{name} goes only with {only_with}")
 
 
 def _show(context: CommandContext, job: str, watch: bool, last: float) -> None:
@@ -134,23 +137,32 @@ def _show(context: CommandContext, job: str, watch: bool, last: float) -> None:
     """
     if watch and context.json:
         raise UsageError(what="--json is one document, and --watch has no end; give one of them")
+    if watch:
+        _show_every_second(context, job, last)
+    else:
+        _show_once(context, job, last)
+
+
+def _show_once(context: CommandContext, job: str, last: float) -> None:
     uses, unanswered = _query_links(context, job)
     probes = _probes_of(context, job, last)
-    if not watch:
-        _print_notes(unanswered, uses)
-        straggler = _find_straggler(context, job, last, unanswered)
-        links = [use.to_json() for use in uses]
-        document = {"job": job, "links": links, "silent": unanswered, "waits_for": straggler.to_json()}
-        reading = probes.fresh(timedelta())
-        if reading.problem and context.json:
-            note(reading.problem)
-        network = None
-        if reading.verdict:
-            # Leave out the delays, which are those of the whole cluster.
-            network = {key: value for key, value in reading.verdict.to_json().items() if key != "delays"}
-        context.answer("links", document | {"network": network}, lambda: _print(uses, {}, straggler, reading))
-        return
+    _print_notes(unanswered, uses)
+    straggler = _find_straggler(context, job, last, unanswered)
+    links = [use.to_json() for use in uses]
+    document = {"job": job, "links": links, "silent": unanswered, "waits_for": straggler.to_json()}
+    reading = probes.fresh(timedelta())
+    if reading.problem and context.json:
+        note(reading.problem)
+    network = None
+    if reading.verdict:
+        # Leave out the delays, which are those of the whole cluster.
+        network = {key: value for key, value in reading.verdict.to_json().items() if key != "delays"}
+    context.answer("links", document | {"network": network}, lambda: _print(uses, {}, straggler, reading))
 
+
+def _show_every_second(context: CommandContext, job: str, last: float) -> None:
+    uses, unanswered = _query_links(context, job)
+    probes = _probes_of(context, job, last)
     probes.follow(_PROBES_PERIOD)
     queried_at = time.monotonic()
     rates: Mapping[tuple[str, int, str], float] = {}

@@ -146,6 +146,13 @@ def _explain(context: CommandContext, only: str | None, picture: Path | None, fi
     if picture is not None:
         _plot(picture, explanations)
     has_runner = overview.runner if overview else runner_is_active(settings.state_dir)
+
+    def text() -> None:
+        all_jobs_are_down = outages and not explanations
+        if all_jobs_are_down:  # they have been printed above
+            return
+        _print(explanations)
+
     context.answer(
         "policy-explain",
         {
@@ -153,7 +160,7 @@ def _explain(context: CommandContext, only: str | None, picture: Path | None, fi
             "down": [asdict(outage) for outage in outages],
             "runner": has_runner,
         },
-        lambda: _print(explanations) if explanations or not outages else None,
+        text,
     )
     if not has_runner:
         note("no runner is active here: to take snapshots, start `cw-snapshot policy run FILE`")

@@ -84,7 +84,9 @@ class PageServer:
     """
 
     def __init__(self, page: str | None, metrics: str | None, config: Path | None) -> None:
-        self._metrics = None if metrics is None else _listen("metrics", metrics)[0]
+        self._metrics: socket.socket | None = None
+        if metrics is not None:
+            self._metrics, _ = _listen("metrics", metrics)
         self._page: socket.socket | None = None
         self._host = ""
         if page is not None:
@@ -152,13 +154,8 @@ class PageServer:
         thread, because a server that does not read must not block the runner.
         """
         while not self._closed:
-            with suppress(OSError, ValueError), self._process.stdin as pipe:
-                while not self._closed:
-                    self._changed.clear()
-                    lines = list(self._newest_lines.values())  # a copy, since the runner's thread adds to it
-                    pipe.write("".join(f"{line}\n" for line in lines).encode())
-                    pipe.flush()
-                    self._changed.wait()
+            with suppress(OSError, ValueError):
+                self._write_each_change()
             # The pipe has broken because the server has died, or `close` was called.
             time.sleep(_RESTART_SECONDS)
             with self._lock, suppress(OSError):
@@ -166,6 +163,15 @@ class PageServer:
                 if not self._closed:
                     print("the server of the page and the metrics has died; restarting it", file=sys.stderr)
                     self._process = self._start()
+
+    def _write_each_change(self) -> None:
+        with self._process.stdin as pipe:
+            while not self._closed:
+                self._changed.clear()
+                lines = list(self._newest_lines.values())  # a copy, since the runner's thread adds to it
+                pipe.write("".join(f"{line}\n" for line in lines).encode())
+                pipe.flush()
+                self._changed.wait()
 
 
 class _PageCache:
@@ -255,7 +261,7 @@ class _MetricsHttpHandler(_HttpHandler, MetricsHandler):
 
 
 class _PageHttpHandler(_HttpHandler):
-    pages = _PageCache("")
+    pages = _PageCache(settings="")
     """`main` replaces this cache whenever the runner sends other settings."""
     names: set[str]
     """The host names by which clients may ask for the page. `main` sets them."""
@@ -289,9 +295,11 @@ class _PageHttpHandler(_HttpHandler):
         """
         try:
             name = urlsplit(f"//{self.headers.get('Host', '')}").hostname or ""
-            return name in self.names or bool(ipaddress.ip_address(name))
+            if name not in self.names:
+                ipaddress.ip_address(name)  # raises ValueError for anything else
         except ValueError:
             return False
+        return True
 
     def _send(self, status: HTTPStatus, body: bytes, *, gzipped: bool = False) -> None:
         self.send_response(status)

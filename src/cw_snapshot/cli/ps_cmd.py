@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 
 _LONGEST_COMMAND = 200
 _NAMED_JOBS = 5
+_FINAL_STATES = ("ended", "lost")
 
 
 def _processes(view: JobView) -> str:
@@ -266,6 +267,18 @@ def _read_jobs(store: JobRecords, *, everything: bool) -> tuple[list[JobView], l
     return views, [job for job in read_records(cluster_store.names(), cluster_store.find, note) if job]
 
 
+def _store_outage(store: ClusterJobStore, job_ids: list[str]) -> CwError | None:
+    """Return why the list of jobs, or one of these jobs, had to be read from this machine's copy instead of
+    the cluster store. None if the store has answered.
+    """
+    list_of_jobs = ""
+    for key in (list_of_jobs, *job_ids):
+        error = store.outage(key)
+        if error:
+            return error
+    return None
+
+
 @command("ps")
 @settings_options("cluster")
 @click.option("--all", "-a", "everything", is_flag=True, help="Include jobs that have ended.")
@@ -294,17 +307,14 @@ def ps_command(context: CommandContext, everything: bool) -> None:
         cluster_store.list_again(running - indexed_ids)
 
     records = [_read_again(cluster_store, job, answers_by_job[job.id]) for job in records]
-    cluster_jobs = [job for job in records if everything or states[job.id] not in ("ended", "lost")]
-    # If the cluster store was unreachable, reads came from this machine's copies. `outage` returns the
-    # error of the last read of a job, or with "" that of the list of jobs.
-    store_errors = (cluster_store.outage(job_id) for job_id in ["", *states])
-    store_outage = next((error for error in store_errors if error), None)
+    cluster_jobs = [job for job in records if everything or states[job.id] not in _FINAL_STATES]
+    store_outage = _store_outage(cluster_store, list(states))
     cause_by_down_job = _down_jobs(
         context, cluster, answers_by_job, indexed_ids, store_usable=store_outage is None
     )
     same_step = _same_step_states(cluster, cluster_jobs, states)
 
-    live_jobs = [job for job in cluster_jobs if states[job.id] not in ("ended", "lost")]
+    live_jobs = [job for job in cluster_jobs if states[job.id] not in _FINAL_STATES]
 
     def text() -> None:
         rows = [
@@ -348,7 +358,7 @@ def _note_failures(store: JobRecords, views: list[JobView], answers_by_job: dict
     just_ended = [view for view in read_records(unlisted, store.find) if lost_work.has_just_ended(view)]
     failures = {view.record.id: lost_work.findings(view) for view in (*views, *just_ended)}
     failures |= {
-        job: answer.findings for job, answer in answers_by_job.items() if answer.state in ("ended", "lost")
+        job: answer.findings for job, answer in answers_by_job.items() if answer.state in _FINAL_STATES
     }
     for job, findings in failures.items():
         for line in start_findings.warnings(job, running_findings.to_json(findings)):

@@ -86,8 +86,11 @@ def _print(result: PruneResult, options: PruneOptions, *, versioned: bool) -> No
     outcome = "deleted, but not freed" if versioned else "freed"
     removed = set(result.removed)
     for decision in result.decisions:
-        why = f"kept: {', '.join(decision.reasons)}" if decision.stays else f"{would_be}deleted"
-        if not decision.stays and decision.ref not in removed:
+        if decision.stays:
+            why = f"kept: {', '.join(decision.reasons)}"
+        elif decision.ref in removed:
+            why = f"{would_be}deleted"
+        else:
             why = "could not be deleted"
         click.echo(f"{decision.ref.job}/{decision.ref.snapshot}  {why}")
     click.echo(
@@ -236,9 +239,10 @@ def prune_command(
                     audit_line |= audit.outcome_of(result.problems[0])
 
     versioned = bool(result.deleted or result.marked) and repository.backend.keeps_deleted()
-    document = _document(result, dry_run=dry_run, versioned=versioned, skipped=agreed_grace is None)
+    skipped = agreed_grace is None
+    document = _document(result, dry_run=dry_run, versioned=versioned, skipped=skipped)
     ran_on_agents = agents is not None and bool(agents.folders_by_node)
-    # `behind` is a warning if prunes are too slow for the rate at which takes store packs.
+    # Warn if prunes are too slow for the rate at which takes store packs.
     pace_warning = falling_behind(
         result.seconds_for_an_hour, large=repository.config.large, on_agents=ran_on_agents
     )
@@ -248,7 +252,7 @@ def prune_command(
     }
     # A dry run exists only for its output, so it fails if that is lost (`answer`). A real prune does not.
     print_result = context.answer if dry_run else context.emit
-    if agreed_grace is None:
+    if skipped:
         print_result(
             "repo-prune",
             document,

@@ -99,9 +99,27 @@ def _admit(peer: local_socket.SocketPeer, request: UserRequest, settings: Settin
     caller_confinement.refuse_non_local_user(peer)
     values = check(command_line.main, request.words, id_prefixes(peer.uid), nodes=settings.user_nodes)
     connections.claim_slot(user_limits.kind_of(request.words[0], values))
+    _refuse_other_locations(request)
+    _adopt_user_variables(request, settings)
 
-    # The command has the agent's settings. If the user's variables name another repository, state directory
-    # or cluster, refuse the command instead of silently ignoring them.
+    command = request.words[0]
+    if command in ("run", "restore"):
+        caller_confinement.refuse_sandbox(peer)
+        if not values.get("nodes"):  # with --nodes, each node counts the user's jobs itself
+            running_jobs.check_job_limit(settings, of_uid(peer.uid))
+    # What these commands start or read is charged to the user's cgroups. A job can make its log any size.
+    if command in ("run", "restore", "logs"):
+        caller_confinement.join_cgroups(peer)
+    cwd_fd = -1
+    if command == "run":
+        cwd_fd = os.open(f"/proc/{peer.pid}/cwd", os.O_PATH)
+    caller_context.current = caller_confinement.caller_context_of(peer, cwd_fd, request.environment)
+
+
+def _refuse_other_locations(request: UserRequest) -> None:
+    """Refuse a request whose variables name another repository, state directory or cluster. The command has
+    the agent's settings, and would silently ignore them.
+    """
     for name in ("CW_SNAPSHOT_REPOSITORY", "CW_SNAPSHOT_STATE_DIR", "CW_SNAPSHOT_CLUSTER"):
         value = request.environment.get(name)
         if value and value.rstrip("/") != os.environ.get(name, "").rstrip("/"):
@@ -114,22 +132,15 @@ def _admit(peer: local_socket.SocketPeer, request: UserRequest, settings: Settin
                 else []
             )
             raise OnlyForRootError(what=f"another {name} than the agent's", evidence=hints)
+
+
+def _adopt_user_variables(request: UserRequest, settings: Settings) -> None:
+    """Copy the few variables that a user may set into this process's environment."""
     os.environ |= {
         name: value for name, value in request.environment.items() if _PASSED_VARIABLES.fullmatch(name)
     }
     if not settings.strict_start and _STRICT in request.environment:  # a user can't turn it off
         os.environ[_STRICT] = request.environment[_STRICT]
-
-    command = request.words[0]
-    if command in ("run", "restore"):
-        caller_confinement.refuse_sandbox(peer)
-        if not values.get("nodes"):  # with --nodes, each node counts the user's jobs itself
-            running_jobs.check_job_limit(settings, of_uid(peer.uid))
-    # What these commands start or read is charged to the user's cgroups. A job can make its log any size.
-    if command in ("run", "restore", "logs"):
-        caller_confinement.join_cgroups(peer)
-    folder = os.open(f"/proc/{peer.pid}/cwd", os.O_PATH) if command == "run" else -1
-    caller_context.current = caller_confinement.caller_context_of(peer, folder, request.environment)
 
 
 def _run(
@@ -272,7 +283,8 @@ class OutputRelay:
         return max(0.0, seconds_left) * 1000 if self._unsent else None
 
     def _give_up_if_stalled(self) -> None:
-        if self._timeout_ms() == 0:
+        is_overdue = self._timeout_ms() == 0
+        if is_overdue:
             self._client_is_gone = True
             self._stalled = True
             self._send()  # drops the unsent output

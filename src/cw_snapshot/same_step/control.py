@@ -1,14 +1,9 @@
 """The hook's control socket, on which the node's agent asks for a rank's state, a rescue or a replay.
 
-A request is one line of JSON, and so is its answer. The request `{"do": "size"}` calls `RankControl.on_size`,
-and any other keys become keyword arguments. Files come as descriptors, so a rank needs no access to the
-agent's folders.
-
-The hook is our code inside each rank for same-step recovery. After a death, the agent sends `rescue` to the
-survivors, `tensors` to those that supply the weights, and `replay` to the restored ranks.
-
 Terms (more in docs/internals/same-step.md):
 
+    hook         our code inside each rank for same-step recovery
+    journal      a rank's records of its steps; each rank also has a copy of one peer's journal
     replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
     rescue       saving a surviving rank's journals and weights after a death, from another thread
     plan         says which steps a replay skips, and who supplies the weights
@@ -17,6 +12,17 @@ Terms (more in docs/internals/same-step.md):
     ban          no step of the job can be skipped, so the hook turns itself off
     mirror       copies a rank's own state to a second node; the copy after one step is a version
     fingerprint  a checksum of samples of one parameter; equal fingerprints show replicas
+
+A request is one line of JSON, and so is its answer. The request `{"do": "size"}` calls `RankControl.on_size`,
+and any other keys become keyword arguments. Files come as descriptors, so a rank needs no access to the
+agent's folders. They are closed before the answer is sent.
+
+`replay` and `compare` are *deferred*: the rank only accepts them now, and carries them out later. So they
+keep their files, and close them when they are done. Only these requests have a `number`, a positive id by
+which the ranks can agree at a gate that they all have the same request.
+
+After a death, the agent sends `rescue` to the survivors, `tensors` to those that supply the weights, and
+`replay` to the restored ranks.
 """
 
 from __future__ import annotations
@@ -127,9 +133,9 @@ class RankControl:
                 request = json.loads(line)
                 handler = getattr(self, "on_" + request.pop("do"))
                 answer = handler(files, **request)
-                # Only replays and comparisons have a number. They use their files later, and close them.
-                if request.get("number"):
-                    open_files.pop_all()
+                is_deferred = bool(request.get("number"))
+                if is_deferred:
+                    open_files.pop_all()  # the replay or comparison owns the files now
             except Exception as error:
                 return {"error": str(error) or repr(error)}
         return answer
@@ -140,16 +146,17 @@ class RankControl:
         # The gate is made at the first optimizer step, so a process without a gate is not known to be a rank.
         if hook is None or hook.gate is None:
             return {"rank": None, "obstacle": hook.ban if hook else self._fault}
-        step = hook.log.step - 1
-        stops = list(hook.gate.own.stops)
+        step = hook.log.step - 1  # the last finished step
+        own_journal = hook.gate.own
+        peer_journal = hook.gate.mirrored
+        stops = list(own_journal.stops)
         last_stop, why_last_stop = stops[-1] if stops else (0, "")
-        # One stop only costs the steps up to it. Three in the last few steps leave nothing to skip.
-        first_recent_step = max(step - 5, UNWATCHED_STEPS)
-        always_stops = len(stops) >= 3 and stops[-3][0] >= first_recent_step
+        stops_obstacle = f"every step: {why_last_stop}" if _has_frequent_stops(stops, step) else ""
         status: dict[str, Any] = {
-            "rank": hook.gate.own.rank,
+            "rank": own_journal.rank,
             "step": step,
-            "obstacle": hook.ban or (f"every step: {why_last_stop}" if always_stops else ""),
+            # An obstacle makes every death a rollback, and a doubt only some.
+            "obstacle": hook.ban or stops_obstacle,
             "doubt": hook.doubt or hook.log.determinism.doubt,
             # Whether a replay may differ by rounding. None if an older release's hook rules that out.
             "tolerant": None if hook.gate.has_older_hooks else hook.log.determinism.is_refuted,
@@ -157,8 +164,8 @@ class RankControl:
             "taken_at": self._step_of_last_take,
             "last_stop": min(step, last_stop),
             "why_last_stop": why_last_stop,
-            "journal_from": hook.gate.own.first_step,
-            "mirrors": hook.gate.mirrored.rank,
+            "journal_from": own_journal.first_step,
+            "mirrors": peer_journal.rank,  # whose journal we copy; despite the key, not about the mirror
         }
         if hook.mirror:
             status["mirror"] = hook.mirror.status(step, (last_stop, why_last_stop))
@@ -211,19 +218,17 @@ class RankControl:
         if hook and hook.gate:
             if hook.mirror:
                 hook.mirror.detach()
-            # The ranks never begin a plan that has not reached them all, so end such a replay here once it is
-            # too late. `hook.update` is the lock that is held while the weights change.
-            if self.phase == "waiting" and hook.update.acquire(timeout=1):
-                if hook.replay:
-                    hook.replay.end_if_late(hook)
-                hook.update.release()
-            if not self.phase:
-                hook.gate.own.needed_from = hook.gate.mirrored.needed_from = self._step_of_last_take
+            if self.phase == "waiting":
+                _end_replay_if_late(hook)
+            has_replay = bool(self.phase)
+            if not has_replay:
+                for journal in (hook.gate.own, hook.gate.mirrored):
+                    journal.needed_from = self._step_of_last_take
                 self._step_of_last_take = hook.log.step - 1
         return self.on_status(files)
 
     def on_rescue(self, files: list[IO[bytes]]) -> Any:
-        """Stop the rank, and write its own journal and the mirrored journal into the two files."""
+        """Halt the rank, and write its own journal and its copy of the peer's into the two files."""
         from .rescue import RankRescue
 
         assert self.hook is not None
@@ -252,6 +257,31 @@ class RankControl:
             number, (start, target), sources, journal, dict(zip(groups, tensors)), progress
         )
         return {}
+
+
+def _has_frequent_stops(stops: list[tuple[int, str]], step: int) -> bool:
+    """Tell whether three of the last few steps up to `step` were stops.
+
+    A replay must compute all steps up to the last stop, so that leaves it nothing to skip.
+    """
+    if len(stops) < 3:
+        return False
+    third_last_stop, _ = stops[-3]
+    first_recent_step = max(step - 5, UNWATCHED_STEPS)
+    return third_last_stop >= first_recent_step
+
+
+def _end_replay_if_late(hook: RankHook) -> None:
+    """End a replay that still waits to begin, if it is too late for it.
+
+    A replay begins only once all ranks have its plan. If a rank never got it, the replay would wait for ever.
+    """
+    weights_lock = hook.update
+    is_acquired = weights_lock.acquire(timeout=1)
+    if is_acquired:
+        if hook.replay:
+            hook.replay.end_if_late(hook)
+        weights_lock.release()
 
 
 def _mode(descriptor: int) -> str:

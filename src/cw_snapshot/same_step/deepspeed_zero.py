@@ -50,7 +50,7 @@ _NORM = "_global_grad_norm"
 """The optimizer's attribute with the gradient norm. It is journaled with the scalars, whatever its type."""
 _JOURNALED_PARTS = ("loss_scaler", "_backward_hook_state")
 """The optimizer's attributes that hold helper objects, whose scalars are journaled too."""
-_CLOCKS = "timers"
+_TIMERS = "timers"
 """The attribute with the optimizer's timers, which differ in every run and so are not compared.
 
 The accepted version of DeepSpeed only starts, stops and logs them.
@@ -79,8 +79,8 @@ class DeepSpeedPatches:
         self._patches = patches
         self._hook = patches.hook
         self._is_installed = False
-        self._other_state: dict[int, dict[str, Any]] = {}
-        """For each ZeRO optimizer, by id: its unjournaled attributes at the first `_check_other_state`."""
+        self._first_unjournaled_state: dict[int, dict[str, Any]] = {}
+        """For each ZeRO optimizer, by id: its unjournaled attributes when they were first checked."""
 
     def install(self) -> None:
         """Patch DeepSpeed's classes, if the script has imported them."""
@@ -176,7 +176,7 @@ class DeepSpeedPatches:
         hook.meet_optimizer(zero_optimizer.optimizer)
         with self._patches.region(STEP):
             # Tell later rescues not to use the weights until this step ends. `hook.update` is a lock. A
-            # rescue that has begun never releases it, so the rank stops here with its weights unchanged.
+            # rescue that has begun never releases it, so the rank waits here with its weights unchanged.
             with hook.update:
                 log.unusable = "DeepSpeed updates the weights together with the other ranks"
             # The mirror may still be copying the old weights from the GPU.
@@ -191,12 +191,12 @@ class DeepSpeedPatches:
             # The optimizer builds its state in the job's first steps, which no replay skips.
             if not log.skipping and log.step >= UNWATCHED_STEPS - 1:
                 with log.guard:
-                    self._check_other_state(zero_optimizer)
+                    self._check_unjournaled_state(zero_optimizer)
             # The weights are updated already. This only passes the gate and ends the step.
-            with hook.stepping(zero_optimizer.optimizer, lambda: None):
+            with hook.stepping(zero_optimizer.optimizer, update=lambda: None):
                 pass
 
-    def _check_other_state(self, zero_optimizer: Any) -> None:
+    def _check_unjournaled_state(self, zero_optimizer: Any) -> None:
         """Ban the job if an attribute of the optimizer that is not journaled differs from step to step.
 
         A replay would leave such an attribute at its old value. An option of DeepSpeed that we have not
@@ -204,10 +204,10 @@ class DeepSpeedPatches:
         """
         current_state = {}
         for owner in _journaled_objects(zero_optimizer):
-            for name in vars(owner).keys() - {*_scalars(owner), *_JOURNALED_PARTS, _CLOCKS}:
+            for name in vars(owner).keys() - {*_scalars(owner), *_JOURNALED_PARTS, _TIMERS}:
                 leaves = _plain_leaves(vars(owner)[name], {id(zero_optimizer)}, _MOST_DEPTH)
                 current_state[f"{type(owner).__name__}.{name}"] = list(leaves)
-        first_state = self._other_state.setdefault(id(zero_optimizer), current_state)
+        first_state = self._first_unjournaled_state.setdefault(id(zero_optimizer), current_state)
         if current_state != first_state:
             name = min(
                 key

@@ -69,15 +69,21 @@ def why_unsupported(state: TrainingState, *, mirrored: bool) -> str:
         if _has_stateful_communication_hook(module):
             return "DDP has a communication hook with a state of its own, which is not rescued"
         for name, parameter in module._parameters.items():
-            if not mirrored and hasattr(parameter, "placements"):
-                dimensions = zip(parameter.device_mesh.shape, parameter.placements)
-                shards = math.prod(size for size, placement in dimensions if not placement.is_replicate())
-                if shards == world:
-                    return (
-                        f"{type(module).__name__}.{name} is sharded over all ranks, {_NO_REPLICA}, "
-                        "or give `fully_shard` a mesh of two dimensions (HSDP)"
-                    )
+            if not mirrored and _is_sharded_over_all(parameter, world):
+                return (
+                    f"{type(module).__name__}.{name} is sharded over all ranks, {_NO_REPLICA}, "
+                    "or give `fully_shard` a mesh of two dimensions (HSDP)"
+                )
     return ""
+
+
+def _is_sharded_over_all(parameter: Any, world: int) -> bool:
+    """Tell whether a parameter is a DTensor of which each of the `world` ranks has another part."""
+    if not hasattr(parameter, "placements"):
+        return False
+    dimensions = zip(parameter.device_mesh.shape, parameter.placements)
+    shards: int = math.prod(size for size, placement in dimensions if not placement.is_replicate())
+    return shards == world
 
 
 def deepspeed_version() -> str:
@@ -99,7 +105,8 @@ def why_engine_unsupported(engine: Any, *, mirrored: bool) -> str:
         for method, option in _DEEPSPEED_OPTIONS.items()
         if hasattr(engine_class, method) and getattr(engine, method)()
     ]
-    if engine_class.__name__ != "DeepSpeedEngine" or not hasattr(engine_class, "cw_adapted"):
+    is_patched_engine = engine_class.__name__ == "DeepSpeedEngine" and hasattr(engine_class, "cw_adapted")
+    if not is_patched_engine:
         causes.append(engine_class.__name__)
     if optimizer_name != "DeepSpeedZeroOptimizer":
         causes.append(optimizer_name if engine.zero_optimization() else "ZeRO stage 0")

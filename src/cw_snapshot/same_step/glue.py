@@ -1,23 +1,25 @@
 """Follows the glue: the operators that a script runs between regions, such as model calls.
 
-A replay runs the glue too, but lacks the values of tainted tensors, which come from the weights. So the first
-run journals each operator that reads such a tensor. The replay takes small results from the journal, and
-makes hollow placeholders for the others.
-
-A large tensor that outlives its step, and that the glue updates in place from the weights alone, is a moving
-average (`lerp_`, `mul_` and `add_`, `AveragedModel`). It is rescued like a parameter. The step in which the
-hook finds it is a stop. The glue may also write the weights from the weights alone, as `clamp_` does.
-
 Terms (more in docs/internals/same-step.md):
 
     replay     after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    first run  the run of those steps before the death, which the journal has recorded
+    region     a heavy call that a replay skips whole, such as a forward or backward pass
+    tainted    computed from the weights, so that a replay lacks the values; the opposite is clean
+    hollow     a replay's placeholder for a tainted tensor, with meaningless values
+    first run  the run of the lost steps before the death, which the journal has recorded
     note       what the journal has of one call: a key that identifies the call, and its result
     stop       a step that a replay can't skip, and must compute
     ban        no step of the job can be skipped, so the hook turns itself off
     guard      `with log.guard:` swallows an error of the hook's own, and bans the job
     rescue     saving a surviving rank's journals and weights after a death, from another thread
     donor      a surviving rank that supplies the weights for a replay
+
+A replay runs the glue too. So the first run journals each operator that reads a tainted tensor. The replay
+takes small results from the journal, and makes hollow tensors for the others.
+
+A large tensor that outlives its step, and that the glue updates in place from the weights alone, is a moving
+average (`lerp_`, `mul_` and `add_`, `AveragedModel`). It is rescued like a parameter. The step in which the
+hook finds it is a stop. The glue may also write the weights from the weights alone, as `clamp_` does.
 
 `JournalingMode._follow` sorts each operator into the first case that fits:
 
@@ -60,12 +62,14 @@ _OF_SHAPE = re.compile(
     r"aten\.(new_(empty|empty_strided|zeros|ones|full)|(empty|zeros|ones|full|rand|randn|randint)_like)\."
 )
 """Operators that read only the shape, type and device of their first argument."""
+_PURE = ""
+"""The kind of an operator whose results depend on its inputs alone."""
 
 
 class _OperatorTraits(NamedTuple):
     name: str
     kind: str
-    """`view`, `random`, `collective`, `opaque` if its effects are unknown, or "" for a pure operator."""
+    """`view`, `random`, `collective`, `opaque` if its effects are unknown, or `_PURE`."""
     written_arguments: list[tuple[int, str]]
     """The position and name of each argument that it writes."""
 
@@ -168,13 +172,15 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         if _reads_only_shape(name) and not _derives_from_weights(inputs[:1]):
             inputs = inputs[1:]
         # True for a collective in which all ranks send, such as `all_reduce`. A replay skips only those.
-        all_send = kind == "collective" and self.collectives.count(operator, call.args, call.keywords)
+        all_send = False
+        if kind == "collective":
+            all_send = self.collectives.count(operator, call.args, call.keywords)
         highest_level = max(map(marks.level_of, inputs), default=marks.CLEAN)
         if highest_level == marks.CLEAN:
             return call()
 
         # A replay skips a save as a whole, so the save's own reads need no notes.
-        is_part_of_save = self.files.saver and kind in ("", "view")
+        is_part_of_save = self.files.saver and kind in (_PURE, "view")
         if is_part_of_save and not _writes_tainted(kind, call):
             self.files.note_read(inputs)
             return call()
@@ -185,7 +191,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         if any(hasattr(marks.storage_of(tensor), "cw_lent") for tensor in written):
             log.cannot_skip(f"{name} writes a tensor that shares its memory with a NumPy array")
         # Only pure operators may write the weights: the others can give each replica other values.
-        changes_state = bool(kind) and "state" in map(marks.role_of, written)
+        changes_state = kind != _PURE and "state" in map(marks.role_of, written)
         has_unknown_effect = kind == "opaque" or changes_state or self.files.saver
         if has_unknown_effect or not all(map(marks.is_plain, inputs)):
             self.note_read(highest_level, name)
@@ -195,9 +201,9 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
             for tensor in marks.tensors_in(result):
                 results.taint(tensor, log.step)
             return result
-        if kind:
-            return self._follow_random_or_collective(kind, all_send, call, inputs, written)
-        return self._follow_pure(name, call, inputs, written)
+        if kind == _PURE:
+            return self._follow_pure(name, call, inputs, written)
+        return self._follow_random_or_collective(kind, all_send, call, inputs, written)
 
     def _follow_view(self, name: str, call: _OperatorCall, inputs: list[Any], level: int) -> Any:
         """Follow an operator that mostly returns a view. Where it has copied, the copy is tainted too."""
@@ -213,7 +219,11 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
 
     def _follow_pure(self, name: str, call: _OperatorCall, inputs: list[Any], written: list[Any]) -> Any:
         """Follow an operator whose results depend on its inputs alone."""
-        state_tensors = [tensor for tensor in written if self._register_write(tensor, inputs, name)]
+        state_tensors = []
+        for tensor in written:
+            is_state = self._register_write(tensor, inputs, name)
+            if is_state:
+                state_tensors.append(tensor)
         if not state_tensors:
             return self._journaled(name, call, inputs, written)
 
@@ -228,7 +238,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
                 result = self._journaled(name, call, inputs, written)
                 self._state.written = devices.mark_streams(state_tensors)
                 return result
-            return self._leave_out(name, call, written, bool(call.operator._schema.returns))
+            return self._leave_out(name, call, written, returns=bool(call.operator._schema.returns))
 
     def _follow_random_or_collective(
         self, kind: str, all_send: bool, call: _OperatorCall, inputs: list[Any], written: list[Any]
@@ -320,10 +330,10 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
             self._log.cannot_skip(f"{reader} reads weights, gradients or activations")
 
     def _register_write(self, tensor: Any, inputs: list[Any], name: str) -> bool:
-        """Tell whether a tensor that is about to be written is state.
+        """Register that a tensor is about to be written, and return whether it is state.
 
-        This also registers a new moving average as state, and makes the step a stop if the average is new or
-        the write may differ between replicas.
+        A new moving average becomes state here. The step becomes a stop if the average is new, or if the
+        write may differ between replicas.
         """
         log = self._log
         storage = marks.storage_of(tensor)
@@ -412,7 +422,9 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
             with log.guard:
                 produced = self._describe(result, written)
                 if note:
-                    log.require_same(name, note[0], produced[0])
+                    first_run_entries, _ = note
+                    entries, _ = produced
+                    log.require_same(name, first_run_entries, entries)
                 log.notes.append((name, produced))
         for tensor in marks.tensors_in([result, written]):
             storage = marks.storage_of(tensor)
@@ -481,7 +493,7 @@ def _traits(operator: Any) -> _OperatorTraits:
         is_wait = operator._schema.name.endswith(("::wait_tensor", "::_wrap_tensor_autograd"))
         return _OperatorTraits(name, "view" if is_wait else "opaque", writes)
     is_random = torch.Tag.nondeterministic_seeded in operator.tags
-    return _OperatorTraits(name, "random" if is_random else "", writes)
+    return _OperatorTraits(name, "random" if is_random else _PURE, writes)
 
 
 def is_running_value(tensor: Any, step: int) -> bool:

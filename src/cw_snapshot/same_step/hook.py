@@ -95,15 +95,18 @@ class RunningComparison(Protocol):
 
 
 class RankHook:
-    """The hook's state in one rank. Other threads may set `replay`, and hold `update` to stop the rank."""
+    """The hook's state in one rank. Other threads may set `replay`, and hold `update` to block the rank."""
 
     def __init__(self) -> None:
+        # The parts that follow the script.
         self.log = StepLog()
         self.state = TrainingState()
         self.late = ReadsAfterStep(self.log)
         self.kept = KeptTensors()
         self.glue = JournalingMode(self.log, self.state, self.late, self.kept)
         self.regions = RegionRunner(self.log, self.state, self.late, self.kept)
+
+        # Working with the other ranks and the agent.
         self.gate: StepGate | None = None
         """None until the first optimizer step."""
         self.mirror = rank_mirror.RankMirror(self.state) if rank_mirror.is_wanted() else None
@@ -114,6 +117,8 @@ class RankHook:
         """The lock that is held while the weights change."""
         self.pending_update: Callable[[], Any] | None = None
         """Finishes the step, while the rank is at the gate."""
+
+        # Finding the script's state.
         self.compiled: dict[Any, Any] = {}
         """The compiled functions that the glue has called. The models that they call are not seen."""
         self._pending_search: Found = {}
@@ -275,7 +280,9 @@ class RankHook:
         log = self.log
         agreed_number = 0
         with log.guard:
-            self.gate = gate = self.gate or StepGate()
+            if not self.gate:
+                self.gate = StepGate()
+            gate = self.gate
             if log.ban:
                 gate.turn_off(f"on rank {gate.own.rank}, {log.ban}")
             position = self._position_of(optimizer)
@@ -333,7 +340,8 @@ class RankHook:
         if kept_result_step:
             stops.append((kept_result_step, "the script keeps a large result of that step"))
         has_recent_stop = any(step >= log.step - 2 for step, _ in stops)
-        if self.late.turns_to_whole_results(has_recent_stop):
+        has_just_turned = self.late.turns_to_whole_results(has_recent_stop)
+        if has_just_turned:
             # A stop, so that a replay computes this step and makes the same choice.
             stops.insert(0, (log.step, "the hook starts to record large results in full at this step"))
         return stops
@@ -349,7 +357,7 @@ class RankHook:
                 log.expect(key, STEP)
                 log.notes.append((key, True))
                 if log.skipping:
-                    return StepRecord([], [], b"", [])
+                    return StepRecord(stops=[], fingerprints=[], notes=b"", buffers=[])
                 # A replay computes this step, so the gradients must not be placeholders from a skipped step.
                 if log.first_run:
                     gradients = [
@@ -378,7 +386,7 @@ class RankHook:
                     stops, fingerprints, notes, state.buffer_values(), self.late.values_for_record()
                 )
         # Also reached when the guard has turned an error above into a ban.
-        return StepRecord([(log.step, log.ban)], [], b"", [])
+        return StepRecord(stops=[(log.step, log.ban)], fingerprints=[], notes=b"", buffers=[])
 
     @contextmanager
     def _watched(self, optimizer: Any) -> Iterator[None]:
@@ -413,8 +421,10 @@ class RankHook:
                     log.cannot_skip(f"{STEP} changes a model's buffers")
                 # The optimizer's post-step hooks may be the cause. If they can run as glue from now on, no
                 # ban is needed.
-                if log.stop and self.step_hooks.move_post_hooks(optimizer):
-                    log.stop = ""
+                if log.stop:
+                    has_moved_hooks = self.step_hooks.move_post_hooks(optimizer)
+                    if has_moved_hooks:
+                        log.stop = ""
                 for position, name in assigned:
                     log.forbid(f"{STEP} changes {type(self.state.modules[position]).__name__}.{name}")
                 if random_states and results.changed_random_states(random_states):
@@ -426,8 +436,9 @@ class RankHook:
         """Look for new state. Return why the next step can't be skipped, or ""."""
         log = self.log
         state = self.state
-        stop = "the optimizer has new state" if state.retaint() else ""
-        if stop or log.step >= self._next_search_step:
+        has_new_state = state.retaint()
+        stop = "the optimizer has new state" if has_new_state else ""
+        if has_new_state or log.step >= self._next_search_step:
             log.ban = log.ban or frameworks.why_unsupported(state, mirrored=bool(self.mirror))
         log.ban = log.ban or self.kept.ban()
         if log.step < self._next_search_step:

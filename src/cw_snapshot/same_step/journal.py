@@ -6,6 +6,7 @@ Terms (more in docs/internals/same-step.md):
     plan          says which steps a replay skips, and who supplies the weights
     target        the last step that a replay skips, after which it installs the saved weights
     note          what the journal has of one call: a key that identifies the call, and its result
+    stop          a step that a replay can't skip, and must compute
     gate          the barrier at each optimizer step, where a rank sends its record of the step to a peer
     rescue        saving a surviving rank's journals and weights after a death, from another thread
     mirror        copies a rank's own state to a second node; the copy after one step is a version
@@ -85,7 +86,10 @@ class StepJournal:
         for stop in sorted(record.stops):
             if not self.stops or stop > self.stops[-1]:
                 self.stops.append(stop)
+        self._drop_oldest_records()
 
+    def _drop_oldest_records(self) -> None:
+        """Drop the records before `needed_from` or beyond `MOST_BYTES`, but none that `summary` reports."""
         while len(self.records) > _REPORTED_STEPS:
             oldest = next(iter(self.records))
             if self.bytes <= MOST_BYTES and oldest >= self.needed_from:
@@ -111,6 +115,7 @@ class StepJournal:
         records = sorted(self.records.copy().items())
         stops = list(self.stops)
         if records:
+            # A step without a record can't be skipped either, so the last such step counts as a stop.
             first_step, _ = records[0]
             stops.append((first_step - 1, "the journal begins after that step"))
         fingerprints = [(step, list(record.fingerprints)) for step, record in records[-_REPORTED_STEPS:]]

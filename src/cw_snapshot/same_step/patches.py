@@ -1,22 +1,23 @@
 """Routes a script's calls of torch through the hook. Only the main thread of the rank itself is followed.
 
-A heavy call, such as a forward pass, runs as a region, which a replay skips whole. Between regions, in the
-glue, a dispatch mode sees each operator. `install` lists what is patched.
-
-The wrappers test `_is_traced` first and inline, so that dynamo traces only the original function.
-
-Dynamo is the tracer of `torch.compile`. `hook.meet` registers a model, `log.forbid` bans the job, and
-`log.skipping` is true in a step that a replay skips.
-
 Terms (more in docs/internals/same-step.md):
 
     replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
+    region       a heavy call that a replay skips whole, such as a forward or backward pass
+    glue         the script's code between regions, in which our dispatch mode sees each operator
     tainted      computed from the weights, so that a replay lacks the values; the opposite is clean
     gate         the barrier at each optimizer step, where a rank sends its record of the step to a peer
     rescue       saving a surviving rank's journals and weights after a death, from another thread
     ban          no step of the job can be skipped, so the hook turns itself off
     guard        `with log.guard:` swallows an error of the hook's own, and bans the job
     kept tensor  any tensor besides weights, optimizer state, buffers and gradients, such as a metric
+    dynamo       the tracer of `torch.compile`
+
+`install` lists what is patched. The wrappers test `_is_traced` first and inline, so that dynamo traces only
+the original function.
+
+`hook.meet` registers a model, `log.forbid` bans the job, and `log.skipping` is true in a step that a replay
+skips.
 """
 
 from __future__ import annotations
@@ -249,7 +250,9 @@ class _Patches:
                 closure, optimizer, lambda wrapped: original(optimizer, wrapped, *other_args, **other_kwargs)
             )
         with self.region(STEP), hook.stepping(optimizer, call):
-            return None if hook.log.skipping else call()
+            if hook.log.skipping:
+                return None
+            return call()
 
     def _step_with_closure(
         self, closure: Callable[[], Any], optimizer: Any, step: Callable[[Any], Any]
@@ -269,7 +272,9 @@ class _Patches:
                     return loss
                 has_passed_gate = True
                 rest_of_step.enter_context(self.region(STEP))
-                rest_of_step.enter_context(hook.stepping(optimizer, lambda: step(lambda: loss)))
+                # A rescue's update must not compute the loss again, so it gets a closure that only returns
+                # it.
+                rest_of_step.enter_context(hook.stepping(optimizer, update=lambda: step(lambda: loss)))
                 return loss
 
             with torch.set_grad_enabled(hook.log.skipping or torch.is_grad_enabled()):
@@ -277,7 +282,7 @@ class _Patches:
             if not has_passed_gate:
                 hook.log.forbid(f"{type(optimizer).__name__} does not call its closure")
                 rest_of_step.enter_context(self.region(STEP))
-                rest_of_step.enter_context(hook.stepping(optimizer, lambda: None))
+                rest_of_step.enter_context(hook.stepping(optimizer, update=lambda: None))
             return result
 
     def as_reader(self, name: str) -> Any:
@@ -365,7 +370,9 @@ class _Patches:
         if hook.ban or not self.journals:
             return original(schedule, *args, **kwargs)
         # The last stage fills the script's list. A region must not change its inputs, so it returns a list.
-        losses = kwargs.pop("losses") if isinstance(kwargs.get("losses"), list) else None
+        losses = None
+        if isinstance(kwargs.get("losses"), list):
+            losses = kwargs.pop("losses")
 
         def call() -> Any:
             losses_keyword: dict[str, Any] = {} if losses is None else {"losses": []}

@@ -261,7 +261,8 @@ class CliCommand(click.Command):
         except click.NoSuchOption as error:
             matching_words = (word for word in typed_words if word.startswith(error.option_name))
             word = next(matching_words, "").partition("=")[0]
-            if error.option_name.startswith("--") or len(word) <= len(error.option_name):
+            has_whole_word = error.option_name.startswith("--") or len(word) <= len(error.option_name)
+            if has_whole_word:
                 raise
             # click reads `-job-id` as `-j`. Name the whole word, so that it can suggest `--job-id`.
             option_names = [name for option in self.params for name in option.opts]
@@ -402,12 +403,7 @@ def settings_options(*names: str) -> Decorator:
                 return function(CommandContext(own_settings, as_json, config, own_repository=True), **values)
 
             context = CommandContext(_callers_settings(overrides, config), as_json, config)
-            # Log to the state directory only if it exists before it is checked. If it is missing now, another
-            # user could still create it.
-            has_state = os.geteuid() == 0 and os.path.isdir(context.settings.state_dir)  # noqa: PTH112 - never raises
-            if os.geteuid() == 0:
-                secure_state_dir(context.settings.state_dir)
-            _set_up_logging(context.settings, to_files=has_state)
+            _secure_state_and_start_logging(context.settings)
             return function(context, **values)
 
         with_context.__doc__ = function.__doc__
@@ -421,6 +417,17 @@ def settings_options(*names: str) -> Decorator:
         return wrapped
 
     return decorate
+
+
+def _secure_state_and_start_logging(settings: Settings) -> None:
+    if os.geteuid() != 0:
+        _set_up_logging(settings, to_files=False)
+        return
+    # Log to the state directory only if it exists before it is checked. If it is missing now, another user
+    # could still create it.
+    has_state = os.path.isdir(settings.state_dir)  # noqa: PTH112 - never raises
+    secure_state_dir(settings.state_dir)
+    _set_up_logging(settings, to_files=has_state)
 
 
 def _set_up_logging(settings: Settings, *, to_files: bool) -> None:

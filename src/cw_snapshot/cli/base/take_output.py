@@ -208,12 +208,7 @@ def _notable_nodes(predictions: Mapping[str, Mapping[str, Any]]) -> tuple[list[s
     """
     if len(predictions) <= SPELLED_OUT:
         return list(predictions), []
-    # A node's deviation is its largest relative distance from the median, over these figures.
-    deviation = dict.fromkeys(predictions, 0.0)
-    for figure in ("processes", "pause_seconds", "read_bytes", "durable_seconds"):
-        median = sorted(predicted[figure] for predicted in predictions.values())[len(predictions) // 2]
-        for node, predicted in predictions.items():
-            deviation[node] = max(deviation[node], abs(predicted[figure] - median) / (median or 1))
+    deviation = _deviation_by_node(predictions)
     typical_node, *others = sorted(deviation, key=deviation.__getitem__)
     differing = [node for node in reversed(others) if deviation[node] > _USUAL_DEVIATION]
     nodes_without_row = {
@@ -228,11 +223,21 @@ def _notable_nodes(predictions: Mapping[str, Mapping[str, Any]]) -> tuple[list[s
     return [typical_node, *differing[:SPELLED_OUT]], remarks
 
 
+def _deviation_by_node(predictions: Mapping[str, Mapping[str, Any]]) -> dict[str, float]:
+    """Return each node's largest relative distance from the median, over the main predicted figures."""
+    deviation = dict.fromkeys(predictions, 0.0)
+    for figure in ("processes", "pause_seconds", "read_bytes", "durable_seconds"):
+        median = sorted(predicted[figure] for predicted in predictions.values())[len(predictions) // 2]
+        for node, predicted in predictions.items():
+            deviation[node] = max(deviation[node], abs(predicted[figure] - median) / (median or 1))
+    return deviation
+
+
 def gpu_lines(times: Mapping[str, float], *, kept: bool) -> Iterator[str]:
     """Yield a line with the time of each step in a GPU job's pause, such as quiescing NCCL and copying GPU
     memory to the host and back. Yield nothing if no GPU memory was copied.
 
-    :param times: the moment at which each step ended, in seconds, by the keys of `parts` below.
+    :param times: the moment at which each step ended, in seconds, by the keys of `label_by_step` below.
     :param kept: whether NCCL's communicators were kept, and not destroyed and recreated.
     """
     has_copied_gpu_memory = "held" in times

@@ -50,18 +50,23 @@ def outages(overview: StatusOverview) -> Iterator[Html]:
         yield tag("section", *first_few(cards), id="down")
 
 
-def _outage(outage: OutageReport, job: JobOverview, now: float) -> Html:
-    # `since` and `redo` are each a figure's value, and the remark below it.
-    since = "unknown", "the job has no policy runner or lease that could tell"
-    if outage.since is not None:
-        since = span_text(now - outage.since), f"since {utc_text(outage.since)} UTC"
-    redo = "unknown", "its snapshots could not be read"
+def _downtime_figure(outage: OutageReport, now: float) -> Html:
+    if outage.since is None:
+        return figure("Down for", "unknown", "the job has no policy runner or lease that could tell")
+    return figure("Down for", span_text(now - outage.since), f"since {utc_text(outage.since)} UTC")
+
+
+def _redo_figure(outage: OutageReport, job: JobOverview, now: float) -> Html:
     if job.newest:
         age = span_text(now - job.newest.at)
         lost_work = f"up to {age}" if outage.redo is None else span_text(outage.redo)
-        redo = lost_work, f"its newest snapshot is {age} old"
-    elif job.snapshots is not None:
-        redo = "all", "the repository has no good snapshot"
+        return figure("Work to redo", lost_work, f"its newest snapshot is {age} old")
+    if job.snapshots is None:
+        return figure("Work to redo", "unknown", "its snapshots could not be read")
+    return figure("Work to redo", "all", "the repository has no good snapshot")
+
+
+def _outage(outage: OutageReport, job: JobOverview, now: float) -> Html:
     why = truncate(outage.why, LONGEST)
     waits = "The policy waits for" if outage.by_policy else "The job waits for"
     details = ""
@@ -72,9 +77,9 @@ def _outage(outage: OutageReport, job: JobOverview, now: float) -> Html:
         tag("h2", tag("b", outage.job), f" is down: {outage.cause}"),
         tag(
             "div.facts",
-            figure("Down for", *since),
+            _downtime_figure(outage, now),
             figure(waits, outage.waits_for, "" if outage.by_policy else why),
-            figure("Work to redo", *redo),
+            _redo_figure(outage, job, now),
         ),
         *_command(outage.condition, outage.command),
         details,

@@ -238,28 +238,33 @@ def _series(overview: StatusOverview) -> Iterator[Html]:
         yield tag("section", tag("h2", "Checkpoints and weights"), table, id="series")
 
 
+def _loss_figure(risk: Risk) -> Html:
+    if risk.loss is None:
+        return figure("Would lose", "unknown" if risk.job.may_run else "-", "")
+    cost = _cost(risk.node_seconds) if len(risk.job.nodes) > 1 else ""
+    return figure("Would lose", span_text(risk.loss), cost)
+
+
+def _newest_snapshot_figure(job: JobOverview, now: float) -> Html:
+    newest = job.newest
+    if newest is None:
+        return figure("Newest good snapshot", "unknown" if job.snapshots is None else "none", "")
+    pause = "" if newest.pause is None else f" · {_pause(newest.pause)} pause"
+    return figure("Newest good snapshot", f"{span_text(now - newest.at)} ago", _size(newest.seen) + pause)
+
+
 def _job(risk: Risk, now: float, window: int) -> Html:
     job = risk.job
-    newest = risk.job.newest
     events = _events(risk.job)
     nodes = count_text(len(job.nodes), "node") if job.nodes else ""
     policy = f"policy {job.stats.policy}" if job.stats.policy else ""
     about = " · ".join(filter(None, (job.state, nodes, policy)))
 
-    # `loss` and `age` are each a figure's value, and the remark below it.
-    loss = ("unknown" if job.may_run else "-", "")
-    age = ("unknown" if job.snapshots is None else "none", "")
-    if risk.loss is not None:
-        cost = _cost(risk.node_seconds) if len(job.nodes) > 1 else ""
-        loss = span_text(risk.loss), cost
-    if newest is not None:
-        pause = "" if newest.pause is None else f" · {_pause(newest.pause)} pause"
-        age = f"{span_text(now - newest.at)} ago", _size(newest.seen) + pause
     summary = tag(
         "summary",
         tag("span.name", tag("b", job.id), tag("small", about), tag("span.why", "; ".join(risk.reasons))),
-        figure("Would lose", *loss),
-        figure("Newest good snapshot", *age),
+        _loss_figure(risk),
+        _newest_snapshot_figure(job, now),
         _timeline(events, risk.loss, now, window),
     )
     more = tag("div.more", tag("dl", *_facts(job, now)), _history(events) if events else "")

@@ -1,13 +1,13 @@
 """Tells our NCCL library, libcwnccl.so, where a training's steps end (docs/internals/between-steps.md).
 
-If a take has asked for it, the library stops the training thread there, when the step's activations are
+If a take has asked for it, the library holds the training thread there, when the step's activations are
 freed. The library may then ask for a trim: torch's unused GPU memory is released or zeroed, so that the
 snapshot does not store it (`allocator.py`).
 
 The hook wraps `step` of each class of optimizers, and calls libcwnccl.so when a step ends. The thread waits
 in the library, without Python's lock.
 
-- Of several optimizers, the one that came last in the previous turn ends the step.
+- If several optimizers step in turn, the step ends with the optimizer that came last the time before.
 - A call inside another optimizer's step, a backward pass, a CUDA graph's capture or a compiled function ends
   no step.
 - The first step starts the control socket, also in a process without communicators.
@@ -74,10 +74,13 @@ class _StepEnds(threading.local):
         finally:
             self._in_step = False
 
-        is_between_steps = self._may_hold_thread() and self._turns.ends_step(id(optimizer))
-        # The library holds the thread in this call if a take asks, and answers whether to trim.
-        if is_between_steps and self._report_step_end():
-            self._trim()
+        if not self._may_hold_thread():
+            return loss
+        is_between_steps = self._turns.ends_step(id(optimizer))
+        if is_between_steps:
+            wants_trim = self._report_step_end()  # the library holds the thread here if a take asks
+            if wants_trim:
+                self._trim()
         return loss
 
     def _may_hold_thread(self) -> bool:
@@ -86,7 +89,10 @@ class _StepEnds(threading.local):
         A backward pass still needs its activations, and freeing memory would break a graph's capture.
         """
         torch = self._torch
-        if not torch.cuda.is_initialized() or torch._C._current_graph_task_id() >= 0:
+        if not torch.cuda.is_initialized():
+            return False
+        in_backward_pass = torch._C._current_graph_task_id() >= 0
+        if in_backward_pass:
             return False
         return not torch.cuda.is_current_stream_capturing()
 

@@ -109,14 +109,16 @@ class PeerLinks:
                 last_sign = kind
                 if kind == _WAITING:
                     busy_for = 0.0
-                # Only a sign of life can end the patience: a rank that has just died is not busy.
+                # Check the patience only when `_BUSY` arrives, which proves that the rank is alive. If it has
+                # died since its last sign, we must wait for a recovery instead.
                 elif busy_for > patience:
                     raise GateOffError(
                         f"rank {rank} has not called the optimizer within {patience:.0f} s of another rank"
                     )
             waited, has_new_bytes = self._exchange_bytes(rank)
             silent_for = 0.0 if has_new_bytes else silent_for + waited
-            if last_sign == _BUSY and silent_for < _SILENT_SECONDS:
+            seems_busy = last_sign == _BUSY and silent_for < _SILENT_SECONDS
+            if seems_busy:
                 busy_for += waited
             if silent_for > max(waiting.seconds(), patience, _SILENT_SECONDS):
                 # The silence has lasted as long as a wait for a recovery, so this process must not wait
@@ -183,6 +185,7 @@ class PeerLinks:
             self._outgoing.pop(rank).close()
 
     def _send_signs_of_life(self) -> None:
+        """Send the signs of life. Once the gate is off, close each connection when its last bytes are out."""
         while self._outgoing:
             time.sleep(_SIGN_SECONDS)
             with self._send_lock:

@@ -5,7 +5,7 @@ job if some ranks never joined it.
 
 1. Each rank listens, and writes its address and a secret token to the key `rank/N`.
 2. Rank 0 reads them all, and writes each rank's peers to `peers/N`: those for the barrier's rounds, and the
-   rank that mirrors rank N, which means that it keeps a copy of N's journal of steps.
+   `next` rank, which keeps a copy of N's journal of steps.
 3. Each rank dials its peers, shows their tokens, and accepts the ranks that dial it.
 
 A rank that fails writes its reason to the key `off`, which makes the others give up too.
@@ -52,9 +52,9 @@ _DISCARD_PORT = 9
 class Peers(NamedTuple):
     links: PeerLinks
     next: int
-    """The rank that mirrors this one."""
+    """The rank that keeps a copy of this rank's journal."""
     previous: int
-    """The rank that this one mirrors."""
+    """The rank of whose journal this rank keeps a copy."""
     revision: int
     """The lowest `_REVISION` of all ranks. The older release a357bd17 sends none, which counts as 0."""
 
@@ -71,7 +71,8 @@ class Rendezvous:
         self._rank = rank
         self._world = world
         self._store: Any = dist.distributed_c10d._get_default_store()
-        # torchrun's store may outlive the ranks that it restarts.
+        # torchrun's store may outlive the ranks that it restarts. So count this rank's starts, and give each
+        # start its own keys.
         start_number = self._store.add(f"cw-snapshot/gate/{world}/starts/{rank}", 1)
         self._prefix = f"cw-snapshot/gate/{world}/{start_number}/"
         self._seconds_left = _SECONDS + _SECONDS_FOR_A_RANK * world
@@ -95,20 +96,14 @@ class Rendezvous:
         token = os.urandom(_TOKEN_BYTES)
         host, listener = _listen(self._store, world)
         with listener:
-            address = [host, listener.getsockname()[1], token.hex()]
+            own_port = listener.getsockname()[1]
+            address = [host, own_port, token.hex()]
             registration = {"place": _place(), "zone": os.environ.get(ZONE_VARIABLE, ""), "address": address}
             self._store.set(f"{self._prefix}rank/{rank}", json.dumps({**registration, "revision": _REVISION}))
             if rank == 0:
                 self._assign_peers()
             assignment = self._await_key(f"peers/{rank}", "rank 0 has not called the optimizer")
-            outgoing = {}
-            for peer_rank, (peer_host, port, peer_token) in assignment["dial"]:
-                link = socket.create_connection(
-                    (peer_host or _store_host(self._store), port), self._seconds_left
-                )
-                outgoing[peer_rank] = on_failure.enter_context(link)
-                link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                link.sendall(_HELLO.pack(bytes.fromhex(peer_token), rank))
+            outgoing = self._dial(assignment["dial"], on_failure)
             expected = {assignment["previous"], *((rank - distance) % world for distance in distances(world))}
             incoming = self._accept(listener, token, expected, on_failure)
         return Peers(
@@ -117,6 +112,16 @@ class Rendezvous:
             assignment["previous"],
             assignment.get("revision", 0),
         )
+
+    def _dial(self, ranks_and_addresses: list[Any], on_failure: ExitStack) -> dict[int, socket.socket]:
+        """Connect to these peers, and show each its token. Return the connections by rank."""
+        outgoing = {}
+        for peer_rank, (peer_host, port, peer_token) in ranks_and_addresses:
+            link = socket.create_connection((peer_host or _store_host(self._store), port), self._seconds_left)
+            outgoing[peer_rank] = on_failure.enter_context(link)
+            link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            link.sendall(_HELLO.pack(bytes.fromhex(peer_token), self._rank))
+        return outgoing
 
     def _assign_peers(self) -> None:
         """On rank 0: wait for all ranks' addresses, and publish whom each rank must dial."""

@@ -89,7 +89,7 @@ class StepGate:
         return not (self._peers and self._peers.revision)
 
     def pass_through(self, step: int, record: StepRecord, number: int, optimizer: int = 0) -> int:
-        """Mirror the record and wait for all ranks. Return `number` if all have passed the same, or 0.
+        """Send the record to a peer and wait for all ranks. Return `number` if all have the same, or 0.
 
         :param number: identifies the replay or comparison that this rank is ready for; 0 for none.
         :param optimizer: the position of the optimizer that steps, which must be the same on all ranks.
@@ -111,7 +111,7 @@ class StepGate:
         for step, record in records.items():
             self.own.add(step, record)
         own_mirror_vote = self.mirror_vote
-        self.mirror_vote = NOT_READY
+        self.mirror_vote = NOT_READY  # the outcome, unless `_vote` gets to its end
         if self.off or self._peers is None:
             return 0
         links, next_rank, previous_rank, _ = self._peers
@@ -162,10 +162,14 @@ class StepGate:
             number = number if peer_number == number else 0
             mirror_vote = min(mirror_vote, peer_mirror_vote)
             digest = digest if peer_digest == digest else _UNEQUAL
+        self._record_outcome(step, mirror_vote, digest)
+        return number
 
+    def _record_outcome(self, step: int, mirror_vote: int, digest: int) -> None:
+        """Given the combined votes of all ranks, note whether the step is a stop or gets a version."""
         if digest == _UNEQUAL:
             # The records are sent by now, so only the rank's own journal gets this stop. That is enough: a
-            # plan's target is a step whose gate a survivor has passed.
+            # plan's target is a step whose gate a survivor has passed, and so that survivor has the stop too.
             mirror_vote = NOT_READY
             if all(stop_step != step for stop_step, _ in self.own.stops):
                 self.own.stops.append((step, _UNEVEN))
@@ -173,7 +177,6 @@ class StepGate:
         if mirror_vote != NOT_READY:
             self.own.versions.append(step)
             self.mirrored.versions.append(step)
-        return number
 
     def _patience(self) -> float:
         """Return how many seconds to wait for a rank that is alive, but does not come to the gate."""

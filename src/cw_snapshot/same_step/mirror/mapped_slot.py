@@ -65,11 +65,15 @@ class MappedSlot:
         # A child must not have the slot: a take would find it there after the rank has detached.
         _LIBC.madvise(self._address, self.size, mmap.MADV_DONTFORK)
         self._helpers: list[threading.Thread] = []
-        self._gpu = gpu if gpu is not None and devices.pin(self._address, self.size, gpu) else None
+        self._pinned_for_gpu: Any = None
+        if gpu is not None:
+            has_pinned = devices.pin(self._address, self.size, gpu)
+            if has_pinned:
+                self._pinned_for_gpu = gpu
 
     @property
     def is_pinned(self) -> bool:
-        return self._gpu is not None
+        return self._pinned_for_gpu is not None
 
     @property
     def stamp(self) -> VersionStamp | None:
@@ -104,10 +108,10 @@ class MappedSlot:
 
     def _copy_from_host(self, sources_at_offsets: Sequence[tuple[int, Any]]) -> None:
         """Copy tensors to their offsets. The rank waits for this, so a large state gets several threads."""
-        # Each move holds its tensor, which keeps the address valid.
+        # Each tuple includes its tensor, which keeps the address valid.
         copies = [(len(source), offset, source.data_ptr(), source) for offset, source in sources_at_offsets]
         # All threads draw from this iterator. The largest come first, so that the threads end together.
-        remaining = iter(sorted(copies, key=lambda move: -move[0]))
+        remaining = iter(sorted(copies, key=lambda size_and_rest: -size_and_rest[0]))
 
         def copy() -> None:
             for size, offset, address, _ in remaining:
@@ -130,8 +134,8 @@ class MappedSlot:
 
     def close(self) -> None:
         self._await_helpers()
-        if self._gpu is not None:
-            devices.unpin(self._address, self._gpu)
+        if self.is_pinned:
+            devices.unpin(self._address, self._pinned_for_gpu)
         _LIBC.munmap(self._address, self.size)
 
     def _put(self, offset: int, contents: bytes) -> None:

@@ -56,14 +56,20 @@ class RankMirror:
     def __init__(self, state: TrainingState) -> None:
         self._state = state
         self._lock = threading.RLock()
+
+        # From the agent, while the mirror is attached.
         self._slots: list[MappedSlot] = []
         self._channel: socket.socket | None = None
+
+        # Making versions.
         self._stamps: list[VersionStamp | None] = [None, None]
         """The version that this process has put into each slot."""
         self._acknowledged: deque[VersionStamp | None] = deque(maxlen=2)
         self._copy_thread: threading.Thread | None = None
         """Stamps a slot once its copy from a GPU has ended."""
         self._stopped = False
+
+        # What `status` reports.
         self._error = ""
         self._slot_bytes = 0
         """The size that each slot must have; 0 until the state has been measured."""
@@ -173,11 +179,7 @@ class RankMirror:
         # How many steps would a death have cost? A recovery uses version A until the next version B is safe,
         # and B is known to be safe when C is made. So count the steps between A and C.
         recomputed_steps = [later - 1 - earlier for earlier, later in zip(steps, steps[2:])]
-        problem = self._error
-        if not problem and not self._safe_step:
-            problem = "no version of its state is on a second node yet"
-        elif not problem and self._safe_step <= stop_step:
-            problem = f"no version is newer than step {stop_step}, which can't be skipped: {why_stop}"
+        problem = self._problem(stop_step, why_stop)
         return {
             "attached": bool(self._slots),
             "slot_bytes": self._slot_bytes,
@@ -188,6 +190,23 @@ class RankMirror:
             "pinned": any(slot.is_pinned for slot in self._slots),
             "problem": problem,
         }
+
+    def _problem(self, stop_step: int, why_stop: str) -> str:
+        """Return why a recovery could not use the mirror now, or ""."""
+        error = self._error  # read once, since the main thread may clear it
+        if error:
+            return error
+        if not self._safe_step:
+            return "no version of its state is on a second node yet"
+        if self._safe_step <= stop_step:
+            return f"no version is newer than step {stop_step}, which can't be skipped: {why_stop}"
+        return ""
+
+    def _slot_to_overwrite(self, safe_step: int) -> int:
+        """Choose the slot for a new version. The other keeps the safe version, or else the newest."""
+        steps = [stamp.step if stamp else -1 for stamp in self._stamps]
+        slot_to_keep = steps.index(safe_step if safe_step in steps else max(steps))
+        return 1 - slot_to_keep
 
     def _save(self, stamp: VersionStamp, safe_step: int, *, overlap: bool) -> None:
         started_at = time.perf_counter()
@@ -202,10 +221,7 @@ class RankMirror:
                 self.detach()
                 return
 
-            # Keep the version that is safe on all ranks, or else the newest. Overwrite the other slot.
-            steps = [version.step if version else -1 for version in self._stamps]
-            slot_to_keep = steps.index(safe_step if safe_step in steps else max(steps))
-            slot_number = 1 - slot_to_keep
+            slot_number = self._slot_to_overwrite(safe_step)
             self._stamps[slot_number] = None
             tensors = [tensor for entry in entries for tensor in entry.tensors]
             with devices.copying(tensors) as copy_events:
