@@ -381,15 +381,15 @@ class _FetchStage(Generic[T, U]):
         self._monitor = monitor
         self._fetch = fetch
         self._window = window
-        self._workers = workers
+        self._worker_count = workers
         self._name = f"{name}-fetch"
         self._worker_init = worker_init
         self._to_fetch = WorkQueue(monitor, items)
         self._to_fetch.close()
         self._unfetched_count = len(items)
         self._pools: list[WorkerPool[T]] = []
-        self._fetchers = 0
-        self._answered = threading.Event()
+        self._fetcher_count = 0
+        self._first_fetch_ended = threading.Event()
         """Set when the first fetch has ended."""
         # `_in_flight` and `room` hold no buffers. They are semaphores that can be resized, and whose waits
         # end at the first failure.
@@ -403,7 +403,7 @@ class _FetchStage(Generic[T, U]):
     def start(self, fetchers: int) -> None:
         """Start `fetchers` threads, and all that the window allows if the first result is slow to come."""
         self._add_fetchers(fetchers)
-        if not self._answered.wait(_REMOTE_SECONDS):
+        if not self._first_fetch_ended.wait(_REMOTE_SECONDS):
             self._add_fetchers(self._window.size)
 
     def _add_fetchers(self, count: int) -> None:
@@ -412,10 +412,10 @@ class _FetchStage(Generic[T, U]):
         """
         with self._monitor.changed:
             useful_fetchers = min(self._window.size, self._unfetched_count)
-            count = max(0, min(count, useful_fetchers - self._fetchers))
-            self._fetchers += count
+            count = max(0, min(count, useful_fetchers - self._fetcher_count))
+            self._fetcher_count += count
             self._in_flight.resize(self._window.size)
-            self.room.resize(min(self._fetchers, self._window.size) + self._workers)
+            self.room.resize(min(self._fetcher_count, self._window.size) + self._worker_count)
             if count:
                 pool = WorkerPool(
                     self._monitor,
@@ -442,7 +442,7 @@ class _FetchStage(Generic[T, U]):
         try:
             result = self._fetch(item)
         finally:
-            self._answered.set()
+            self._first_fetch_ended.set()
         with self._monitor.changed:
             self.fetched.put(result)
             self._unfetched_count -= 1

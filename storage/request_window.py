@@ -100,9 +100,9 @@ class RequestWindow:
     """
 
     def __init__(self, most: int, first: int = 0) -> None:
-        self.size = self._first = min(first or most, most)
+        self.size = self._first_size = min(first or most, most)
         """How many requests may be in flight now. The caller enforces it."""
-        self._most = most
+        self._max_size = most
         self._is_adaptive = first > 0
         self._in_flight = 0
         self._now = 0.0
@@ -114,16 +114,16 @@ class RequestWindow:
         self._best_speed = 0.0
         self._recent_speed = 0.0
         """Like `_best_speed`, but reset when a lower speed turns out not to be due to our own requests."""
-        self._steady: _Round | None = None
+        self._reference_round: _Round | None = None
         """The round with which `_update_speeds` compares: the last at which the speed or the number in flight
         changed notably. None before the first round has ended.
         """
-        self._fewest: _Round | None = None
+        self._smallest_round: _Round | None = None
         """For rule 2, the round with the fewest requests. None for good once the rule is done with: more
         requests gave a higher rate, or there are no fewer to try.
         """
         self._descending = False
-        """Whether rule 2 halves the number. It counts only while `_fewest` is set."""
+        """Whether rule 2 halves the number. It counts only while `_smallest_round` is set."""
         self._growth = _GROWTH
 
     def begin(self, now: float) -> RequestStart:
@@ -149,7 +149,7 @@ class RequestWindow:
         current_round.shared_seconds += self._request_seconds - request.request_seconds
         if current_round.requests >= max(_LEAST_SAMPLES, round(current_round.in_flight)):
             self._round = _Round()
-            self.size = min(self._most, max(LEAST_REQUESTS, round(self._next_size(current_round))))
+            self.size = min(self._max_size, max(LEAST_REQUESTS, round(self._next_size(current_round))))
 
     def _advance(self, now: float) -> None:
         self._request_seconds += self._in_flight * (now - self._now)
@@ -164,12 +164,12 @@ class RequestWindow:
             self._growth = _CAUTIOUS_GROWTH
             accepted_share = 1 - latest.retried / latest.requests
             return min(self.size, latest.in_flight * max(0.5, accepted_share))
-        if self._fewest and self._descending:
-            return self._fewest.in_flight / 2
+        if self._smallest_round and self._descending:
+            return self._smallest_round.in_flight / 2
         # Requests may have become slower for good, as after packs from a cache. But a link that others fill
         # looks the same, and processes that all believed it would outbid each other without end. So the
         # recent speed justifies no more than the first number.
-        size_by_recent_speed = min(self._first, self._size_for(latest, self._recent_speed))
+        size_by_recent_speed = min(self._first_size, self._size_for(latest, self._recent_speed))
         return max(size_by_recent_speed, self._size_for(latest, self._best_speed))
 
     def _size_for(self, latest: _Round, unhindered_speed: float) -> float:
@@ -186,26 +186,26 @@ class RequestWindow:
         """Find out whether even the first requests filled the link, so that their speed was not the best
         possible. If so, halve their number until the rate falls.
         """
-        if self._steady is None:  # the first round
-            self._fewest = latest
+        if self._reference_round is None:  # the first round
+            self._smallest_round = latest
             self._descending = latest.seconds > _SLOW_SECONDS * latest.requests
-        elif self._fewest and _differ(latest.in_flight, self._fewest.in_flight, _CHANGED):
-            few, many = sorted((latest, self._fewest), key=lambda measured: measured.in_flight)
+        elif self._smallest_round and _differ(latest.in_flight, self._smallest_round.in_flight, _CHANGED):
+            few, many = sorted((latest, self._smallest_round), key=lambda measured: measured.in_flight)
             more_were_faster = many.rate > _NOISE * few.rate
-            self._fewest = None if more_were_faster else few
+            self._smallest_round = None if more_were_faster else few
             self._descending = True
-        if self._fewest and self._fewest.in_flight < _CHANGED * LEAST_REQUESTS:
-            self._fewest = None
+        if self._smallest_round and self._smallest_round.in_flight < _CHANGED * LEAST_REQUESTS:
+            self._smallest_round = None
 
     def _update_speeds(self, latest: _Round) -> None:
         """Keep the best speeds. The recent one is outdated if the number of requests has changed and their
         speed has not, or if there are no fewer to try.
         """
         outdated = round(latest.in_flight) <= LEAST_REQUESTS
-        if self._steady is None or _differ(latest.speed, self._steady.speed, _NOISE):
-            self._steady = latest
-        elif _differ(latest.in_flight, self._steady.in_flight, _CHANGED):
-            self._steady = latest
+        if self._reference_round is None or _differ(latest.speed, self._reference_round.speed, _NOISE):
+            self._reference_round = latest
+        elif _differ(latest.in_flight, self._reference_round.in_flight, _CHANGED):
+            self._reference_round = latest
             outdated = True
         self._recent_speed = latest.speed if outdated else max(self._recent_speed, latest.speed)
         self._best_speed = max(self._best_speed, latest.speed)

@@ -50,9 +50,9 @@ from cw_snapshot.storage.errors import (
 from cw_snapshot.storage.pages import Bytes, page_buffer
 
 _Result = TypeVar("_Result")
-_TEMPORARY = ".tmp/"
+_TRIAL_FOLDER = ".tmp/"
 """The folder for trial writes. Older releases stage all their objects there."""
-_STAGED = ".cw-staged"
+_STAGED_SUFFIX = ".cw-staged"
 """The suffix of a *staged* file: the temporary file that holds an object's data until it gets its name."""
 _FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _REFUSED = {errno.EACCES, errno.EPERM}
@@ -337,7 +337,7 @@ class DirectoryBackend(Backend):
 
     def _try_writing(self) -> None:
         self._check_root()
-        with self._safe_path(_TEMPORARY + _temporary_name(), make=True) as path:
+        with self._safe_path(_TRIAL_FOLDER + _temporary_name(), make=True) as path:
             try:
                 descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
                 try:
@@ -389,7 +389,7 @@ class DirectoryBackend(Backend):
         for entry in self._retry(prefix, lambda: self._entries(prefix)):
             name = prefix + entry
             if entry.startswith("."):
-                if entry.endswith(_STAGED):
+                if entry.endswith(_STAGED_SUFFIX):
                     self._remove_if_stale(name)
                 continue
             path = f"{self._root}/{name}"
@@ -435,8 +435,8 @@ class DirectoryBackend(Backend):
         try:
             descriptor = os.open(self._root, _FOLDER_FLAGS)
         except OSError as error:
-            expected = required or self._retries.answered
-            if expected and error.errno in _ABSENT:
+            must_exist = required or self._retries.answered
+            if must_exist and error.errno in _ABSENT:
                 what = "the directory does not exist"
                 raise StoreUnreachableError(store=self.location, what=what) from error
             raise
@@ -488,8 +488,8 @@ class DirectoryBackend(Backend):
             for name in self._state.seen_staged.copy():
                 self._remove_if_stale(name)
             with suppress(OSError, StoreError):
-                for entry in self._entries(_TEMPORARY):
-                    self._remove_if_stale(_TEMPORARY + entry)
+                for entry in self._entries(_TRIAL_FOLDER):
+                    self._remove_if_stale(_TRIAL_FOLDER + entry)
 
     def _is_stale(self, status: os.stat_result) -> bool:
         now = self._state.written_at
@@ -537,7 +537,7 @@ def _temporary_name() -> str:
     """Return a new name for a temporary file. It is hidden, so no release lists it as an object. A restore
     recognizes these files by their names (snapshot/files/kinds.py).
     """
-    return f".{os.getpid()}-{secrets.token_hex(8)}{_STAGED}"
+    return f".{os.getpid()}-{secrets.token_hex(8)}{_STAGED_SUFFIX}"
 
 
 def _lstat_if_present(path: Path) -> os.stat_result | None:

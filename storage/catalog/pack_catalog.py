@@ -184,18 +184,18 @@ class PackCatalog:
             trash = read_trash(self.backend, self.cipher, folders=self.folders)
         # Listed after the indexes were read: a pack is durable before an index names it.
         sizes = self.list_packs()
-        marked = marked_among(trash, packs.keys())
+        not_reusable = marked_among(trash, packs.keys())
         if damage:
             unindexed = {digest: size for digest, size in sizes.items() if digest not in packs}
             unindexed_packs, footer_errors = self.read_footers(unindexed)
             damage += footer_errors
             packs.update((pack.digest, pack) for pack in unindexed_packs)
             # Takes must not reuse these packs: no readable index object names them, and perhaps none will.
-            marked = {*marked, *unindexed}
+            not_reusable = {*not_reusable, *unindexed}
 
         lost = {digest for digest, pack in packs.items() if sizes.get(digest) != pack.size}
         covers_all_packs = self.folders is None and sizes.keys() <= packs.keys()
-        index = ChunkIndex(packs.values(), lost, marked, loaded_at, complete=covers_all_packs)
+        index = ChunkIndex(packs.values(), lost, not_reusable, loaded_at, complete=covers_all_packs)
         # After a failed read, a chunk that this index lacks may still exist. Readers then report that
         # failure.
         index.unread = next((error for error in damage if isinstance(error, ObjectUnreadableError)), None)
@@ -238,11 +238,11 @@ class PackCatalog:
             finally:
                 pool.shutdown(cancel_futures=True)
 
-        read_keys: set[str] = set()
+        finished_keys: set[str] = set()
         for attempt in range(_LISTING_TRIES + 1):
             # At least twice: a listing that runs during a replacement may miss both the old and the new.
             list_again = attempt == 0
-            for keys in self._index_batches(read_keys, batch_bytes):
+            for keys in self._index_batches(finished_keys, batch_bytes):
                 packs: list[IndexedPack] = []
                 for key, packs_or_error in zip(keys, read_all(keys), strict=True):
                     # An object that was listed and is now missing has been replaced. That is damage only in
@@ -254,17 +254,17 @@ class PackCatalog:
                         on_damage(packs_or_error)
                     else:
                         packs += packs_or_error
-                    read_keys.add(key)
+                    finished_keys.add(key)
                 yield packs
             if not list_again:
                 break
 
-    def _index_batches(self, read_keys: Set[str], batch_bytes: float) -> list[list[str]]:
-        """List the index objects not in `read_keys`, and return their keys in batches of limited size."""
+    def _index_batches(self, finished_keys: Set[str], batch_bytes: float) -> list[list[str]]:
+        """List the index objects not in `finished_keys`, and return their keys in batches of limited size."""
         batches: list[list[str]] = []
         filled = 0
         for key, size in self.list_indexes().items():
-            if key not in read_keys:
+            if key not in finished_keys:
                 filled += size
                 if not batches or filled > batch_bytes:
                     batches.append([])

@@ -241,7 +241,7 @@ class ChunkIndex:
         """
         # `self.packs` has the live packs, then the marked, then the lost. These positions are the boundaries.
         self._first_lost = sum(digest not in lost for digest in self.packs)
-        self._first_not_live = sum(digest not in lost and digest not in marked for digest in self.packs)
+        self._live_count = sum(digest not in lost and digest not in marked for digest in self.packs)
 
         # An id is kept as its head, the first 64-bit word, and its tail, the other three. The rows are sorted
         # by head alone.
@@ -267,7 +267,7 @@ class ChunkIndex:
         """Digests of the packs whose chunks a new snapshot may reuse: those that are neither missing nor
         marked for deletion.
         """
-        return self.packs[: self._first_not_live]
+        return self.packs[: self._live_count]
 
     def __len__(self) -> int:
         """Return the number of stored chunks. A chunk that is in several packs counts once for each."""
@@ -301,11 +301,11 @@ class ChunkIndex:
         (first,) = self.find(chunk)
         if first < 0:
             return np.zeros(0, dtype=np.int64)
-        last = first + 1
-        while last < len(self) and self._head[last] == self._head[first]:
-            last += 1
-        rows = np.arange(first, last)
-        same: NDArray[np.bool_] = (self._tail[first:last] == chunk[:, 1:]).all(axis=1)
+        end = first + 1
+        while end < len(self) and self._head[end] == self._head[first]:
+            end += 1
+        rows = np.arange(first, end)
+        same: NDArray[np.bool_] = (self._tail[first:end] == chunk[:, 1:]).all(axis=1)
         return rows[same]
 
     def contains(self, ids: Ids) -> NDArray[np.bool_]:
@@ -314,8 +314,8 @@ class ChunkIndex:
         """
         rows = self.find(ids)
         present = rows >= 0
-        if self._first_not_live < len(self.packs):
-            present[present] = self._pack[rows[present]] < self._first_not_live
+        if self._live_count < len(self.packs):
+            present[present] = self._pack[rows[present]] < self._live_count
         return present
 
     def locations(self, rows: NDArray[np.int64]) -> ChunkLocations:

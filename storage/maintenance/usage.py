@@ -214,9 +214,9 @@ class _Scan:
         with self._large_group_lock if is_large else nullcontext():
             locations_cache: dict[str, _Locations] = {}
             for commit, node, sharers in trees:
-                self._tree(TreeUsage(commit, node, sharers=sharers), locations_cache)
+                self._scan_tree(TreeUsage(commit, node, sharers=sharers), locations_cache)
 
-    def _tree(self, tree: TreeUsage, locations_cache: dict[str, _Locations]) -> None:
+    def _scan_tree(self, tree: TreeUsage, locations_cache: dict[str, _Locations]) -> None:
         """Find a tree's chunks in locations. Report the tree, or queue it for a search of the index."""
         try:
             tree.manifest = manifest = load_manifest(self._repository, tree.node.ref)
@@ -272,10 +272,10 @@ class _Scan:
 
     def _report(self, ref: SnapshotRef, outcome: TreeUsage | IntegrityError) -> None:
         is_damaged = isinstance(outcome, IntegrityError) or outcome.problems
-        entries = [ref] if isinstance(outcome, IntegrityError) else outcome.entries
+        needing_refs = [ref] if isinstance(outcome, IntegrityError) else outcome.entries
         # Missing data is no damage if all entries that needed it have been deleted meanwhile.
-        if is_damaged and all(self._repository.backend.head(entry.name) is None for entry in entries):
-            self.deleted.update(entries)
+        if is_damaged and all(self._repository.backend.head(entry.name) is None for entry in needing_refs):
+            self.deleted.update(needing_refs)
             return
         with self._lock:
             self._on_tree(ref, outcome)
@@ -317,7 +317,7 @@ class _IndexSearch:
     """The most reliable copy of each chunk that some trees lack, from one pass over the index objects."""
 
     def __init__(self, packs: StoredPacks, waiting: Sequence[_Waiting], on_damage: OnDamage) -> None:
-        self._stored = packs
+        self._stored_packs = packs
         missing_entries = np.zeros(sum(len(missing) for _, _, missing in waiting), ENTRY)
         missing_entries["id"] = np.concatenate([manifest.chunks[missing] for _, manifest, missing in waiting])
         self._wanted = ChunkIndex([IndexedPack("", 0, missing_entries, b"")])  # only to look up ids
@@ -328,9 +328,9 @@ class _IndexSearch:
         # `_holders`, its position in that pack, and the pack's health. Until a copy is found, the holder is
         # -1, and the health is worse than any real one.
         self._holder_of_row = np.full(len(self._wanted), -1, np.int32)
-        self._entry = np.zeros(len(self._wanted), np.int32)
-        self._health = np.full(len(self._wanted), len(PackHealth), np.uint8)
-        self._nowhere: bool | None = None
+        self._position_of_row = np.zeros(len(self._wanted), np.int32)
+        self._health_of_row = np.full(len(self._wanted), len(PackHealth), np.uint8)
+        self._has_seen_all_packs: bool | None = None
         """Whether the pass has seen every pack, so that a chunk that it did not find does not exist. None
         until a chunk is missing.
         """
@@ -338,35 +338,35 @@ class _IndexSearch:
         self._pass = IndexPass(packs.repository, self._index_errors.append)
         for batch in self._pass:
             if batch:
-                self._consider(batch)
+                self._note_better_copies(batch)
         for error in self._index_errors:
             on_damage(error)
 
-    def _consider(self, packs: Sequence[IndexedPack]) -> None:
+    def _note_better_copies(self, packs: Sequence[IndexedPack]) -> None:
         """Note the copies in these packs that are more reliable than the best ones so far."""
         # The entries of all packs are looked up as one array. Candidates are the positions in that array of
         # wanted chunks that have no live copy yet.
         rows = self._wanted.find(np.concatenate([pack.entries["id"] for pack in packs]))
-        candidates = np.flatnonzero((rows >= 0) & (self._health[rows] > PackHealth.LIVE))
+        candidates = np.flatnonzero((rows >= 0) & (self._health_of_row[rows] > PackHealth.LIVE))
         begins = np.cumsum([0, *(len(pack.entries) for pack in packs)])
         pack_numbers = np.searchsorted(begins, candidates, "right") - 1
         hits = list(_by_value(pack_numbers))
-        healths = self._stored.health([packs[number] for number, _ in hits])
+        healths = self._stored_packs.health([packs[number] for number, _ in hits])
 
         for (number, positions), health in zip(hits, healths, strict=True):
             in_pack = candidates[positions]
-            better = in_pack[self._health[rows[in_pack]] > health]
+            better = in_pack[self._health_of_row[rows[in_pack]] > health]
             if len(better):
                 self._holder_of_row[rows[better]] = len(self._holders)
-                self._entry[rows[better]] = better - begins[number]
-                self._health[rows[better]] = health
+                self._position_of_row[rows[better]] = better - begins[number]
+                self._health_of_row[rows[better]] = health
                 self._holders.append((detached(packs[number]), health))
 
     def complete(self, tree: TreeUsage, manifest: Manifest, missing: NDArray[np.int64]) -> None:
         """Add the chunks at these positions of its manifest to a tree's uses, or to its problems."""
         rows = self._wanted.find(manifest.chunks[missing])
         # True if we see only some folders, and they are not exactly those that the tree relies on.
-        may_be_elsewhere = self._stored.repository.folders not in (None, tree.node.folders)
+        may_be_elsewhere = self._stored_packs.repository.folders not in (None, tree.node.folders)
         for holder, positions in _by_value(self._holder_of_row[rows]):
             if not self._exists(holder):
                 # Another folder may have the chunks. But only a search without errors shows that this folder
@@ -383,20 +383,24 @@ class _IndexSearch:
                     continue
             is_in_no_pack = holder < 0
             if is_in_no_pack:
-                if self._nowhere is None:
-                    self._nowhere = not self._pass.unseen()
+                if self._has_seen_all_packs is None:
+                    self._has_seen_all_packs = not self._pass.unseen()
                 name = layout.manifest_name(tree.node.digest)
                 first = id_hex(manifest.chunks[missing[positions[0]]])
                 tree.problems.append(
-                    ChunkMissingError(name=name, count=len(positions), chunk=first, nowhere=self._nowhere)
+                    ChunkMissingError(
+                        name=name, count=len(positions), chunk=first, nowhere=self._has_seen_all_packs
+                    )
                 )
                 continue
             pack, health = self._holders[holder]
             tree.uses.append(
-                PackUse(pack, self._entry[rows[positions]].astype(np.int64), missing[positions], None)
+                PackUse(
+                    pack, self._position_of_row[rows[positions]].astype(np.int64), missing[positions], None
+                )
             )
             if health is PackHealth.LOST:
-                tree.problems.append(self._stored.repository.lost_pack_error(pack.digest, pack.size))
+                tree.problems.append(self._stored_packs.repository.lost_pack_error(pack.digest, pack.size))
 
     def _exists(self, holder: int) -> bool:
         """Return whether the store has the pack at this position of `_holders`; -1 stands for no pack."""

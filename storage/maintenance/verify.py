@@ -270,7 +270,9 @@ class Verification:
         """Add a tree's chunks to `needed`, compare their lengths with its manifest, and record and return its
         problems. A pack that a problem names is added to `lost_packs`.
         """
-        problems = [tree] if isinstance(tree, IntegrityError) else [*tree.problems, *self._mark(tree)]
+        problems = (
+            [tree] if isinstance(tree, IntegrityError) else [*tree.problems, *self._add_needed_chunks(tree)]
+        )
         for problem in problems:
             self.report(problem)
             name = str(problem.fields.get("name"))
@@ -279,7 +281,7 @@ class Verification:
                 self.lost_packs.add(digest)
         return problems
 
-    def _mark(self, tree: TreeUsage) -> Iterator[IntegrityError]:
+    def _add_needed_chunks(self, tree: TreeUsage) -> Iterator[IntegrityError]:
         """Count a tree's manifest and add its chunks to `needed`. Yield an error for a wrong chunk length."""
         manifest = tree.manifest
         if manifest is None:

@@ -114,7 +114,7 @@ class TreeReader:
         self._name = layout.manifest_name(ref.digest)
         self._manifest = manifest or load_manifest(repository, ref)
         self._index = index
-        self._whole: ChunkIndex | None = None
+        self._repository_index: ChunkIndex | None = None
         """The index of the whole repository, once it was needed. `_index` may have only this tree's packs."""
         self._index_lock = threading.RLock()
 
@@ -267,14 +267,14 @@ class TreeReader:
                 return read, read_stored(backend, index, read, buffer), buffer
 
         def worker() -> Callable[[_Fetched], None]:
-            fetcher = ChunkFetcher(backend, index, table, repository.config.key, repository.cipher)
+            decoder = ChunkFetcher(backend, index, table, repository.config.key, repository.cipher)
 
             def work(fetched: _Fetched) -> None:
-                read, stored, buffer = fetched
+                read, content, buffer = fetched
                 if buffer is None:  # prefetched, and so decoded already
-                    delivery.write(read.rows, np.frombuffer(stored, np.uint8))
+                    delivery.write(read.rows, np.frombuffer(content, np.uint8))
                 else:
-                    fetcher.deliver(read, stored, delivery)
+                    decoder.deliver(read, content, delivery)
                     if len(free_buffers) < window.size + threads:  # the window may have shrunk
                         free_buffers.append(buffer)
                 meter.add(delivery.bytes_of(read.rows))
@@ -338,16 +338,16 @@ class TreeReader:
             search = ChunkSearch(search.repository, self._manifest)
             search.in_index()
         if len(search.missing):
-            return self._whole_index()
+            return self._load_repository_index()
         index = search.index()
-        index.wider = self._whole_index  # called only to find another copy of a damaged chunk
+        index.wider = self._load_repository_index  # called only to find another copy of a damaged chunk
         return index
 
-    def _whole_index(self) -> ChunkIndex:
+    def _load_repository_index(self) -> ChunkIndex:
         with self._index_lock:
-            if self._whole is None:
-                self._whole = self._repository.load_index()
-            return self._whole
+            if self._repository_index is None:
+                self._repository_index = self._repository.load_index()
+            return self._repository_index
 
     def _locate(self, streams: Sequence[Extents], index: ChunkIndex) -> ChunkTable:
         """Return where each chunk of these files and process memories is stored, or raise an error that names

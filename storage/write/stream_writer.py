@@ -223,13 +223,13 @@ class StreamWriter:
         self._pack_cost = pack_size
 
         self._buffers = BufferPool(monitor, lambda: BatchBuffer(sizes.read_unit, params), counts.batches)
-        self._packs: BufferPool[Buffer] = BufferPool(
+        self._pack_buffers: BufferPool[Buffer] = BufferPool(
             monitor, lambda: np.empty(pack_size, np.uint8), counts.packs
         )
         self._uploader = PackUploader(
             monitor,
             repository.backend.with_cancellation(monitor.failed),
-            self._packs,
+            self._pack_buffers,
             repository.cipher,
             target=sizes.pack_target,
             max_entries=sizes.pack_entries,
@@ -252,7 +252,7 @@ class StreamWriter:
         )
         self._names: set[str] = set()
         self._streams: list[StreamState] = []
-        self._reading = 0
+        self._streams_being_added = 0
         """The number of `add_stream` calls in progress."""
         self._read_ended = monitor.condition()
         """Notified when a worker has stopped reading from a source."""
@@ -266,7 +266,7 @@ class StreamWriter:
     @property
     def buffer_bytes(self) -> int:
         """The most bytes that the buffers can occupy until the next `resize`."""
-        return self._buffers.capacity * self._batch_cost + self._packs.capacity * self._pack_cost
+        return self._buffers.capacity * self._batch_cost + self._pack_buffers.capacity * self._pack_cost
 
     def resize(self, memory: int) -> None:
         """Change how many bytes the writer may use for its buffers. The value is clamped between the least
@@ -277,7 +277,7 @@ class StreamWriter:
         memory = min(max(memory, 2 * (self._batch_cost + self._pack_cost)), self._memory)
         counts = divide_memory(memory, self._sizes, self._params, self._threads)
         self._buffers.resize(counts.batches)
-        self._packs.resize(counts.packs)
+        self._pack_buffers.resize(counts.packs)
 
     def add_stream(
         self, name: str, source: PageSource, lane: str, size: int | None = None, *, begin: float = 0
@@ -295,7 +295,7 @@ class StreamWriter:
         stream = StreamState(name, size, lane, cutting=Turns(self._monitor), packing=Turns(self._monitor))
         with self._monitor.reporting():
             self._monitor.check()
-            self._begin(name)
+            self._register_stream(name)
             try:
                 # This inner block records an error before `finally` waits, so no worker begins another read.
                 with self._monitor.reporting():
@@ -310,7 +310,7 @@ class StreamWriter:
             finally:
                 with self._monitor.changed:
                     self._read_ended.wait_for(lambda: not stream.readers)
-                    self._reading -= 1
+                    self._streams_being_added -= 1
             with self._monitor.changed:
                 self._streams.append(stream)
 
@@ -322,7 +322,7 @@ class StreamWriter:
             with self._monitor.reporting():
                 self._monitor.check()
                 with self._monitor.changed:
-                    if self._reading or self._finished:
+                    if self._streams_being_added or self._finished:
                         raise InternalError(what="a tree was finished while streams were added, or twice")
                     self._finished = True
                 self._batches.close()
@@ -343,7 +343,7 @@ class StreamWriter:
 
     # --- the stages -------------------------------------------------------------------------
 
-    def _begin(self, name: str) -> None:
+    def _register_stream(self, name: str) -> None:
         try:
             check_stream_name(name)
         except ValueError as error:
@@ -352,7 +352,7 @@ class StreamWriter:
             if name in self._names or self._finished:
                 raise InternalError(what=f'stream "{name}" was added twice, or to a finished tree')
             self._names.add(name)
-            self._reading += 1
+            self._streams_being_added += 1
 
     def _read(self, stream: StreamState, source: PageSource, begin: float) -> None:
         """Queue all pages of `source` as batches, and return once they have been read."""
@@ -400,30 +400,30 @@ class StreamWriter:
         claims = self._broker.claim(ids) if ids else ()
         if len(claims) != len(ids):
             raise ValueError(f"{len(claims)} answers came for {len(ids)} claimed chunks")
-        frames = chunks.select(_flags_of(claims, Claim.YOURS))
-        compressor.compress(frames, self._compression.effort(uploads_wait=self._uploader.backlogged))
+        new_chunks = chunks.select(_flags_of(claims, Claim.YOURS))
+        compressor.compress(new_chunks, self._compression.effort(uploads_wait=self._uploader.backlogged))
 
         seen_bytes = extent_bytes(extents)
         data_bytes = sum(chunks.sizes("raw"))
-        new_bytes = sum(frames.sizes("raw"))
+        new_bytes = sum(new_chunks.sizes("raw"))
         known_bytes = sum(compress(chunks.sizes("raw"), _flags_of(claims, Claim.KNOWN)))
-        self._count(
+        self._add_stats(
             WriteStats(
                 seen_bytes=seen_bytes,
                 zero_bytes=seen_bytes - data_bytes,
                 known_bytes=known_bytes,
                 peer_bytes=data_bytes - known_bytes - new_bytes,
                 new_bytes=new_bytes,
-                stored_bytes=sum(frames.sizes("stored")),
+                stored_bytes=sum(new_chunks.sizes("stored")),
                 chunks=len(chunks),
-                new_chunks=len(frames),
+                new_chunks=len(new_chunks),
             )
         )
 
         stream.packing.wait(batch.turn)
         stream.extents.append(extents)
         stream.ids.append(b"".join(ids))
-        self._uploader.append(stream.lane, frames, placed=stream.packing.end)
+        self._uploader.append(stream.lane, new_chunks, placed=stream.packing.end)
         self._buffers.give(batch.buffer)
 
     @contextmanager
@@ -446,7 +446,7 @@ class StreamWriter:
                 stream.readers -= 1
                 self._read_ended.notify_all()
 
-    def _count(self, batch_stats: WriteStats) -> None:
+    def _add_stats(self, batch_stats: WriteStats) -> None:
         with self._monitor.changed:
             self._stats = self._stats.plus(batch_stats)
             if self._progress is not None:

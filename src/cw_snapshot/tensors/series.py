@@ -122,7 +122,7 @@ class Series:
         self.name = name
         self._kinds = (kind,) if kind else (EntryKind.CHECKPOINT, EntryKind.WEIGHTS)
         self.retention = SeriesRetention(repository, name, self._kinds[0])
-        self._written: Stopwatch | None = None
+        self._since_write: Stopwatch | None = None
         """Runs since this process began to store its part of the next checkpoint."""
 
     # --- reading ----------------------------------------------------------------------------
@@ -148,22 +148,24 @@ class Series:
                 raise NoEntryError(name=self.name, what=f"no {which!r}") from None
 
         ids = self.ids()
-        damage: IntegrityError | None = None
+        newer_damage: IntegrityError | None = None
         for entry in self.newest_first(ids):
             if isinstance(entry, IntegrityError):
                 # To resume from an older step is the operator's decision, which `verify --mark` records.
                 if which == LATEST:
                     raise entry
-                damage = damage or entry
+                newer_damage = newer_damage or entry
                 continue
-            is_match = which == entry.summary.get("label") or (which == LATEST and not self._is_bad(entry))
+            is_match = which == entry.summary.get("label") or (
+                which == LATEST and not self._is_bad_checkpoint(entry)
+            )
             if is_match:
-                if damage:
-                    _log.warning("A newer entry may have the label %r too. %s", which, damage.message)
+                if newer_damage:
+                    _log.warning("A newer entry may have the label %r too. %s", which, newer_damage.message)
                 return entry
 
-        if damage:
-            raise damage
+        if newer_damage:
+            raise newer_damage
         if which != LATEST:
             raise NoEntryError(name=self.name, what=f"no {which!r}")
         raise NoEntryError(name=self.name, what="nothing usable" if ids else "nothing")
@@ -211,7 +213,7 @@ class Series:
         """Load the manifests of a checkpoint."""
         return Entry(self.repository, commit, commit.nodes)
 
-    def _is_bad(self, commit: Commit) -> bool:
+    def _is_bad_checkpoint(self, commit: Commit) -> bool:
         # Not asked for weights, where each request delays a replica: their digests refuse a bad version.
         return kind_of(commit) is EntryKind.CHECKPOINT and self._is_marked(commit.snapshot)
 
@@ -231,7 +233,7 @@ class Series:
         self, rank: int, pieces: Mapping[Piece, PieceBytes], metadata: Mapping[str, Any]
     ) -> RankManifest:
         """Store one rank's part of a checkpoint, reusing the chunks of that rank's previous part."""
-        self._written = Stopwatch()
+        self._since_write = Stopwatch()
         previous = self.previous()
         previous_manifests = (
             [node.ref for node in previous.nodes if node.node == f"rank{rank}"] if previous else []
@@ -241,7 +243,7 @@ class Series:
         if not stored.intact:
             # A prune may have taken chunks, as when the job was stopped and restored during the write.
             # Write again: the chunks that still exist are reused.
-            self._written = Stopwatch()
+            self._since_write = Stopwatch()
             stored = write_rank(self.repository, rank, pieces, metadata, history=history)
         return stored
 
@@ -252,7 +254,7 @@ class Series:
         nodes = [rank.node(f"rank{rank.rank}") for rank in ranks]
         # A prune may delete data that no commit names yet. The ranks have checked their packs, but that check
         # holds only if the commit follows soon.
-        timely = self._written is not None and not self._written.late
+        timely = self._since_write is not None and not self._since_write.late
         checks = NodeChecks(packs_exist=timely and all(rank.intact for rank in ranks))
         ids = self.ids()
         commit = self.add(ids, ranks, nodes, {"label": label}, checks)

@@ -270,7 +270,7 @@ class RankReader:
         self._entry = entry
         # Fetch the chunks' locations and the manifest at the same time.
         with ThreadPoolExecutor(1) as pool:
-            index = pool.submit(self._own_packs)
+            index = pool.submit(self._read_recorded_locations)
             self._manifest = load_manifest(repository, ref)
         self._index = index.result()
         with parsing(entry):
@@ -296,12 +296,12 @@ class RankReader:
             return
         if not all(array.flags.c_contiguous and array.flags.writeable for _, array in spans):
             raise InternalError(what="tensors can be read only into contiguous, writable arrays")
-        part = self._part([(offset, len(array)) for offset, array in spans])
+        part = self._manifest_for([(offset, len(array)) for offset, array in spans])
         self._with_tree(part, lambda tree: tree.restore_pages({_STREAM: _SpanSink(spans)}, threads=threads))
 
     def plan(self, routes: Iterable[Route]) -> PlannedCopy:
         """Plan the reads for a later :meth:`fill_holes` with these routes."""
-        part = self._part([(offset, size) for offset, size, _ in routes])
+        part = self._manifest_for([(offset, size) for offset, size, _ in routes])
         return self._with_tree(part, lambda tree: PlannedCopy(self._repository, tree))
 
     def fill_holes(self, plan: PlannedCopy, holes: Mapping[int, Sequence[Route]]) -> None:
@@ -315,11 +315,13 @@ class RankReader:
         try:
             plan.run(destinations)
         except IntegrityError:  # a prune may have moved the chunks
-            part = self._part([(offset, size) for routes in holes.values() for offset, size, _ in routes])
+            part = self._manifest_for(
+                [(offset, size) for routes in holes.values() for offset, size, _ in routes]
+            )
             tree = TreeReader(self._repository, self._ref, manifest=part)
             PlannedCopy(self._repository, tree).run(destinations)
 
-    def _part(self, ranges: Sequence[tuple[int, int]]) -> Manifest:
+    def _manifest_for(self, ranges: Sequence[tuple[int, int]]) -> Manifest:
         """Return a manifest with only the chunks that these ranges touch. Each is a position and a size."""
         stream = self._manifest.streams[_STREAM]
         starts = stream.extents["start"].astype(np.int64)
@@ -337,7 +339,7 @@ class RankReader:
         contents = self._with_tree(self._manifest, lambda tree: tree.read_files(names)) if names else {}
         return {name.removeprefix(_FILES): data for name, data in contents.items()}
 
-    def _own_packs(self) -> ChunkIndex | None:
+    def _read_recorded_locations(self) -> ChunkIndex | None:
         """Return the chunks' locations as the writer recorded them. None if they are missing or damaged."""
         with suppress(IntegrityError):
             if self._ref.locations is not None:

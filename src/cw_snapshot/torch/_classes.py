@@ -70,7 +70,7 @@ def enum_parts(member: Any) -> list[Any]:
     is_named = kind.__members__.get(member._name_) is member
     if not is_named and not _is_flag_enum(kind):
         raise UnstorableError(f"a value of {class_name(kind)} that is not among the enum's members")
-    return [*_address(kind), member._name_ if is_named else None, member._value_]
+    return [*_checked_class_path(kind), member._name_ if is_named else None, member._value_]
 
 
 def build_enum(parts: list[Any]) -> Any:
@@ -94,7 +94,7 @@ def build_enum(parts: list[Any]) -> Any:
 def namedtuple_parts(value: Any) -> list[Any]:
     kind = type(value)
     _refuse_extra_attributes(value, ())
-    return [*_address(kind), list(kind._fields), list(tuple.__iter__(value))]
+    return [*_checked_class_path(kind), list(kind._fields), list(tuple.__iter__(value))]
 
 
 def build_namedtuple(parts: list[Any]) -> Any:
@@ -113,7 +113,7 @@ def dataclass_parts(value: Any) -> list[Any]:
     unset = [name for name in names if not hasattr(value, name)]
     if unset:
         raise UnstorableError(f"a {class_name(kind)} whose field {unset[0]} is not set")
-    return [*_address(kind), [[name, getattr(value, name)] for name in names]]
+    return [*_checked_class_path(kind), [[name, getattr(value, name)] for name in names]]
 
 
 def build_dataclass(parts: list[Any]) -> Any:
@@ -138,11 +138,11 @@ def _look_up(module: str, qualname: str) -> type | None:
     return kind
 
 
-def _address(kind: type) -> list[str]:
+def _checked_class_path(kind: type) -> list[str]:
     """Return the module and the name by which a load finds the class. Refuse a class that it can't build."""
     if _look_up(kind.__module__, kind.__qualname__) is not kind:
         raise UnstorableError(f"a {class_name(kind)}, whose class a load could not find under that name")
-    obstacle = _needs_own_code(kind)
+    obstacle = _obstacle_to_building(kind)
     if obstacle:
         raise UnstorableError(f"a {class_name(kind)}, whose class {obstacle}")
     return [kind.__module__, kind.__qualname__]
@@ -152,13 +152,13 @@ def _class_with_tag(module: str, qualname: str, tag: str) -> Any:
     kind = imported_class(module, qualname)
     if tag_of(kind) != tag:
         raise _class_error(module, qualname, f"that class is no {tag} here")
-    obstacle = _needs_own_code(kind)
+    obstacle = _obstacle_to_building(kind)
     if obstacle:
         raise _class_error(module, qualname, f"that class {obstacle}")
     return kind
 
 
-def _needs_own_code(kind: type) -> str:
+def _obstacle_to_building(kind: type) -> str:
     """Return why a value of the class can't be built and dropped without the class's code, or ""."""
     if getattr_static(kind, "__del__", None):
         return "has a __del__ method"

@@ -59,20 +59,20 @@ class AdapterCapture:
         """
         state = state or model.state_dict(keep_vars=True)
         names = adapter_names(model)
-        files = {}
+        adapter_tensors = {}
         for name in names:
-            files[name] = adapter_state(model, state, name, self._with_embeddings.get(name, "auto"))
+            adapter_tensors[name] = adapter_state(model, state, name, self._with_embeddings.get(name, "auto"))
             if name in self._with_embeddings:
                 continue
             # Find out what peft has decided for "auto".
             if model.peft_config[name].is_prompt_learning:
                 # Don't call peft again: it runs the prompt encoder, whose dropout draws random numbers.
-                self._with_embeddings[name] = any(key in state for key in files[name])
+                self._with_embeddings[name] = any(key in state for key in adapter_tensors[name])
             else:
                 without_embeddings = adapter_state(model, state, name, embeddings=False)
-                self._with_embeddings[name] = len(files[name]) > len(without_embeddings)
+                self._with_embeddings[name] = len(adapter_tensors[name]) > len(without_embeddings)
         unfrozen = unfrozen_parameters(model, state)
-        return {"model": files.pop(names[0]), "adapters": files, "unfrozen": unfrozen}
+        return {"model": adapter_tensors.pop(names[0]), "adapters": adapter_tensors, "unfrozen": unfrozen}
 
 
 class PeftStateCapture:
@@ -85,13 +85,13 @@ class PeftStateCapture:
     def __init__(self, *, store_changed: bool) -> None:
         self._store_changed = store_changed
         self._adapters = AdapterCapture()
-        self._has_begun = False
-        self._restored: set[str] = set()
+        self._has_digests = False
+        self._restored_names: set[str] = set()
         """The names that the loaded checkpoint had in `named`. Later checkpoints store them too."""
         self._buffers: set[str] = set()
-        self._digests: dict[str, str] = {}
+        self._frozen_digests: dict[str, str] = {}
         """The digests of the frozen tensors, which a checkpoint leaves out."""
-        self._fingerprints: dict[str, list[Any]] = {}
+        self._watched_fingerprints: dict[str, list[Any]] = {}
         """The fingerprints of the frozen tensors that are still watched for changes."""
 
     def begin(self, model: Any) -> None:
@@ -101,28 +101,30 @@ class PeftStateCapture:
         self._buffers = {name for name, value in state.items() if id(value) in buffer_ids}
         small_buffers = {name for name in self._buffers if state[name].numel() <= _SMALL_BUFFER}
         trained = {name for name, value in state.items() if getattr(value, "requires_grad", False)}
-        stored_names = self._restored | small_buffers | trained | adapter_tensor_names(model, state)
+        stored_names = self._restored_names | small_buffers | trained | adapter_tensor_names(model, state)
         stored_names |= {name for name in state if name.endswith("_extra_state")}
         frozen = {
             name: value
             for name, value in state.items()
             if isinstance(value, torch.Tensor) and name not in stored_names
         }
-        self._digests = {name: _digest(tensor) for name, tensor in frozen.items()}
-        self._fingerprints = _fingerprints(frozen)
-        self._has_begun = True
+        self._frozen_digests = {name: _digest(tensor) for name, tensor in frozen.items()}
+        self._watched_fingerprints = _watched_fingerprints(frozen)
+        self._has_digests = True
 
     def of(self, model: Any) -> dict[str, Any]:
         """Return the parts of an `AdapterCapture`, the tensors `named`, and the digests `frozen`."""
-        if not self._has_begun:
+        if not self._has_digests:
             self.begin(model)
         state = model.state_dict(keep_vars=True)
-        no_longer_frozen = [name for name in self._digests if name not in state or state[name].requires_grad]
+        no_longer_frozen = [
+            name for name in self._frozen_digests if name not in state or state[name].requires_grad
+        ]
         for name in no_longer_frozen:
-            self._store_from_now(name)
-        self._note_changes(state)
-        named = {name: _detached(value) for name, value in state.items() if name not in self._digests}
-        return {**self._adapters.of(model, state), "named": named, "frozen": json.dumps(self._digests)}
+            self._count_as_trained(name)
+        self._handle_changed_frozen(state)
+        named = {name: _detached(value) for name, value in state.items() if name not in self._frozen_digests}
+        return {**self._adapters.of(model, state), "named": named, "frozen": json.dumps(self._frozen_digests)}
 
     def targets(self, model: Any, saved_names: Collection[str]) -> dict[str, Any]:
         """Return the part `named` as a checkpoint must have it, with tensors that a load may fill.
@@ -138,15 +140,15 @@ class PeftStateCapture:
 
     def restore(self, model: Any, parts: Mapping[str, Any]) -> None:
         # peft's file may have more than the state_dict, such as SHiRA's indexes.
-        for name, file in {adapter_names(model)[0]: parts["model"], **parts["adapters"]}.items():
+        for name, tensors in {adapter_names(model)[0]: parts["model"], **parts["adapters"]}.items():
             if model.peft_config[name].is_prompt_learning:
                 # Only resized embeddings. peft would take the encoder's output for its weights.
-                model.load_state_dict(file, strict=False)
+                model.load_state_dict(tensors, strict=False)
             else:
-                load_adapter_state(model, name, file)
+                load_adapter_state(model, name, tensors)
         model.load_state_dict(parts["named"], strict=False)
-        self._restored = {*parts["named"]}
-        self._has_begun = False
+        self._restored_names = {*parts["named"]}
+        self._has_digests = False
 
     def other_frozen(self, model: Any, saved: str) -> list[str]:
         """Call `begin` after a restore, and return the frozen weights that differ from the saved digests."""
@@ -160,27 +162,27 @@ class PeftStateCapture:
             if name not in state:
                 differing_names.append(name)
                 continue
-            digest = self._digests.get(name) or _digest(state[name])
+            digest = self._frozen_digests.get(name) or _digest(state[name])
             if digest != saved_digest:
                 differing_names.append(name)
         return differing_names
 
-    def _note_changes(self, state: Mapping[str, Any]) -> None:
+    def _handle_changed_frozen(self, state: Mapping[str, Any]) -> None:
         """Store or warn of frozen tensors that have changed. Only those with a new fingerprint are hashed."""
-        watched = {name: state[name] for name in self._fingerprints}
-        fingerprints = _fingerprints(watched)
+        watched = {name: state[name] for name in self._watched_fingerprints}
+        fingerprints = _watched_fingerprints(watched)
         are_touched = _on_any_shard(
-            [fingerprints[name] != self._fingerprints[name] for name in watched], watched.values()
+            [fingerprints[name] != self._watched_fingerprints[name] for name in watched], watched.values()
         )
-        self._fingerprints = fingerprints
+        self._watched_fingerprints = fingerprints
         for name in itertools.compress(watched, are_touched):
-            if name not in self._fingerprints:  # no longer watched, since the warning below
+            if name not in self._watched_fingerprints:  # no longer watched, since the warning below
                 continue
-            has_changed = _digest(state[name]) != self._digests[name]
+            has_changed = _digest(state[name]) != self._frozen_digests[name]
             if not _on_any_shard([has_changed], watched.values())[0]:
                 continue
             if self._store_changed or name in self._buffers:
-                self._store_from_now(name)
+                self._count_as_trained(name)
                 continue
             _log.warning(
                 "The training has changed frozen weights, such as %s. Like peft's own checkpoints, those in "
@@ -188,13 +190,15 @@ class PeftStateCapture:
                 name,
             )
             # One warning is enough. From now on, watch only the buffers.
-            self._fingerprints = {
-                name: fingerprint for name, fingerprint in self._fingerprints.items() if name in self._buffers
+            self._watched_fingerprints = {
+                name: fingerprint
+                for name, fingerprint in self._watched_fingerprints.items()
+                if name in self._buffers
             }
 
-    def _store_from_now(self, name: str) -> None:
-        del self._digests[name]
-        self._fingerprints.pop(name, None)
+    def _count_as_trained(self, name: str) -> None:
+        del self._frozen_digests[name]
+        self._watched_fingerprints.pop(name, None)
 
 
 def peft_module() -> Any:
@@ -215,15 +219,15 @@ def adapter_names(model: Any) -> list[str]:
 def adapter_state(model: Any, state: Mapping[str, Any], name: str, embeddings: bool | str) -> dict[str, Any]:
     """Return the tensors of peft's file, out of the model's `state`."""
     with torch.no_grad():
-        file = peft_module().get_peft_model_state_dict(
+        tensors = peft_module().get_peft_model_state_dict(
             model, dict(state), adapter_name=name, save_embedding_layers=embeddings
         )
-    return {_file_prefix(model) + key: _detached(value) for key, value in file.items()}
+    return {_file_prefix(model) + key: _detached(value) for key, value in tensors.items()}
 
 
-def load_adapter_state(model: Any, name: str, file: Mapping[str, Any]) -> list[str]:
+def load_adapter_state(model: Any, name: str, tensors: Mapping[str, Any]) -> list[str]:
     """Undo `adapter_state`, and return the keys for which the model's state_dict has no place."""
-    unprefixed = {key.removeprefix(_file_prefix(model)): value for key, value in file.items()}
+    unprefixed = {key.removeprefix(_file_prefix(model)): value for key, value in tensors.items()}
     return list(peft_module().set_peft_model_state_dict(model, unprefixed, name).unexpected_keys)
 
 
@@ -277,13 +281,13 @@ def _empty_like(value: Any) -> Any:
     return value.detach().clone() if isinstance(value, torch.Tensor) else value
 
 
-def _plain_parts(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
+def _dense_tensors(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
     """Yield the dense tensors that hold this rank's values. A weight that is offloaded to disk has none."""
     tensor = local_tensor(tensor)
     if hasattr(tensor, "__tensor_flatten__"):
         inner_names, _context = tensor.__tensor_flatten__()
         for name in inner_names:
-            yield from _plain_parts(getattr(tensor, name))
+            yield from _dense_tensors(getattr(tensor, name))
     elif tensor.is_quantized:
         yield tensor.int_repr()
     elif tensor.layout is torch.strided and not tensor.is_meta:
@@ -294,12 +298,12 @@ def _digest(tensor: torch.Tensor) -> str:
     """Hash the whole tensor, so that the number of ranks does not matter."""
     hasher = xxhash.xxh3_64()
     whole = tensor.detach().full_tensor() if isinstance(tensor, DTensor) else tensor
-    for part in _plain_parts(whole):
-        hasher.update(bytes_of(part.cpu()).data)
+    for dense in _dense_tensors(whole):
+        hasher.update(bytes_of(dense.cpu()).data)
     return hasher.hexdigest()
 
 
-def _fingerprints(tensors: Mapping[str, torch.Tensor]) -> dict[str, list[Any]]:
+def _watched_fingerprints(tensors: Mapping[str, torch.Tensor]) -> dict[str, list[Any]]:
     """Return a cheap fingerprint of each tensor: torch's count of its changes in place, and some elements.
 
     torch does not count a change through `.data`, which is how peft merges an adapter.
@@ -311,9 +315,9 @@ def _fingerprints(tensors: Mapping[str, torch.Tensor]) -> dict[str, list[Any]]:
         # save would hash them.
         is_packed = tensor.dim() > 1 and not tensor.is_floating_point()
         fingerprints[name] = [0 if is_packed or tensor.is_inference() else tensor._version]
-        for part in _plain_parts(tensor):
-            if part.numel():
-                groups.setdefault((part.device, part.dtype), []).append((name, _sample(part)))
+        for dense in _dense_tensors(tensor):
+            if dense.numel():
+                groups.setdefault((dense.device, dense.dtype), []).append((name, _sample(dense)))
     # One transfer from each GPU.
     for group in groups.values():
         rows = bytes_of(torch.cat([sample for _, sample in group]).cpu()).reshape(len(group), -1)

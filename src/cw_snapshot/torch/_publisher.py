@@ -130,14 +130,14 @@ class Publisher:
         self._in_float32 = facts.in_float32
         user_patterns = [keep_dtype] if isinstance(keep_dtype, str) else keep_dtype
         self._keep_patterns = (*_ROUTER_BIASES, *user_patterns)
-        self._keeps_dtype: dict[str, bool] = {}
+        self._exempt_by_name: dict[str, bool] = {}
         """By a tensor's name, whether it is exempt from the cast. Kept so that patterns are matched once."""
         self._group = group
         self._staging = Staging(defer)
         self._in_call = threading.Lock()
         self._writer: VersionWriter | None = None
         self._thread = ThreadPoolExecutor(1, "cw-snapshot publish")
-        self._visible: Future[str] | None = None
+        self._last_publish: Future[str] | None = None
         """The future of the last `publish`."""
         _publishers.add(self)
 
@@ -174,8 +174,8 @@ class Publisher:
 
     def _publish(self, state: Mapping[str, torch.Tensor], version: int) -> Future[str]:
         pieces, dtypes = self._describe(state)
-        if self._visible:
-            self._visible.exception()  # wait for the last version, which reads the same host memory
+        if self._last_publish:
+            self._last_publish.exception()  # wait for the last version, which reads the same host memory
         self._staging.raise_before_next_copy(alone=self._group is None)
         self._writer = self._writer or self._make_writer(state)
         try:
@@ -186,10 +186,10 @@ class Publisher:
             # The other ranks will wait for this one, so fail in the background, where they learn of it.
             copied = Future()
             copied.set_exception(error)
-        self._visible = Future()
-        self._visible.set_running_or_notify_cancel()
-        self._thread.submit(self._store, self._writer, pieces, copied, version, self._visible)
-        return self._visible
+        self._last_publish = Future()
+        self._last_publish.set_running_or_notify_cancel()
+        self._thread.submit(self._store, self._writer, pieces, copied, version, self._last_publish)
+        return self._last_publish
 
     def _describe(self, state: Mapping[str, torch.Tensor]) -> tuple[list[Piece], dict[str, torch.dtype]]:
         """Check the tensors, and return this rank's pieces and the dtypes in which they are published."""
@@ -215,13 +215,13 @@ class Publisher:
             names = [name for name, tensor in floats.items() if tensor.itemsize == width]
         else:
             names = [name for name, tensor in floats.items() if tensor.itemsize >= width]
-        return {name for name in names if not self._is_kept(name)}
+        return {name for name in names if not self._is_exempt_from_cast(name)}
 
-    def _is_kept(self, name: str) -> bool:
-        if name not in self._keeps_dtype:
+    def _is_exempt_from_cast(self, name: str) -> bool:
+        if name not in self._exempt_by_name:
             by_pattern = any(fnmatchcase(name, pattern) for pattern in self._keep_patterns)
-            self._keeps_dtype[name] = by_pattern or any(re.search(part, name) for part in self._in_float32)
-        return self._keeps_dtype[name]
+            self._exempt_by_name[name] = by_pattern or any(re.search(part, name) for part in self._in_float32)
+        return self._exempt_by_name[name]
 
     def _make_writer(self, state: Mapping[str, torch.Tensor]) -> VersionWriter:
         if self._group is None and any(isinstance(tensor, DTensor) for tensor in state.values()):

@@ -194,19 +194,19 @@ class StagedState(Mapping[str, Any]):
         self._claim = claim
         self._label = save.label
         save.label = None
-        self._caller = threading.get_ident()
+        self._caller_thread = threading.get_ident()
         self._state: dict[str, Any] | None = None
         self._error: Exception | None = None
         self._late: LateEntrySource | None = None
         self.turn = saves().turns.take()
         # DCP may fail before it reads this mapping. The turn then ends when the mapping is collected.
-        self._release = weakref.finalize(self, self.turn.end)
+        self._end_turn = weakref.finalize(self, self.turn.end)
         try:
             saves().staging.raise_before_next_copy(alone=alone)
             self._begin_copy(state, defer=defer, alone=alone)
         except BaseException:
             saves().skipped_calls[name] += 1
-            self._release()
+            self._end_turn()
             raise
 
     def add_later(self, late: LateEntrySource) -> None:
@@ -224,7 +224,7 @@ class StagedState(Mapping[str, Any]):
 
     def __reduce__(self) -> NoReturn:
         # DCP pickles the state to send it to another process. Pass on or end the turn before refusing that.
-        self._begin_save()
+        self._pass_on_turn()
         refuse_process_mode()
 
     def _begin_copy(self, state: Mapping[str, Any], *, defer: bool, alone: bool) -> None:
@@ -242,7 +242,7 @@ class StagedState(Mapping[str, Any]):
     def _read(self) -> dict[str, Any]:
         if self._state is None:
             self._state = {}
-            self._begin_save()
+            self._pass_on_turn()
             try:
                 late_entries = self._late.collect() if self._late else {}
                 if self._error:
@@ -253,20 +253,20 @@ class StagedState(Mapping[str, Any]):
                 self._save.error = error
         return self._state
 
-    def _begin_save(self) -> None:
+    def _pass_on_turn(self) -> None:
         """Pass the turn on to the background save that this thread runs, or else end the turn."""
         self._save.label = self._save.label or self._label
         background = background_save()
         # `detach` cancels the finalizer that would end the turn. It returns None if that was called or
         # cancelled.
-        if background and self._release.detach():
+        if background and self._end_turn.detach():
             self._claim(background, self.turn)
             return
-        if threading.get_ident() != self._caller:
+        if threading.get_ident() != self._caller_thread:
             # Nothing would tell us when this save ends, so the next one would overwrite its copy.
             self._error = UnsupportedTorchError(version=torch.__version__, oldest=OLDEST, newest=NEWEST)
             saves().note_failure(self._name, self._error)
-        self._release()
+        self._end_turn()
 
 
 def _capture(key: str, value: Any, tensors: dict[str, torch.Tensor]) -> _Build:

@@ -107,9 +107,9 @@ class Staging:
         self.defer = defer
         self.failures = PendingFailures()
         """The next step of any optimizer raises these, before it changes anything."""
-        self._stepped = False
+        self._stepped_since_copy = False
         """Whether a step has begun since the last copy."""
-        self._earlier_failures = 0
+        self._failures_at_copy = 0
         """How many failures there had been at the last copy."""
         self._memory: ByteArray = np.empty(0, np.uint8)
         self._pinned = False
@@ -183,9 +183,9 @@ class Staging:
 
         :param alone: no other rank takes part, so any failure is raised.
         """
-        is_new_to_all = self.failures.added > self._earlier_failures and not self._stepped
-        self._stepped = False
-        self._earlier_failures = self.failures.added
+        is_new_to_all = self.failures.added > self._failures_at_copy and not self._stepped_since_copy
+        self._stepped_since_copy = False
+        self._failures_at_copy = self.failures.added
         if alone or is_new_to_all:
             self.failures.raise_once()
 
@@ -198,7 +198,7 @@ class Staging:
         copying = self._copying
         if copying:
             copying.allow_changes()
-        self._stepped = True
+        self._stepped_since_copy = True
 
     def _wait(self) -> None:
         if self._copying:

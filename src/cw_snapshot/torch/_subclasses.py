@@ -100,13 +100,13 @@ class FlattenedSubclass:
         for attribute, tensor in self.inner.items():
             piece = Piece.of_whole(f"{name}.{attribute}", dtype_name(tensor.dtype), tensor.shape)
             if self.sizes != shape:
-                self._require_rows(shape)
+                self._require_sharding_by_rows(shape)
                 if attribute != _TABLE:  # every shard has the whole table
                     piece = self._locate_in_whole(piece, shape[0], offsets[0])
             pieces[piece] = tensor
         return pieces
 
-    def _require_rows(self, shape: Shape) -> None:
+    def _require_sharding_by_rows(self, shape: Shape) -> None:
         if class_name(self.kind) not in _BLOCKWISE or not {*self.inner} <= {*_BY_BLOCK, _TABLE}:
             raise UnstorableError(f"a sharded tensor of the class {self.kind.__name__}")
         if self.sizes[1:] != shape[1:]:

@@ -189,7 +189,7 @@ def _keys_of(pairs: list[Any]) -> list[Any]:
     return [key for key, _ in pairs]
 
 
-def _attributes(fields: Any) -> dict[str, Any]:
+def _checked_attributes(fields: Any) -> dict[str, Any]:
     if type(fields) is not dict or not all(type(name) is str for name in fields):
         raise ValueError("a namespace's attributes are not a dict of names")
     return fields
@@ -285,9 +285,11 @@ _TYPES = {
         depth=3,
         keys=lambda parts: _keys_of(parts[1]),
     ),
-    "Namespace": _ValueType(Namespace, vars, lambda fields: Namespace(**_attributes(fields)), depth=0),
+    "Namespace": _ValueType(
+        Namespace, vars, lambda fields: Namespace(**_checked_attributes(fields)), depth=0
+    ),
     "SimpleNamespace": _ValueType(
-        SimpleNamespace, vars, lambda fields: SimpleNamespace(**_attributes(fields)), depth=0
+        SimpleNamespace, vars, lambda fields: SimpleNamespace(**_checked_attributes(fields)), depth=0
     ),
     "Path": _ValueType(PosixPath, str, PosixPath),
     "datetime": _ValueType(datetime, datetime.isoformat, datetime.fromisoformat),

@@ -287,12 +287,12 @@ class RepositoryCheckpointer:
         """Return what each rank stores for itself: its random generators and its position in the data."""
         accelerator = self._accelerator
         device = self._accelerator.device
-        epochs_number, position = self._loaded_position or (None, LoaderPosition())
+        epochs_loader_number, position = self._loaded_position or (None, LoaderPosition())
         if self._cursor:
-            epochs_number = self._number_of(self._cursor.loader)
+            epochs_loader_number = self._number_of(self._cursor.loader)
             position = self._cursor.position_to_save()
         for number, loader in enumerate(prepared.loaders):
-            if number == epochs_number:
+            if number == epochs_loader_number:
                 continue
             if loaders.has_begun_early(loader) and not loader.iteration:
                 raise UsageError(
@@ -316,9 +316,9 @@ class RepositoryCheckpointer:
         }
         if device.type != "cpu":
             values["devices"] = {device.type: torch.get_device_module(device).get_rng_state(device)}
-        if epochs_number is not None:
-            sharding = BatchSharding.of(prepared.loaders[epochs_number], accelerator.num_processes)
-            values["position"] = (epochs_number, tuple(position), tuple(sharding))
+        if epochs_loader_number is not None:
+            sharding = BatchSharding.of(prepared.loaders[epochs_loader_number], accelerator.num_processes)
+            values["position"] = (epochs_loader_number, tuple(position), tuple(sharding))
         return values
 
     def _load(

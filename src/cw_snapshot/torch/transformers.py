@@ -86,7 +86,7 @@ class TrainerCheckpoints:
         self._rotation = folders.CheckpointRotation(self._series)
         self._capture = StateCapture()
         self._data = LastBatchCheck()
-        self._tokenizer: dict[str, Any] = {}
+        self._tokenizer_entries: dict[str, Any] = {}
         self._callback_files: CallbackFiles | None = None
         """The files of the save whose callbacks are running."""
         self._will_run_callbacks = False
@@ -141,7 +141,7 @@ class TrainerCheckpoints:
                 raise NoTrainerCheckpointError(which=f"the latest checkpoint of {self._series.name}")
         path = os.fspath(resume) if resume else None
         ref = self._from_rank_0(partial(self._resolve, path)) if path else None
-        stored = self._stored(ref) if ref else None
+        stored = self._read_checkpoint(ref) if ref else None
 
         self._capture.before_training(self._trainer)
         callback = TrainingBegins(partial(self._begin, ref, stored))
@@ -212,7 +212,7 @@ class TrainerCheckpoints:
         # No rank may add a file in `on_save` while another reads the folder.
         self._barrier()
 
-        callback_files = CallbackFiles(folder, small_files, rank, self._group, self._tokenizer)
+        callback_files = CallbackFiles(folder, small_files, rank, self._group, self._tokenizer_entries)
         if self._will_run_callbacks:
             self._callback_files = callback_files
         else:
@@ -232,7 +232,7 @@ class TrainerCheckpoints:
     def _open(self, path: str) -> StoredCheckpoint | None:
         """Return the checkpoint that a path means. None if it is the Trainer's own."""
         ref = self._from_rank_0(lambda: self._resolve(path))
-        return self._stored(ref) if ref else None
+        return self._read_checkpoint(ref) if ref else None
 
     # --- private --------------------------------------------------------------------------------
 
@@ -268,12 +268,12 @@ class TrainerCheckpoints:
                 self._data.expect(resumed.last_batch, resumed.label)
         self._capture.begin(trainer, arguments, resumed)
         if args.process_index == 0:
-            self._tokenizer = tokenizer_entries(trainer)
+            self._tokenizer_entries = tokenizer_entries(trainer)
 
     def _reader(self, name: str) -> Reader:
         return Reader(self._series.repository, name)
 
-    def _stored(self, ref: SnapshotRef) -> StoredCheckpoint:
+    def _read_checkpoint(self, ref: SnapshotRef) -> StoredCheckpoint:
         rank = self._trainer.args.process_index
         return StoredCheckpoint(self._reader(ref.job), ref.snapshot, rank, self._capture.named)
 
@@ -391,7 +391,7 @@ class TrainerCheckpoints:
         ref = self._from_rank_0(find)
         if ref is None:
             return best
-        self._restore_callback_files(ref, self._stored(ref), folder)
+        self._restore_callback_files(ref, self._read_checkpoint(ref), folder)
         folders.create(folder)
         folders.write_pointer(folder, ref)
         return str(folder)
@@ -431,16 +431,16 @@ class TrainerCheckpoints:
         is_limited = (args.save_total_limit or 0) > 0
         if args.process_index != 0 and not is_limited:
             return
-        entries = self._rotation.entries()
-        kept_ids = folders.kept(entries, args.save_total_limit, best)
+        label_by_id = self._rotation.entries()
+        kept_id_by_label = folders.kept(label_by_id, args.save_total_limit, best)
         if is_limited:
-            folders.remove_all_but(folder.parent, [*kept_ids, best])
+            folders.remove_all_but(folder.parent, [*kept_id_by_label, best])
         if args.process_index == 0:
             self._series.retention.delete(
-                [id_ for id_, label in entries.items() if kept_ids.get(label) != id_]
+                [id_ for id_, label in label_by_id.items() if kept_id_by_label.get(label) != id_]
             )
 
     def _keep_only(self, best: str) -> None:
-        entries = self._rotation.entries()
-        if best in entries.values():
-            self._series.retention.delete([id_ for id_, label in entries.items() if label != best])
+        label_by_id = self._rotation.entries()
+        if best in label_by_id.values():
+            self._series.retention.delete([id_ for id_, label in label_by_id.items() if label != best])

@@ -72,9 +72,9 @@ class AzureClient:
         self._container = service.get_container_client(address.bucket)
 
     def upload(self, key: str, data: Bytes, *, replace: bool) -> bool:
-        expected = () if replace else ("BlobAlreadyExists", "ConditionNotMet")
+        already_exists_codes = () if replace else ("BlobAlreadyExists", "ConditionNotMet")
         stored = False
-        with self._translating_errors(*expected):
+        with self._translating_errors(*already_exists_codes):
             self._container.upload_blob(
                 key, bytes(data), overwrite=replace, validate_content=True, connection_timeout=IDLE_SECONDS
             )

@@ -76,8 +76,8 @@ class GoogleClient:
 
     def __init__(self, address: CloudAddress) -> None:
         self._address = address
-        self._bucket = f"/storage/v1/b/{address.bucket}"
-        self._bucket_exists = False
+        self._bucket_path = f"/storage/v1/b/{address.bucket}"
+        self._has_seen_bucket = False
         self._connections = new_connections()
         self._credentials: Any = None
         self._refreshing = threading.Lock()
@@ -87,7 +87,7 @@ class GoogleClient:
         body = _MultipartBody(key, data)
         headers = {"Content-Type": body.content_type}
         expected = () if replace else (HTTPStatus.PRECONDITION_FAILED,)  # the object exists
-        status, _ = self._send("POST", f"/upload{self._bucket}/o", query, expected, headers, body)
+        status, _ = self._send("POST", f"/upload{self._bucket_path}/o", query, expected, headers, body)
         return status != HTTPStatus.PRECONDITION_FAILED
 
     def download(self, key: str, offset: int, length: int | None) -> bytes | None:
@@ -106,14 +106,14 @@ class GoogleClient:
         status, body = self._send("GET", self._path(key), {"fields": "kind,size"}, (HTTPStatus.NOT_FOUND,))
         if status != HTTPStatus.NOT_FOUND:
             return int(self._document(body)["size"])
-        if not self._bucket_exists:  # a missing bucket has the same status, but no listing
+        if not self._has_seen_bucket:  # a missing bucket has the same status, but no listing
             self.page(f"{key}/", None)
         return None
 
     def page(self, prefix: str, token: str | None) -> tuple[list[StoredObject], str | None]:
         fields = "kind,nextPageToken,items(name,size,timeCreated)"
         _, body = self._send(
-            "GET", f"{self._bucket}/o", {"prefix": prefix, "pageToken": token, "fields": fields}
+            "GET", f"{self._bucket_path}/o", {"prefix": prefix, "pageToken": token, "fields": fields}
         )
         page = self._document(body)
         objects = [
@@ -126,13 +126,13 @@ class GoogleClient:
         self._send("DELETE", self._path(key), {}, (HTTPStatus.NOT_FOUND,))
 
     def keeps_deleted(self) -> bool:
-        _, body = self._send("GET", self._bucket, {})
+        _, body = self._send("GET", self._bucket_path, {})
         bucket = self._document(body)
         soft_delete = int(bucket.get("softDeletePolicy", {}).get("retentionDurationSeconds", 0))
         return bool(soft_delete or bucket.get("versioning", {}).get("enabled"))
 
     def _path(self, key: str) -> str:
-        return f"{self._bucket}/o/{quote(key, safe='')}"
+        return f"{self._bucket_path}/o/{quote(key, safe='')}"
 
     def _authorization(self) -> dict[str, str]:
         """Return the headers with a valid token. Only one thread fetches it."""
@@ -189,7 +189,7 @@ class GoogleClient:
         is_download = "alt" in query  # other answers are JSON, which shows by itself whether it is whole
         if is_download and not announces_end(answer.headers):
             raise StoreUnreachableError(store=address.location, what="the answer broke off")
-        self._bucket_exists = True
+        self._has_seen_bucket = True
         return status, body
 
     def _document(self, body: bytes) -> Any:

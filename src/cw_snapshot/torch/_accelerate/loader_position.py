@@ -207,29 +207,29 @@ class ResumableLoader:
         self.position = position
         self._replay = replay
         self._last_batch: BatchFields | None = None
-        self._recent_states: deque[Any] = deque(maxlen=_FETCHED_AGAIN + 1)
+        self._recent_loader_states: deque[Any] = deque(maxlen=_FETCHED_AGAIN + 1)
         """A stateful loader's last states. The oldest is the one from which a resume begins."""
         if position.epoch or has_begun_early(loader):
-            self._as_after_an_epoch()
+            self._warm_up_loader()
 
     def batches(self) -> Iterator[Any]:
         """Yield the rest of the epoch."""
         loader = self.loader
         loader.set_epoch(self.position.epoch)
         if not self.position.batches:
-            self._recent_states.clear()
-            self._note_state()
+            self._recent_loader_states.clear()
+            self._note_loader_state()
             self.position = self.position._replace(at_start=generator_states(loader))
             batches = iter(loader)
         else:
-            batches = self._resumed()
+            batches = self._resume_epoch()
         before_fetch = generator_states(loader)
         for batch in batches:
-            self._note_state()
+            self._note_loader_state()
             self.position = self.position._replace(
                 batches=self.position.batches + 1,
                 before_fetch=before_fetch,
-                loader_state=self._recent_states[0],
+                loader_state=self._recent_loader_states[0],
                 before_previous_fetch=self.position.before_fetch,
             )
             self._last_batch = BatchFields(batch)
@@ -239,7 +239,7 @@ class ResumableLoader:
     def begin_epoch(self, epoch: int) -> None:
         """Move to the start of that epoch, unless the position is in that epoch."""
         if epoch != self.position.epoch:
-            self.position = LoaderPosition(epoch, loader_state=self._state())
+            self.position = LoaderPosition(epoch, loader_state=self._loader_state())
             self._last_batch = None
 
     def position_to_save(self) -> LoaderPosition:
@@ -257,7 +257,7 @@ class ResumableLoader:
         set_generator_states(self.loader, states)
         return self.position.batches == length
 
-    def _resumed(self) -> Iterator[Any]:
+    def _resume_epoch(self) -> Iterator[Any]:
         """Begin the saved epoch again, and return its iterator once that is at the saved position."""
         loader = self.loader
         position = self.position
@@ -283,7 +283,7 @@ class ResumableLoader:
             skipped = 0
 
         # Fetch the others again, the last ones with the saved run's random numbers.
-        self._recent_states.append(position.loader_state)
+        self._recent_loader_states.append(position.loader_state)
         set_generator_states(loader, position.at_start)
         batches: Iterator[Any] = iter(source)
         states_before_batch = {
@@ -300,7 +300,7 @@ class ResumableLoader:
                 raise UsageError(
                     what=f"The loader ends before batch {position.batches}, the saved position. {_RESTART}"
                 )
-            self._note_state()
+            self._note_loader_state()
 
         set_generator_states(loader, states_at_save)
         self._check_last_batch(batch, has_skipped=skipped > 0)
@@ -331,7 +331,7 @@ class ResumableLoader:
                 ", ".join(differences[:5]),
             )
 
-    def _as_after_an_epoch(self) -> None:
+    def _warm_up_loader(self) -> None:
         """Make the loader begin its next epoch as a loader does that has run before.
 
         Persistent workers draw their seed only once. A stateful loader has begun its first epoch already.
@@ -340,17 +340,17 @@ class ResumableLoader:
         position = self.position
         states = generator_states(loader)
         has_state_of_later_epoch = position.epoch > 0 and position.loader_state is not None
-        # If there are batches to skip, `_resumed` loads that state instead.
+        # If there are batches to skip, `_resume_epoch` loads that state instead.
         if has_state_of_later_epoch and not position.skippable_batches():
             loader.load_state_dict(position.loader_state)
         if loader.persistent_workers or is_stateful(loader):
             _start_workers(loader)
         set_generator_states(loader, states)
 
-    def _note_state(self) -> None:
-        self._recent_states.append(self._state())
+    def _note_loader_state(self) -> None:
+        self._recent_loader_states.append(self._loader_state())
 
-    def _state(self) -> Any:
+    def _loader_state(self) -> Any:
         # A loader that dispatches to several ranks gives a state that is ahead of its batches.
         is_exact = isinstance(self.loader, DataLoaderShard) or self.loader.state.num_processes == 1
         return self.loader.state_dict() if is_stateful(self.loader) and is_exact else None

@@ -272,7 +272,7 @@ def _optimizer_shards(
         if not isinstance(description, TensorStorageMetadata):
             # DCP's metadata shows a tensor subclass as an object.
             optimizer = prepared.optimizers[optimizer_index].optimizer
-            shards[name] = _quantized_state(optimizer, parameter)[keys[0]]
+            shards[name] = _make_quantized_state(optimizer, parameter)[keys[0]]
         elif description.size == parameter.shape:
             shards[name] = torch.empty_like(parameter, dtype=description.properties.dtype)
         elif description.size:
@@ -280,7 +280,7 @@ def _optimizer_shards(
     return shards
 
 
-def _quantized_state(optimizer: Any, parameter: Any) -> Any:
+def _make_quantized_state(optimizer: Any, parameter: Any) -> Any:
     """Return the parameter's state. Only the optimizer can make quantized shards, in a step with lr 0."""
     if not optimizer.state:
         get_optimizer_state_dict(torch.nn.ParameterList(parameters_of(optimizer)), optimizer)

@@ -79,8 +79,10 @@ class _LoadableShapes(NamedTuple):
             name for name in names if not (by_name and model.peft_config[name].is_prompt_learning)
         ]
         # The checkpoint may also have the embeddings, which peft adds if they were resized.
-        files = {name: adapter_state(model, state, name, embeddings=False) for name in loaded_adapters}
-        parts = {"model": files.pop(names[0], {}), "adapters": files}
+        adapter_tensors = {
+            name: adapter_state(model, state, name, embeddings=False) for name in loaded_adapters
+        }
+        parts = {"model": adapter_tensors.pop(names[0], {}), "adapters": adapter_tensors}
         if not by_name:
             return cls(_shapes({**parts, "unfrozen": unfrozen_parameters(model, state)}), {}, "unfrozen")
         parts["named"] = {name: state[name] for name in sorted(adapter_tensor_names(model, state))}
@@ -183,7 +185,7 @@ class StoredCheckpoint:
     """A checkpoint that is being loaded. Each rank loads alone, so all must be given the same id."""
 
     def __init__(self, reader: Reader, id_: str, rank: int, named: PeftStateCapture) -> None:
-        self._named = named
+        self._peft_capture = named
         self._reader = reader
         reader.reset(id_)
         self._stored = reader.read_metadata()
@@ -233,7 +235,7 @@ class StoredCheckpoint:
             self._load_adapters(model, names)
             return
         _, _, targets = take_apart({"model": model.state_dict()})
-        weights = self._part(["model"], targets)["model"]
+        weights = self._load_parts(["model"], targets)["model"]
         if self._module_versions is not None:
             weights._metadata = self._module_versions
         # Most tensors are filled already. A module's state_dict may give copies, though.
@@ -252,13 +254,13 @@ class StoredCheckpoint:
                 description = self._stored.state_dict_metadata[name]
                 if isinstance(parameter, DTensor) and getattr(description, "size", None) == parameter.shape:
                     shards[name] = torch.empty_like(parameter, dtype=description.properties.dtype)
-        loaded = self._part(["optimizer", "scheduler"], shards)
+        loaded = self._load_parts(["optimizer", "scheduler"], shards)
         trainer.optimizer.load_state_dict(loaded["optimizer"])
         trainer.lr_scheduler.load_state_dict(loaded["scheduler"])
 
     def load_scaler(self, trainer: Any) -> None:
         if self._outline.get("scaler") and trainer.accelerator.scaler is not None:
-            trainer.accelerator.scaler.load_state_dict(self._part(["scaler"], {})["scaler"])
+            trainer.accelerator.scaler.load_state_dict(self._load_parts(["scaler"], {})["scaler"])
 
     def load_random(self, trainer: Any) -> None:
         """Restore this rank's random generators. A rank that the saved run did not have keeps its own."""
@@ -277,16 +279,16 @@ class StoredCheckpoint:
         if "adapters" not in self._outline or list(self._outline["adapters"]) != others:
             raise self._mismatch([f"the model has the adapters {names}, and the checkpoint has others"])
         if "named" in self._outline:
-            _, _, targets = take_apart(self._named.targets(model, self._outline["named"]))
-            self._named.restore(model, self._part(["model", "adapters", "named"], targets))
+            _, _, targets = take_apart(self._peft_capture.targets(model, self._outline["named"]))
+            self._peft_capture.restore(model, self._load_parts(["model", "adapters", "named"], targets))
             return
 
         # A checkpoint of a release that had no part `named`.
         unfrozen = unfrozen_parameters(model, model.state_dict(keep_vars=True))
         _, _, targets = take_apart({"unfrozen": unfrozen})
-        loaded = self._part(["model", "adapters", "unfrozen"], targets)
-        for name, file in {first: loaded["model"], **loaded["adapters"]}.items():
-            unexpected_keys = load_adapter_state(model, name, file)
+        loaded = self._load_parts(["model", "adapters", "unfrozen"], targets)
+        for name, tensors in {first: loaded["model"], **loaded["adapters"]}.items():
+            unexpected_keys = load_adapter_state(model, name, tensors)
             if unexpected_keys:
                 raise UsageError(
                     what=f"The adapter of {self.label} has tensors that the model lacks, such as "
@@ -300,7 +302,7 @@ class StoredCheckpoint:
             evidence=faults[:5],
         )
 
-    def _part(self, keys: list[str], targets: Mapping[str, Any]) -> Any:
+    def _load_parts(self, keys: list[str], targets: Mapping[str, Any]) -> Any:
         """Load these top-level keys of the nested state. The tensors in `targets` are filled in place."""
         places = {name: place for name, place in self._places.items() if place[0] in keys}
         outline = copy.deepcopy({key: self._outline[key] for key in keys})
