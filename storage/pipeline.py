@@ -154,6 +154,7 @@ class WorkQueue(Generic[T]):
             return self._items.popleft() if self._items else None
 
     def _sleep(self) -> None:
+        """Wait until `put` or `close` takes this reader out of `_idle`."""
         wakeup = self._monitor.condition()
         self._idle.append(wakeup)
         self._monitor.wait(lambda: wakeup not in self._idle, wakeup)
@@ -217,7 +218,7 @@ class BufferPool(Generic[T]):
     def give(self, item: T) -> None:
         with self._monitor.changed:
             self._free.append(item)
-            self.resize(self._limit)
+            self.resize(self._limit)  # wakes a waiting thread, or drops the buffer if the pool has shrunk
 
     @property
     def capacity(self) -> int:
@@ -233,7 +234,8 @@ class BufferPool(Generic[T]):
             while self._free and self._created > limit:
                 self._free.pop()
                 self._created -= 1
-            self._freed.notify(len(self._free) + max(0, limit - self._created))
+            yet_to_create = max(0, limit - self._created)
+            self._freed.notify(len(self._free) + yet_to_create)
 
 
 class WorkerPool(Generic[T]):
@@ -341,7 +343,15 @@ def run_with_prefetch(
             work = worker()
             work(fetch(items[0]))
         return
-    stage = _FetchStage(monitor, items, fetch, window or RequestWindow(fetchers), threads, name, worker_init)
+    stage = _FetchStage(
+        monitor,
+        items,
+        fetch,
+        window or RequestWindow(fetchers),
+        workers=threads,
+        name=name,
+        worker_init=worker_init,
+    )
 
     def make_worker() -> Callable[[U], None]:
         work = worker()
@@ -393,9 +403,9 @@ class _FetchStage(Generic[T, U]):
         """Set when the first fetch has ended."""
         # `_in_flight` and `room` hold no buffers. They are semaphores that can be resized, and whose waits
         # end at the first failure.
-        self._in_flight = BufferPool(monitor, object, 0)
+        self._in_flight = BufferPool(monitor, make=object, limit=0)
         self.fetched: WorkQueue[U] = WorkQueue(monitor)
-        self.room = BufferPool(monitor, object, 0)
+        self.room = BufferPool(monitor, make=object, limit=0)
         """Limits the results in memory. A fetcher takes a place before it fetches, and the worker that has
         processed the result gives it back.
         """

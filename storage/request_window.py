@@ -100,10 +100,13 @@ class RequestWindow:
     """
 
     def __init__(self, most: int, first: int = 0) -> None:
-        self.size = self._first_size = min(first or most, most)
+        self._first_size = min(first or most, most)
+        self.size = self._first_size
         """How many requests may be in flight now. The caller enforces it."""
         self._max_size = most
         self._is_adaptive = first > 0
+
+        # Measuring the current round.
         self._in_flight = 0
         self._now = 0.0
         self._request_seconds = 0.0
@@ -111,6 +114,8 @@ class RequestWindow:
         self._longest = 0
         """The bytes of the largest request so far."""
         self._round = _Round()
+
+        # What the earlier rounds have shown.
         self._best_speed = 0.0
         self._recent_speed = 0.0
         """Like `_best_speed`, but reset when a lower speed turns out not to be due to our own requests."""
@@ -156,6 +161,7 @@ class RequestWindow:
         self._now = now
 
     def _next_size(self, latest: _Round) -> float:
+        """Record a finished round, and apply the module's three rules in order."""
         self._look_for_fewer(latest)
         self._update_speeds(latest)
         is_throttled = latest.retried > max(1, _THROTTLED * latest.requests)
@@ -186,7 +192,8 @@ class RequestWindow:
         """Find out whether even the first requests filled the link, so that their speed was not the best
         possible. If so, halve their number until the rate falls.
         """
-        if self._reference_round is None:  # the first round
+        is_first_round = self._reference_round is None
+        if is_first_round:
             self._smallest_round = latest
             self._descending = latest.seconds > _SLOW_SECONDS * latest.requests
         elif self._smallest_round and _differ(latest.in_flight, self._smallest_round.in_flight, _CHANGED):
@@ -195,7 +202,7 @@ class RequestWindow:
             self._smallest_round = None if more_were_faster else few
             self._descending = True
         if self._smallest_round and self._smallest_round.in_flight < _CHANGED * LEAST_REQUESTS:
-            self._smallest_round = None
+            self._smallest_round = None  # there are no fewer to try
 
     def _update_speeds(self, latest: _Round) -> None:
         """Keep the best speeds. The recent one is outdated if the number of requests has changed and their

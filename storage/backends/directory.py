@@ -249,20 +249,26 @@ class DirectoryBackend(Backend):
                 return True
             return target_status is not None and os.path.samestat(staged_status, target_status)
         except OSError as error:
-            if not self._lacks_links(error, staged):
+            if error.errno == errno.EIO:
+                staged.failed_links += 1
+                self._state.failed_links = max(self._state.failed_links, staged.failed_links)
+            if not self._lacks_links(error):
                 raise
-            # There are no hard links. A rename would replace an existing object, so we look first, under a
-            # lock.
-            with self._locked():
-                if _lstat_if_present(target):
-                    return target.samefile(temporary)
-                staged.maybe_renamed = True
-                temporary.replace(target)
-        else:
-            self._state.has_links = True
+            return self._rename_if_free(staged, target)
+        self._state.has_links = True
         return True
 
-    def _lacks_links(self, error: OSError, staged: _StagedFile) -> bool:
+    def _rename_if_free(self, staged: _StagedFile, target: Path) -> bool:
+        """Do as `_link` without hard links. A rename would replace an object, so look first, under a lock."""
+        temporary = target.with_name(staged.name)
+        with self._locked():
+            if _lstat_if_present(target):
+                return target.samefile(temporary)
+            staged.maybe_renamed = True
+            temporary.replace(target)
+        return True
+
+    def _lacks_links(self, error: OSError) -> bool:
         """Return whether this error of link(2) says that there are no hard links.
 
         EIO may mean that, or a passing fault, so EIOs are counted up to `_LINK_TRIES`. A wrong yes does harm:
@@ -270,8 +276,6 @@ class DirectoryBackend(Backend):
         """
         if error.errno != errno.EIO:
             return error.errno in _NO_LINKS
-        staged.failed_links += 1
-        self._state.failed_links = max(self._state.failed_links, staged.failed_links)
         return not self._state.has_links and self._state.failed_links >= _LINK_TRIES
 
     def get_range(self, name: str, offset: int = 0, length: int | None = None) -> Bytes:

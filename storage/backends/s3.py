@@ -154,7 +154,7 @@ class S3Backend(Backend):
                     self._put(name, data)
                 elif code in EXISTS:  # an earlier try may have succeeded unnoticed
                     # If so, the existing object is ours, and has our bytes.
-                    return tries > 1 and self._get(name, 0, None) == data
+                    return tries > 1 and self._get(name, offset=0, length=None) == data
                 else:
                     raise
             return True
@@ -173,17 +173,23 @@ class S3Backend(Backend):
 
     def _get_exactly(self, name: str, offset: int, length: int | None, buffer: memoryview | None) -> Bytes:
         check_name(name)
-        data: Bytes | None = None
         if length != 0:
             data = self._retry(lambda: self._get(name, offset, length, buffer))
-        if data is None:  # there is nothing at `offset`, or nothing was asked for
-            size = self.head(name)
-            if size is None:
-                raise ObjectMissingError(name=name, store=self.location)
-            data = b"" if offset <= size else None
-        if data is None or length not in (None, len(data)):
-            raise ObjectTooShortError(name=name, store=self.location, end=offset + (length or 0))
-        return data
+            if data is not None:
+                if length in (None, len(data)):
+                    return data
+                raise self._too_short(name, offset, length)
+
+        # There is nothing at `offset`, or nothing was asked for.
+        size = self.head(name)
+        if size is None:
+            raise ObjectMissingError(name=name, store=self.location)
+        if offset <= size and length in (None, 0):
+            return b""
+        raise self._too_short(name, offset, length)
+
+    def _too_short(self, name: str, offset: int, length: int | None) -> ObjectTooShortError:
+        return ObjectTooShortError(name=name, store=self.location, end=offset + (length or 0))
 
     def list(self, prefix: str) -> Iterator[StoredObject]:
         check_prefix(prefix)
@@ -213,7 +219,7 @@ class S3Backend(Backend):
                 return None
             # The answer to a HEAD has no body that says why it failed. So send a GET, only for its error.
             if not is_transient(error):
-                self._retry(lambda: self._get(name, 0, 1))
+                self._retry(lambda: self._get(name, offset=0, length=1))
             raise
 
     def delete(self, name: str) -> None:
@@ -280,7 +286,7 @@ class S3Backend(Backend):
         name = f"{PROBES}{secrets.token_hex(8)}"
         data = secrets.token_bytes(4096)
         self._retry(lambda: self._put(name, data))
-        read_back = self._retry(lambda: self._get(name, 0, None))
+        read_back = self._retry(lambda: self._get(name, offset=0, length=None))
         with suppress(StoreNotPermittedError):  # append-only keys
             self.delete(name)
         if read_back != data:
@@ -372,7 +378,10 @@ class S3Backend(Backend):
         except StoreError as error:
             # The answer to a HEAD has no body, so ExpiredToken is a bare 400 there.
             refused = isinstance(error, StoreNotPermittedError) or code_of(error.__cause__) == "400"
-            if not refused or self._clients.read_keys_again() == renewals_before:
+            if not refused:
+                raise
+            renewals = self._clients.read_keys_again()
+            if renewals == renewals_before:  # the same keys would be refused again
                 raise
         if "Body" in arguments:
             arguments["Body"].seek(0)

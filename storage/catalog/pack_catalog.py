@@ -100,8 +100,9 @@ class PackCatalog:
         keys = []
         for folder, folder_packs in by_folder.items():
             data = encode_index(folder_packs, self.cipher, unique=unique)
-            keys.append(layout.in_folder("", folder) + layout.content_digest(data))
-            self.backend.put(layout.index_name(keys[-1]), data)
+            key = layout.in_folder("", folder) + layout.content_digest(data)
+            keys.append(key)
+            self.backend.put(layout.index_name(key), data)
         return keys
 
     def put_fence(self) -> None:
@@ -195,7 +196,9 @@ class PackCatalog:
 
         lost = {digest for digest, pack in packs.items() if sizes.get(digest) != pack.size}
         covers_all_packs = self.folders is None and sizes.keys() <= packs.keys()
-        index = ChunkIndex(packs.values(), lost, not_reusable, loaded_at, complete=covers_all_packs)
+        index = ChunkIndex(
+            packs.values(), lost=lost, marked=not_reusable, loaded=loaded_at, complete=covers_all_packs
+        )
         # After a failed read, a chunk that this index lacks may still exist. Readers then report that
         # failure.
         index.unread = next((error for error in damage if isinstance(error, ObjectUnreadableError)), None)

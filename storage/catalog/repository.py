@@ -140,7 +140,7 @@ class Repository(PackCatalog):
         """
         backend = where if isinstance(where, Backend) else open_backend(where)
         data = cls.read_config(backend)
-        unlocked_key = UnlockedKey(b"", None)
+        unlocked_key = UnlockedKey(master=b"", key_id=None)  # stays so if the repository is not encrypted
 
         def unlock(repository_id: str) -> bytes:
             nonlocal unlocked_key
@@ -220,7 +220,8 @@ class Repository(PackCatalog):
         :param probe: False not to test again whether the store honours conditional writes, which takes three
             requests. For a commit whose id is new and random.
         """
-        if not self._create(commit.ref.name, encode_commit(commit, self.cipher), probe):
+        is_created = self._create(commit.ref.name, encode_commit(commit, self.cipher), probe)
+        if not is_created:
             return False
         # A folder note is an optional object that lets the prunes of other folders skip this commit. Only a
         # snapshot gets its note now, since a training waits for the commits of the other kinds. The next
@@ -348,7 +349,7 @@ class Repository(PackCatalog):
         if token.startswith(LATEST):
             return self._latest(token)
         if ":" in token:  # no id, name or job has a colon
-            return self._labelled(token, newest=by_job)
+            return self._labelled(token, may_guess=by_job)
         if "/" in token:
             return self._in_job(token, *token.split("/", 1))
 
@@ -388,20 +389,21 @@ class Repository(PackCatalog):
             self.backend.delete(ref.name)
         self.backend.delete(layout.mark_name(ref.job, ref.snapshot))
 
-    def _latest(self, token: str, *, unless_unclear: bool = False) -> SnapshotRef:
+    def _latest(self, token: str, *, may_guess: bool = True) -> SnapshotRef:
         """Return the job's newest snapshot that is not marked as bad, or its newest if all are.
 
-        :param unless_unclear: refuse if a bad snapshot is newer, and so may be the one that is meant.
+        :param may_guess: if False, refuse if a bad snapshot is newer, and so may be the one that is meant.
         """
         refs = self.history_for(token)
         if not refs:
             raise SnapshotNotFoundError(token=token)
         marks = {mark.name for mark in self.backend.list(f"{layout.BAD}{refs[0].job}/")}
         good_refs = [ref for ref in refs if layout.mark_name(ref.job, ref.snapshot) not in marks]
-        latest = good_refs[-1] if good_refs else refs[-1]
-        if unless_unclear:
-            return _only(token, sorted({latest, refs[-1]}))
-        return latest
+        newest = refs[-1]
+        latest = good_refs[-1] if good_refs else newest
+        if may_guess:
+            return latest
+        return _only(token, sorted({latest, newest}))
 
     def _refs_under(self, job: str) -> list[SnapshotRef]:
         try:
@@ -416,12 +418,12 @@ class Repository(PackCatalog):
             raise SnapshotNotFoundError(token=token)
         return _only(token, refs)
 
-    def _labelled(self, token: str, *, newest: bool) -> SnapshotRef:
+    def _labelled(self, token: str, *, may_guess: bool) -> SnapshotRef:
         """Return the entry that `NAME:LABEL` names. LABEL is tried as an id, as a label, and as `latest`.
 
         The ids of labelled entries ascend whatever the clocks say, so the highest id is the newest.
 
-        :param newest: choose the newest of several matches. If False, several matches are an error.
+        :param may_guess: choose the newest of several matches. If False, several matches are an error.
         """
         name, _, label = token.partition(":")
         refs = self._refs_under(name)
@@ -435,15 +437,16 @@ class Repository(PackCatalog):
         ]
         damaged = {ref: error for ref, error in outcomes.items() if isinstance(error, IntegrityError)}
         if not matches and label == "latest":
-            return self._latest(LATEST + name, unless_unclear=not newest)
+            return self._latest(LATEST + name, may_guess=may_guess)
         if not matches:
             raise SnapshotNotFoundError(token=token, evidence=[error.message for error in damaged.values()])
+        newest_match = matches[-1]
         # A damaged commit may have the label too. Once it is marked as bad, nobody means it.
         for ref, error in damaged.items():
-            could_be_meant = ref > matches[-1] or not newest
+            could_be_meant = ref > newest_match or not may_guess
             if could_be_meant and self.backend.head(layout.mark_name(ref.job, ref.snapshot)) is None:
                 raise error
-        return matches[-1] if newest else _only(token, matches)
+        return newest_match if may_guess else _only(token, matches)
 
     def _create(self, name: str, data: Bytes, probe: bool) -> bool:
         """Store an object unless it exists, and return whether this call stored it."""

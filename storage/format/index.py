@@ -239,7 +239,7 @@ class ChunkIndex:
         """For an index of only one tree's packs, its reader sets this to a function that returns the whole
         repository's index, in which a damaged chunk may have another copy.
         """
-        # `self.packs` has the live packs, then the marked, then the lost. These positions are the boundaries.
+        # `self.packs` has the live packs, then the marked, then the lost. So a position tells a pack's state.
         self._first_lost = sum(digest not in lost for digest in self.packs)
         self._live_count = sum(digest not in lost and digest not in marked for digest in self.packs)
 
@@ -313,10 +313,12 @@ class ChunkIndex:
         neither missing nor marked for deletion.
         """
         rows = self.find(ids)
-        present = rows >= 0
-        if self._live_count < len(self.packs):
-            present[present] = self._pack[rows[present]] < self._live_count
-        return present
+        is_present = rows >= 0
+        if self._live_count == len(self.packs):
+            return is_present
+        is_reusable = np.zeros_like(is_present)
+        is_reusable[is_present] = self._pack[rows[is_present]] < self._live_count
+        return is_reusable
 
     def locations(self, rows: NDArray[np.int64]) -> ChunkLocations:
         """Return the pack, offset, sizes and codec of the chunks in these rows of the index. The rows come

@@ -126,7 +126,9 @@ class PruneRun:
         self._delete_orphans(scan)
 
         try:
-            self._mark_for_deletion(plan.mark, [] if options.at_once else self._unreferenced_manifests(scan))
+            # With `at_once`, `_delete_due` has deleted these manifests already.
+            manifests_to_mark = [] if options.at_once else self._unreferenced_manifests(scan)
+            self._mark_for_deletion(plan.mark, manifests_to_mark)
             # Damaged trash entries can go. Their packs counted as live, so the unneeded were just marked.
             self._delete_if_permitted(entry.name for entry in self._own_entries(scan) if entry.damage)
             self._repack(scan, plan)
@@ -163,6 +165,7 @@ class PruneRun:
         return scan
 
     def _plan(self, scan: RepositoryScan) -> PrunePlan:
+        """Plan what happens to each pack, and record the plan in the result."""
         plan = plan_prune(self._pack_infos(scan), self._limits())
         self._result.plan = plan
         self._result.waiting_bytes = sum(pack.size for pack in plan.waiting)
@@ -252,7 +255,8 @@ class PruneRun:
                     continue
                 # `deleting` writes `record` to the audit trail.
                 with self._repository.deleting(ref) as record:
-                    if self._delete(ref.name):
+                    was_deleted = self._delete(ref.name)
+                    if was_deleted:
                         self._result.removed.append(ref)
                     else:
                         record["outcome"] = "retained"
@@ -298,13 +302,17 @@ class PruneRun:
         result.deleted_bytes += size
 
         # An entry goes only after all that it names: otherwise a take would see a marked pack as live.
-        # Entries of retired packs are left to `_retire`.
-        if not result.interrupted and not result.retained:
-            remaining_packs = scan.sizes.keys() - deleted_packs
-            for entry in due_entries:
-                if not (entry.retired or self._has_packs_left(entry, remaining_packs)):
-                    self._delete(entry.name)
+        has_deleted_all = not (result.interrupted or result.retained)
+        if has_deleted_all:
+            self._delete_emptied_entries(due_entries, remaining_packs=scan.sizes.keys() - deleted_packs)
         return deleted_packs
+
+    def _delete_emptied_entries(self, due_entries: Sequence[TrashEntry], remaining_packs: Set[str]) -> None:
+        for entry in due_entries:
+            if entry.retired:  # a list of retired packs, which `_retire` deletes
+                continue
+            if not self._has_packs_left(entry, remaining_packs):
+                self._delete(entry.name)
 
     def _delete_repacked(self) -> set[str]:
         """Delete the packs whose needed chunks were just copied to new packs, if a second scan of the
@@ -317,9 +325,9 @@ class PruneRun:
         self._result.marked, self._result.marked_bytes = _total(undeleted)
         return deleted_packs
 
-    def _deletion_is_still_safe(self, scan: RepositoryScan, holders: Set[str]) -> bool:
-        """Return whether this prune may go on deleting: no concurrent prune has marked one of `holders` for
-        deletion, which are the digests of the packs that hold the chunks that snapshots need.
+    def _deletion_is_still_safe(self, scan: RepositoryScan, needed_packs: Set[str]) -> bool:
+        """Return whether this prune may go on deleting. Once a concurrent prune has marked one of
+        `needed_packs`, which hold the chunks that snapshots need, set the result's `interrupted` for good.
 
         A pack that gets marked still exists for at least `trash.SHORTEST_GRACE`, so the marks are read again
         only from time to time, not at each call.
@@ -332,7 +340,9 @@ class PruneRun:
                 scanned_names = {entry.name for entry in scan.entries}
                 new_entries = read_own_trash(self._repository, scanned_names)
                 # An unreadable entry may name any pack.
-                self._result.interrupted = any(entry.damage or entry.packs & holders for entry in new_entries)
+                self._result.interrupted = any(
+                    entry.damage or entry.packs & needed_packs for entry in new_entries
+                )
             return not self._result.interrupted
 
     def _delete(self, name: str) -> bool:

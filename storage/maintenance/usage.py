@@ -219,11 +219,12 @@ class _Scan:
     def _scan_tree(self, tree: TreeUsage, locations_cache: dict[str, _Locations]) -> None:
         """Find a tree's chunks in locations. Report the tree, or queue it for a search of the index."""
         try:
-            tree.manifest = manifest = load_manifest(self._repository, tree.node.ref)
+            manifest = load_manifest(self._repository, tree.node.ref)
         except IntegrityError as error:
             tree.problems.append(error)
             self._report(tree.commit.ref, tree)
             return
+        tree.manifest = manifest
 
         missing = np.arange(len(manifest.chunks))
         for digest in dict.fromkeys((tree.locations, *tree.node.peers)):
@@ -320,7 +321,8 @@ class _IndexSearch:
         self._stored_packs = packs
         missing_entries = np.zeros(sum(len(missing) for _, _, missing in waiting), ENTRY)
         missing_entries["id"] = np.concatenate([manifest.chunks[missing] for _, manifest, missing in waiting])
-        self._wanted = ChunkIndex([IndexedPack("", 0, missing_entries, b"")])  # only to look up ids
+        # An index of one made-up pack, which only serves to give each wanted id a row.
+        self._wanted = ChunkIndex([IndexedPack(digest="", size=0, entries=missing_entries, salt=b"")])
         del missing_entries
         self._holders: list[tuple[IndexedPack, PackHealth]] = []
         """The packs in which wanted chunks were found."""
@@ -394,11 +396,8 @@ class _IndexSearch:
                 )
                 continue
             pack, health = self._holders[holder]
-            tree.uses.append(
-                PackUse(
-                    pack, self._position_of_row[rows[positions]].astype(np.int64), missing[positions], None
-                )
-            )
+            entries = self._position_of_row[rows[positions]].astype(np.int64)
+            tree.uses.append(PackUse(pack, entries, numbers=missing[positions], locations=None))
             if health is PackHealth.LOST:
                 tree.problems.append(self._stored_packs.repository.lost_pack_error(pack.digest, pack.size))
 

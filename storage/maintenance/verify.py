@@ -155,13 +155,18 @@ def verify_snapshot(
         [ref], packs, lambda _, tree: verification.check_tree(tree), threads=1, on_damage=verification.report
     )
     if verification.manifests < len(commit.nodes):
-        verification.attempt(lambda: repository.read_commit(ref))  # raises if it was deleted meanwhile
+        _raise_if_deleted(repository, ref, verification)
 
     verification.expect(limits, progress)
     _check_needed_packs(repository, verification)
     if verification.problems:
-        verification.attempt(lambda: repository.read_commit(ref))  # raises if it was deleted meanwhile
+        _raise_if_deleted(repository, ref, verification)
     return verification.result(ref, kind_of(commit))
+
+
+def _raise_if_deleted(repository: Repository, ref: SnapshotRef, verification: Verification) -> None:
+    """Raise `SnapshotNotFoundError` if the snapshot was deleted meanwhile: missing data is then no damage."""
+    verification.attempt(lambda: repository.read_commit(ref))
 
 
 def _check_needed_packs(repository: Repository, verification: Verification) -> None:
@@ -204,19 +209,27 @@ class Verification:
         self._share = share
         self._random = np.random.default_rng(seed)
         self._limits = ReadLimits()
-        self._meter = ProgressCounter(None, 0)
+        self._meter = ProgressCounter(progress=None, total=0)
         self._lock = threading.Lock()
         self._problems: list[IntegrityError] = []
         self._harm: list[IntegrityError] = []
+
+        # From the check of the trees.
+        self.manifests = 0
         self._locations: dict[str, None] = {}
         """An ordered set: the digests of the locations in which needed chunks were found."""
-        self._sampled = 0
-        """How many chunks have been chosen for reading back."""
         self.needed = ChunkMarks()
         """The set of stored chunks that the checked trees need. Iterating gives their packs' digests."""
         self.lost_packs: set[str] = set()
         """The digests of the needed packs that are known to be missing, or of the wrong size."""
-        self.manifests = self.packs_checked = self.chunks_checked = self.chunks_read = self.bytes_read = 0
+
+        # From the check of the packs.
+        self.packs_checked = 0
+        self.chunks_checked = 0
+        self._sampled = 0
+        """How many chunks have been chosen for reading back."""
+        self.chunks_read = 0
+        self.bytes_read = 0
         self.unreadable = ChunkMarks()
         """The chunks that could not be read back."""
         self.lost_chunks = ChunkMarks()
@@ -270,9 +283,11 @@ class Verification:
         """Add a tree's chunks to `needed`, compare their lengths with its manifest, and record and return its
         problems. A pack that a problem names is added to `lost_packs`.
         """
-        problems = (
-            [tree] if isinstance(tree, IntegrityError) else [*tree.problems, *self._add_needed_chunks(tree)]
-        )
+        if isinstance(tree, IntegrityError):
+            problems = [tree]
+        else:
+            length_errors = list(self._add_needed_chunks(tree))
+            problems = [*tree.problems, *length_errors]
         for problem in problems:
             self.report(problem)
             name = str(problem.fields.get("name"))

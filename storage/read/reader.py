@@ -219,15 +219,7 @@ class TreeReader:
         index = self._load_index()
         table = self._locate(streams, index)
 
-        destinations = []
-        zero_bytes = 0
-        for sink, extents in zip(sinks.values(), streams, strict=True):
-            data_runs, zero_runs = page_runs(extents)
-            destinations.append(sink.destinations(data_runs))
-            if len(zero_runs):
-                sink.zero(zero_runs)
-                zero_bytes += int(zero_runs[:, 1].sum())
-        delivery = Delivery(table, plan_places(streams, table, len(self._manifest.chunks)), destinations)
+        delivery, zero_bytes = self._prepare_sinks(sinks, streams, table)
 
         prefetched = prefetcher.hand_over(table) if prefetcher else {}
         if limits is None:
@@ -292,6 +284,21 @@ class TreeReader:
             threads=threads,
             worker_init=worker_init,
         )
+
+    def _prepare_sinks(
+        self, sinks: Mapping[str, PageSink], streams: Sequence[Extents], table: ChunkTable
+    ) -> tuple[Delivery, int]:
+        """Have each sink clear its zero pages. Return where the other pages go, and the bytes cleared."""
+        destinations = []
+        zero_bytes = 0
+        for sink, extents in zip(sinks.values(), streams, strict=True):
+            data_runs, zero_runs = page_runs(extents)
+            destinations.append(sink.destinations(data_runs))
+            if len(zero_runs):
+                sink.zero(zero_runs)
+                zero_bytes += int(zero_runs[:, 1].sum())  # each row is a start and a length
+        delivery = Delivery(table, plan_places(streams, table, len(self._manifest.chunks)), destinations)
+        return delivery, zero_bytes
 
     def _read_limits(self, table: ChunkTable, threads: int, memory: int) -> ReadLimits:
         """Return limits that make reads longer than the default only as far as those of `threads` threads

@@ -212,8 +212,12 @@ class StreamWriter:
         self._broker = broker
         self._compression = compression
         self._progress = progress
-        self._sizes = sizes = sizes or WriterSizes()
-        self._params = params = repository.config.chunker
+
+        # The memory budget, and the buffers that it allows.
+        sizes = sizes or WriterSizes()
+        params = repository.config.chunker
+        self._sizes = sizes
+        self._params = params
         threads = min(threads, len(os.sched_getaffinity(0)) + _SPARE_THREADS)
         counts = divide_memory(memory, sizes, params, threads)
         pack_size = pack_capacity(sizes.pack_target, params.maximum, sizes.pack_entries)
@@ -226,6 +230,8 @@ class StreamWriter:
         self._pack_buffers: BufferPool[Buffer] = BufferPool(
             monitor, lambda: np.empty(pack_size, np.uint8), counts.packs
         )
+
+        # The threads.
         self._uploader = PackUploader(
             monitor,
             repository.backend.with_cancellation(monitor.failed),
@@ -250,6 +256,8 @@ class StreamWriter:
             threads=threads,
             worker_init=worker_init,
         )
+
+        # The streams so far.
         self._names: set[str] = set()
         self._streams: list[StreamState] = []
         self._streams_being_added = 0
@@ -372,9 +380,16 @@ class StreamWriter:
                 last = _end_address(pieces) == _end_address(part)
                 if not workers_read:
                     buffer.read(source, pieces)
-                source_for_worker = source if workers_read else None
                 self._batches.put(
-                    _Batch(stream, stream.submitted, chunker, pieces, last, buffer, source_for_worker)
+                    _Batch(
+                        stream=stream,
+                        turn=stream.submitted,
+                        chunker=chunker,
+                        runs=pieces,
+                        last=last,
+                        buffer=buffer,
+                        source=source if workers_read else None,
+                    )
                 )
                 stream.submitted += 1
         if workers_read:  # wait until all batches are cut, which shows that they have been read

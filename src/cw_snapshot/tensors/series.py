@@ -252,8 +252,8 @@ class Series:
     ) -> Commit:
         """Make what the ranks have stored a checkpoint, then delete all but the last `keep_last`."""
         nodes = [rank.node(f"rank{rank.rank}") for rank in ranks]
-        # A prune may delete data that no commit names yet. The ranks have checked their packs, but that check
-        # holds only if the commit follows soon.
+        # A prune may delete data that no commit names yet. An `intact` rank has checked that its packs exist.
+        # That check can be relied on only if the commit follows soon.
         timely = self._since_write is not None and not self._since_write.late
         checks = NodeChecks(packs_exist=timely and all(rank.intact for rank in ranks))
         ids = self.ids()
@@ -282,14 +282,14 @@ class Series:
             "tensor_bytes": sum(rank.tensor_bytes for rank in ranks),
             "stored_bytes": sum(rank.stored_bytes for rank in ranks),
         }
-        newest = ids[-1] if ids else None
-        # Another writer may take the same id first. Then try the next one.
+        entry_id = ids[-1] if ids else None
+        # Each try takes an id after the one before, since another writer may take the same id first.
         while True:
             now = datetime.now(timezone.utc)
-            newest = next_id(newest, now)
+            entry_id = next_id(entry_id, now)
             commit = Commit(
                 job=self.name,
-                snapshot=newest,
+                snapshot=entry_id,
                 incarnation=0,
                 created=now,
                 nodes=tuple(nodes),

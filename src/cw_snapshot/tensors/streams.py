@@ -108,10 +108,11 @@ def write_rank(
     :param files: small files to store with them.
     """
     stopwatch = trash.Stopwatch()
+    are_patches = history is None
     broker: ChunkBroker = LocalBroker(ChunkIndex([]))
     if history is not None:
         broker = KnownChunks(repository, history, broker)
-    source = _Concatenation(list(pieces.values()), PAGE_SIZE if history else 1)
+    source = _Concatenation(list(pieces.values()), alignment=1 if are_patches else PAGE_SIZE)
     table = [
         {**encode_piece(piece), "at": offset, "size": len(data)}
         for (piece, data), offset in zip(pieces.items(), source.starts, strict=True)
@@ -123,7 +124,7 @@ def write_rank(
         threads=THREADS,
         memory=memory,
         sizes=sizes,
-        compression=Compression.AUTO if history else Compression.FAST,
+        compression=Compression.FAST if are_patches else Compression.AUTO,
         probe=False,
     ) as writer:
         writer.add_stream(_STREAM, source, _STREAM, source.size)
@@ -133,13 +134,18 @@ def write_rank(
         # Check that no prune has marked our packs for deletion. That must follow the storing of the manifest:
         # `free_at_once` relies on this order.
         intact = False
-        if history is not None:
+        if not are_patches:
             intact = writer.packs_unmarked() and writer.packs_exist() and not stopwatch.late
 
-    tensor_count = len({piece.name for piece in pieces if not any(piece.offsets)})
-    nbytes = sum(piece.nbytes for piece in pieces)
-    packs = frozenset(writer.needed_packs)
-    return RankManifest(rank, ref, tensor_count, nbytes, writer.stats.stored_bytes, intact, packs)
+    return RankManifest(
+        rank=rank,
+        ref=ref,
+        tensors=len({piece.name for piece in pieces if not any(piece.offsets)}),
+        tensor_bytes=sum(piece.nbytes for piece in pieces),
+        stored_bytes=writer.stats.stored_bytes,
+        intact=intact,
+        packs=frozenset(writer.needed_packs),
+    )
 
 
 def _writer_budget(repository: Repository, nbytes: int) -> tuple[int, WriterSizes]:
@@ -169,7 +175,8 @@ class _Concatenation:
         self.size = 0
         for array in arrays:
             self.starts.append(self.size)
-            self.size += len(array) + -len(array) % alignment
+            padding = -len(array) % alignment
+            self.size += len(array) + padding
 
     def runs(self) -> Sequence[tuple[int, int]]:
         return [(0, round_up(self.size))] if self.size else []
@@ -213,7 +220,10 @@ class _SpanSink:
         starts = runs[:, 0].astype(np.int64)
         ends = starts + runs[:, 1].astype(np.int64)
         for offset, array in self.spans:
-            for row in range(ends.searchsorted(offset, "right"), starts.searchsorted(offset + len(array))):
+            overlapping_rows = range(
+                ends.searchsorted(offset, "right"), starts.searchsorted(offset + len(array))
+            )
+            for row in overlapping_rows:
                 array[max(starts[row] - offset, 0) : ends[row] - offset] = 0
 
 

@@ -22,7 +22,7 @@ import os
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
@@ -76,6 +76,13 @@ def _completed(value: object) -> Any:
 
 def _label(checkpoint_id: _FilePath | None) -> str | None:
     return None if checkpoint_id is None else str(checkpoint_id)
+
+
+def _holding_turn(background_turn: Turn | None) -> AbstractContextManager[Turn]:
+    """Hold the turn during a block. A background save has it already, and `dcp.save` waits for it here."""
+    if background_turn:
+        return nullcontext(background_turn)
+    return saves().turns.take()
 
 
 class _RankPart(NamedTuple):
@@ -174,8 +181,13 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
 
     def _follow(self, save: BackgroundSave, turn: Turn) -> None:
         """In DCP's thread: give the turn to this background save, and watch for the save's end."""
+
+        def before_repeat() -> None:
+            # A repeated save calls `storage_meta` again, which expects the save in `_next`.
+            self._next.take_over(self._current)
+
         self._next.turn = turn
-        saves().follow(save, self._series.name, turn, lambda: self._next.take_over(self._current))
+        saves().follow(save, self._series.name, turn, before_repeat)
 
     def reset(self, checkpoint_id: _FilePath | None = None) -> None:
         self._next.label = _label(checkpoint_id)
@@ -188,14 +200,14 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
         current = self._current
         current.take_over(self._next)
         current.written = False
-        # A background save has its turn already. `dcp.save` takes one here.
-        with nullcontext(current.turn) if current.turn else saves().turns.take() as turn:
-            # This save is a signal handler's, and overtakes the save that it has interrupted. Other ranks may
-            # make the two saves in the other order. Count that, so that `finish` sees it in the ranks'
-            # identities.
-            if turn.interrupts and current.identity is None:
+        with _holding_turn(current.turn) as turn:
+            is_first_try = current.identity is None
+            # A signal handler's save overtakes the save that it has interrupted. Other ranks may make the two
+            # saves in the other order. Count that, so that `finish` sees it in the ranks' identities.
+            if turn.interrupts and is_first_try:
                 saves().skipped_calls[self._series.name] += 1
-        current.identity = current.identity or saves().identity(self._series.name, current.label)
+        if current.identity is None:
+            current.identity = saves().identity(self._series.name, current.label)
         if current.error:
             raise current.error
 
@@ -225,7 +237,7 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
         paths = plan.planner_data if isinstance(plan.planner_data, dict) else {}
         names = dict.fromkeys(item.index.fqn for item in plan.items)
         metadata = {"objects": objects, "paths": {name: list(paths[name]) for name in names if name in paths}}
-        with nullcontext(turn) if turn else saves().turns.take() as held_turn:
+        with _holding_turn(turn) as held_turn:
             stored = self._series.write(
                 self._rank, _in_host_memory(tensors, saves().staging_for(held_turn)), metadata
             )
@@ -275,11 +287,14 @@ def _resolve(
                 objects[name] = description.encode()
         else:
             tensor = checked_local_tensor(name, resolved_tensor)
-            box = (
-                tuple(sizes)
-                for sizes in (tensor_data.size, tensor_data.chunk.offsets, tensor_data.chunk.sizes)
+            piece = Piece(
+                name,
+                dtype_name(tensor.dtype),
+                shape=tuple(tensor_data.size),
+                offsets=tuple(tensor_data.chunk.offsets),
+                sizes=tuple(tensor_data.chunk.sizes),
             )
-            tensors[Piece(name, dtype_name(tensor.dtype), *box)] = tensor
+            tensors[piece] = tensor
     return tensors, objects, subclasses
 
 
@@ -460,7 +475,7 @@ class _Objects(NamedTuple):
 
 
 def _plan_objects(items: Iterable[Any], stored: Mapping[str, Any], entry: Entry, planner: Any) -> _Objects:
-    objects = _Objects([], [], [])
+    objects = _Objects(pickles=[], inner=[], to_rebuild=[])
     for item in items:
         name = item.storage_index.fqn
         if item.type != LoadItemType.BYTE_IO:

@@ -132,7 +132,8 @@ def _look_up(module: str, qualname: str) -> type | None:
     for name in qualname.split("."):
         # `getattr` would make a lazy module, such as transformers, import the name.
         scope = None if scope is None else getattr_static(scope, name, None)
-        if not issubclass(type(scope), type):
+        is_class = issubclass(type(scope), type)
+        if not is_class:
             return None
     kind: type = scope
     return kind

@@ -1,19 +1,22 @@
 """What a checkpoint has of a transformers or peft model: its tensors, and its configuration.
 
-An *adapter* is peft's, such as LoRA, and "peft's file" is what its `save_pretrained` writes. Frozen weights
-are hashed once, into *digests*. Each save compares only cheap *fingerprints* of them, to notice a change.
+An *adapter* is peft's, such as LoRA, and "peft's file" is what its `save_pretrained` writes.
 
-peft's file is made for inference: it has a prompt encoder's output instead of its weights, and no statistics
-of a BatchNorm. So a checkpoint has that file's tensors for exports, and all that a training changes by the
-names of the model's state_dict. A tensor that is in both is copied once.
+A peft model's state has five *parts*. Two of them divide the model's state_dict between them, for a resume:
 
-The parts of a peft model's state:
+    named     all that the training changes, by the names of the state_dict
+    frozen    a *digest*, or hash, of each other tensor. Those tensors are not stored
+
+The other three have the trained weights again, divided as peft does, for exports:
 
     model     the tensors of peft's file for the first adapter
     adapters  the same for each further adapter
     unfrozen  the trained parameters that belong to no adapter
-    named     all that the training changes, by the names of the state_dict
-    frozen    the digests of the other tensors, which are not stored
+
+peft's file alone is not enough for a resume: it has a prompt encoder's output instead of its weights, and no
+statistics of a BatchNorm. A tensor that is in two parts is copied once.
+
+Frozen tensors are hashed once. To notice a change, each save compares only cheap *fingerprints* of them.
 """
 
 from __future__ import annotations
@@ -92,7 +95,7 @@ class PeftStateCapture:
         self._frozen_digests: dict[str, str] = {}
         """The digests of the frozen tensors, which a checkpoint leaves out."""
         self._watched_fingerprints: dict[str, list[Any]] = {}
-        """The fingerprints of the frozen tensors that are still watched for changes."""
+        """The last fingerprint of each frozen tensor that is still watched for changes."""
 
     def begin(self, model: Any) -> None:
         """Hash the frozen weights. That reads them all, so it belongs before the training."""
@@ -109,7 +112,7 @@ class PeftStateCapture:
             if isinstance(value, torch.Tensor) and name not in stored_names
         }
         self._frozen_digests = {name: _digest(tensor) for name, tensor in frozen.items()}
-        self._watched_fingerprints = _watched_fingerprints(frozen)
+        self._watched_fingerprints = _fingerprints_of(frozen)
         self._has_digests = True
 
     def of(self, model: Any) -> dict[str, Any]:
@@ -123,7 +126,7 @@ class PeftStateCapture:
         for name in no_longer_frozen:
             self._count_as_trained(name)
         self._handle_changed_frozen(state)
-        named = {name: _detached(value) for name, value in state.items() if name not in self._frozen_digests}
+        named = {name: _detached(value) for name, value in state.items() if not self._is_frozen(name)}
         return {**self._adapters.of(model, state), "named": named, "frozen": json.dumps(self._frozen_digests)}
 
     def targets(self, model: Any, saved_names: Collection[str]) -> dict[str, Any]:
@@ -151,7 +154,10 @@ class PeftStateCapture:
         self._has_digests = False
 
     def other_frozen(self, model: Any, saved: str) -> list[str]:
-        """Call `begin` after a restore, and return the frozen weights that differ from the saved digests."""
+        """After `restore`, hash the frozen weights anew. Return those that differ from the saved digests.
+
+        This replaces `begin`, which must run again because the restore has changed which tensors are frozen.
+        """
         self.begin(model)
         state = model.state_dict(keep_vars=True)
         differing_names = []
@@ -170,16 +176,17 @@ class PeftStateCapture:
     def _handle_changed_frozen(self, state: Mapping[str, Any]) -> None:
         """Store or warn of frozen tensors that have changed. Only those with a new fingerprint are hashed."""
         watched = {name: state[name] for name in self._watched_fingerprints}
-        fingerprints = _watched_fingerprints(watched)
+        fingerprints = _fingerprints_of(watched)
         are_touched = _on_any_shard(
             [fingerprints[name] != self._watched_fingerprints[name] for name in watched], watched.values()
         )
         self._watched_fingerprints = fingerprints
         for name in itertools.compress(watched, are_touched):
-            if name not in self._watched_fingerprints:  # no longer watched, since the warning below
+            if not self._is_watched(name):  # the warning below has been given for an earlier name
                 continue
             has_changed = _digest(state[name]) != self._frozen_digests[name]
-            if not _on_any_shard([has_changed], watched.values())[0]:
+            (has_changed_on_any_rank,) = _on_any_shard([has_changed], watched.values())
+            if not has_changed_on_any_rank:
                 continue
             if self._store_changed or name in self._buffers:
                 self._count_as_trained(name)
@@ -189,14 +196,23 @@ class PeftStateCapture:
                 "the repository lack them. If a resume needs the change, save it in a callback.",
                 name,
             )
-            # One warning is enough. From now on, watch only the buffers.
-            self._watched_fingerprints = {
-                name: fingerprint
-                for name, fingerprint in self._watched_fingerprints.items()
-                if name in self._buffers
-            }
+            self._watch_only_buffers()  # one warning is enough
+
+    def _is_frozen(self, name: str) -> bool:
+        return name in self._frozen_digests
+
+    def _is_watched(self, name: str) -> bool:
+        return name in self._watched_fingerprints
+
+    def _watch_only_buffers(self) -> None:
+        self._watched_fingerprints = {
+            name: fingerprint
+            for name, fingerprint in self._watched_fingerprints.items()
+            if name in self._buffers
+        }
 
     def _count_as_trained(self, name: str) -> None:
+        """Stop treating a tensor as frozen, so that this save and all later ones store it in `named`."""
         del self._frozen_digests[name]
         self._watched_fingerprints.pop(name, None)
 
@@ -303,7 +319,7 @@ def _digest(tensor: torch.Tensor) -> str:
     return hasher.hexdigest()
 
 
-def _watched_fingerprints(tensors: Mapping[str, torch.Tensor]) -> dict[str, list[Any]]:
+def _fingerprints_of(tensors: Mapping[str, torch.Tensor]) -> dict[str, list[Any]]:
     """Return a cheap fingerprint of each tensor: torch's count of its changes in place, and some elements.
 
     torch does not count a change through `.data`, which is how peft merges an adapter.

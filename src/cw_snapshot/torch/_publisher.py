@@ -121,9 +121,11 @@ class Publisher:
 
         self._series = Series(repository, name, EntryKind.WEIGHTS, key_file=key_file, passphrase=passphrase)
         self._series.previous()  # refuses a name that holds something else
+        self._keep_last = keep_last
+
+        # The small files, and which tensors are cast.
         self._dtype = dtype
         self._files = _read_files(files)
-        self._keep_last = keep_last
         facts = model_facts(self._files, dtype)
         if facts.names != engine_names.EngineNames():
             self._files[engine_names.FILE] = facts.names.encode()
@@ -132,7 +134,10 @@ class Publisher:
         self._keep_patterns = (*_ROUTER_BIASES, *user_patterns)
         self._exempt_by_name: dict[str, bool] = {}
         """By a tensor's name, whether it is exempt from the cast. Kept so that patterns are matched once."""
+
+        # The ranks, the copy in host memory, and the thread that stores it.
         self._group = group
+        """None while this rank publishes alone. For DTensors, `_make_writer` creates a group of all ranks."""
         self._staging = Staging(defer)
         self._in_call = threading.Lock()
         self._writer: VersionWriter | None = None
@@ -177,7 +182,8 @@ class Publisher:
         if self._last_publish:
             self._last_publish.exception()  # wait for the last version, which reads the same host memory
         self._staging.raise_before_next_copy(alone=self._group is None)
-        self._writer = self._writer or self._make_writer(state)
+        if self._writer is None:
+            self._writer = self._make_writer(state)
         try:
             copied = self._staging.begin(state, dtypes)
         except Exception as error:
@@ -210,8 +216,8 @@ class Publisher:
         width = self._dtype.itemsize
         floats = {name: tensor for name, tensor in state.items() if tensor.is_floating_point()}
         wide_elements = sum(tensor.numel() for tensor in floats.values() if tensor.itemsize > width)
-        # In a model that is mostly narrow already, somebody has chosen to keep the wide tensors.
-        if 2 * wide_elements < sum(tensor.numel() for tensor in floats.values()):
+        is_mostly_narrow = 2 * wide_elements < sum(tensor.numel() for tensor in floats.values())
+        if is_mostly_narrow:  # so somebody has chosen to keep the wide tensors
             names = [name for name, tensor in floats.items() if tensor.itemsize == width]
         else:
             names = [name for name, tensor in floats.items() if tensor.itemsize >= width]
@@ -225,13 +231,7 @@ class Publisher:
 
     def _make_writer(self, state: Mapping[str, torch.Tensor]) -> VersionWriter:
         if self._group is None and any(isinstance(tensor, DTensor) for tensor in state.values()):
-            message = "publish waits for the other ranks: with DTensors, every rank must call it"
-            warning = threading.Timer(_PATIENCE_SECONDS, _log.warning, [message])
-            warning.start()
-            try:
-                self._group = dist.new_group(backend="gloo")
-            finally:
-                warning.cancel()
+            self._group = _new_group_of_all_ranks()
         group = self._group
         if group is None:
             is_distributed = dist.is_available() and dist.is_initialized()
@@ -276,6 +276,17 @@ class Publisher:
             self._staging.failures.add(failure)
             if not visible.done():
                 visible.set_exception(error)
+
+
+def _new_group_of_all_ranks() -> Any:
+    """Create a gloo group. That waits for all ranks, so warn if it takes long."""
+    message = "publish waits for the other ranks: with DTensors, every rank must call it"
+    warning = threading.Timer(_PATIENCE_SECONDS, _log.warning, [message])
+    warning.start()
+    try:
+        return dist.new_group(backend="gloo")
+    finally:
+        warning.cancel()
 
 
 def _read_files(files: _FilePath | Mapping[str, bytes] | None) -> dict[str, bytes]:

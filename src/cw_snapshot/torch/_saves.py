@@ -89,10 +89,10 @@ class Saves:
         return Staging() if turn.interrupts else self.staging
 
     def identity(self, name: str, label: str | None) -> SaveIdentity:
-        """Return the identity of the save that begins now."""
+        """Note the label of the save that begins now, and return that save's identity."""
         is_new = label is not None and label != self._last_labels.get(name)
         self._last_labels[name] = label
-        return SaveIdentity(name, label, None if is_new else self.skipped_calls[name])
+        return SaveIdentity(name, label, skipped_calls=None if is_new else self.skipped_calls[name])
 
     def follow(self, save: BackgroundSave, name: str, turn: Turn, before_repeat: Callable[[], None]) -> None:
         """End the turn with the save, and pass its failure on to the training loop."""
@@ -192,6 +192,7 @@ class StagedState(Mapping[str, Any]):
         self._name = name
         self._save = save
         self._claim = claim
+        # `save` is thread-local, so the label travels in this object to the thread that runs the save.
         self._label = save.label
         save.label = None
         self._caller_thread = threading.get_ident()
@@ -240,8 +241,9 @@ class StagedState(Mapping[str, Any]):
             self._error = error
 
     def _read(self) -> dict[str, Any]:
+        """Return the copied state. The first call takes over the turn, and waits for the copy."""
         if self._state is None:
-            self._state = {}
+            self._state = {}  # stays empty if the copy has failed
             self._pass_on_turn()
             try:
                 late_entries = self._late.collect() if self._late else {}
@@ -257,11 +259,12 @@ class StagedState(Mapping[str, Any]):
         """Pass the turn on to the background save that this thread runs, or else end the turn."""
         self._save.label = self._save.label or self._label
         background = background_save()
-        # `detach` cancels the finalizer that would end the turn. It returns None if that was called or
-        # cancelled.
-        if background and self._end_turn.detach():
-            self._claim(background, self.turn)
-            return
+        if background:
+            # Cancel the finalizer that would end the turn. That gives None if it has run or was cancelled.
+            had_turn = self._end_turn.detach() is not None
+            if had_turn:
+                self._claim(background, self.turn)
+                return
         if threading.get_ident() != self._caller_thread:
             # Nothing would tell us when this save ends, so the next one would overwrite its copy.
             self._error = UnsupportedTorchError(version=torch.__version__, oldest=OLDEST, newest=NEWEST)

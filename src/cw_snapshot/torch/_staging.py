@@ -111,10 +111,14 @@ class Staging:
         """Whether a step has begun since the last copy."""
         self._failures_at_copy = 0
         """How many failures there had been at the last copy."""
+
+        # The host memory, and its division into one buffer for each dtype and shape of `_layout`.
         self._memory: ByteArray = np.empty(0, np.uint8)
         self._pinned = False
         self._layout: list[tuple[torch.dtype, torch.Size]] = []
         self._buffers: list[tuple[ByteArray, torch.Tensor]] = []
+        """Each buffer as bytes, and the same memory as a tensor."""
+
         self._streams: dict[torch.device, Any] = {}
         self._copying: _BackgroundCopy | None = None
         _register_hooks()
@@ -143,11 +147,12 @@ class Staging:
             form = (dtype, source.shape)
             view = (source.dtype, source.stride(), source.is_conj(), source.is_neg())
             address = source.data_ptr() or id(source)  # a subclass may have no address
-            next_index = len(sources)
-            buffer_indexes[key] = index_by_identity.setdefault((address, form, view), next_index)
-            if buffer_indexes[key] == next_index:
+            identity = (address, form, view)
+            if identity not in index_by_identity:
+                index_by_identity[identity] = len(sources)
                 sources.append((key, tensor, source))
                 layout.append(form)
+            buffer_indexes[key] = index_by_identity[identity]
         self._allocate(layout, pinned=any(source.is_cuda for _, _, source in sources))
 
         optimizer_sizes = _owned_by_optimizers() if self.defer else {}
@@ -163,13 +168,7 @@ class Staging:
         # On a GPU these are only queued, but before whatever the caller queues next.
         _copy_all(immediate_copies)
 
-        # Each GPU's side stream begins after all that the training has queued so far.
-        streams = {}
-        for device in {source.device for _, _, source in sources if source.is_cuda}:
-            if device not in self._streams:
-                self._streams[device] = torch.cuda.Stream(device)
-            streams[device] = self._streams[device]
-            streams[device].wait_stream(torch.cuda.current_stream(device))
+        streams = self._begin_side_streams({source.device for _, _, source in sources if source.is_cuda})
         arrays = {key: self._buffers[index][0] for key, index in buffer_indexes.items()}
         self._copying = _BackgroundCopy(deferred_copies, streams, arrays)
         return self._copying.done
@@ -193,6 +192,16 @@ class Staging:
         """Wait for the copy, and give up the memory. It is freed with the last of its arrays."""
         self._wait()
         self._release()
+
+    def _begin_side_streams(self, devices: set[torch.device]) -> dict[torch.device, Any]:
+        """Make each GPU's side stream wait for all that the training has queued so far, and return them."""
+        streams = {}
+        for device in devices:
+            if device not in self._streams:
+                self._streams[device] = torch.cuda.Stream(device)
+            streams[device] = self._streams[device]
+            streams[device].wait_stream(torch.cuda.current_stream(device))
+        return streams
 
     def _before_step(self) -> None:
         copying = self._copying

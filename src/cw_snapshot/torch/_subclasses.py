@@ -99,15 +99,17 @@ class FlattenedSubclass:
         pieces = {}
         for attribute, tensor in self.inner.items():
             piece = Piece.of_whole(f"{name}.{attribute}", dtype_name(tensor.dtype), tensor.shape)
-            if self.sizes != shape:
+            is_shard = self.sizes != shape
+            if is_shard:
                 self._require_sharding_by_rows(shape)
                 if attribute != _TABLE:  # every shard has the whole table
-                    piece = self._locate_in_whole(piece, shape[0], offsets[0])
+                    piece = self._locate_in_whole(piece, rows=shape[0], first_row=offsets[0])
             pieces[piece] = tensor
         return pieces
 
     def _require_sharding_by_rows(self, shape: Shape) -> None:
-        if class_name(self.kind) not in _BLOCKWISE or not {*self.inner} <= {*_BY_BLOCK, _TABLE}:
+        has_known_layout = class_name(self.kind) in _BLOCKWISE and {*self.inner} <= {*_BY_BLOCK, _TABLE}
+        if not has_known_layout:
             raise UnstorableError(f"a sharded tensor of the class {self.kind.__name__}")
         if self.sizes[1:] != shape[1:]:
             raise UnstorableError(
@@ -119,8 +121,10 @@ class FlattenedSubclass:
 
         An inner tensor's length is proportional to the number of rows that it stands for.
         """
-        length, uneven_end = divmod(piece.sizes[0] * rows, self.sizes[0])
-        start, uneven_start = divmod(piece.sizes[0] * first_row, self.sizes[0])
+        inner_length = piece.sizes[0]
+        shard_rows = self.sizes[0]
+        length, uneven_end = divmod(inner_length * rows, shard_rows)
+        start, uneven_start = divmod(inner_length * first_row, shard_rows)
         if uneven_start or uneven_end:
             raise UnstorableError("block-quantized state whose shards don't all end with a block")
         return replace(piece, shape=(length, *piece.shape[1:]), offsets=(start, *piece.offsets[1:]))
@@ -171,9 +175,10 @@ def stored_form(
         pieces = flat.pieces(name, shape, offsets)
     except UnstorableError as error:
         raise UnsupportedShardsError(key=name, what=str(error)) from None
-    if any(offsets):
-        return None, {piece: tensor for piece, tensor in pieces.items() if piece.name != f"{name}.{_TABLE}"}
-    return flat.describe(name, shape), pieces
+    is_first_shard = not any(offsets)
+    if is_first_shard:
+        return flat.describe(name, shape), pieces
+    return None, {piece: tensor for piece, tensor in pieces.items() if piece.name != f"{name}.{_TABLE}"}
 
 
 def description_in(encoded: Any) -> StoredSubclass | None:

@@ -1,7 +1,8 @@
 """What a state holds besides tensors, as JSON: reading a checkpoint must not run code, as unpickling does.
 
 None, bool, str, lists and ordinary numbers stand for themselves. Any other value is an object with one field,
-which is named after its type (docs/internals/tensors.md).
+whose name, the *tag*, tells the type. The field holds the value's *parts*: the simpler values from which it
+is built again. So `(1, 2)` is `{"tuple": [1, 2]}` (docs/internals/tensors.md).
 """
 
 from __future__ import annotations
@@ -175,7 +176,11 @@ def _decode(encoded: Any) -> Any:
 
 
 def _check_depth(parts: Any, depth: int | None) -> None:
-    """Refuse an object where `build` expects a list or a number. `build` would call the object's methods."""
+    """Refuse an object where `build` expects a list or a number. `build` would call the object's methods.
+
+    :param parts: still encoded, so a dict among them stands for an object.
+    :param depth: the levels of lists above the container's members. None if the type is no container.
+    """
     if depth == 0:  # the container's members, which may be any values
         return
     if depth is None or type(parts) is dict:

@@ -80,6 +80,8 @@ class RepositoryCheckpointer:
         self._reader = Reader(series.repository, name)
         # The saves' collectives run beside the training's, so they need a group of their own.
         self._group = dist.new_group(backend="gloo") if accelerator.num_processes > 1 else None
+
+        # Saves and loads.
         self._states = PreparedStateAccess()
         self._states.begin(PreparedObjects.of(accelerator))
         self._arguments: dict[str, str] = {}
@@ -89,6 +91,8 @@ class RepositoryCheckpointer:
         """After a load: `check_resume` for that checkpoint, which tells whether it is another run's."""
         self._saving: Future[Any] | None = None
         self._has_loaded = False
+
+        # The progress of `epochs`.
         self._steps = 0
         self._saved_steps = 0
         self._in_batch = False
@@ -345,9 +349,14 @@ class RepositoryCheckpointer:
         position = self._position_in(
             prepared, rank_values, same_ranks=same_ranks, restart_epoch=restart_epoch
         )
-        checkpoint = (self._name, label, stored.storage_meta.save_id, progress["steps"])
         self._check_resume = partial(
-            check_resume, *checkpoint, saved=progress.get("arguments"), current=self._arguments
+            check_resume,
+            self._name,
+            label,
+            stored.storage_meta.save_id,
+            progress["steps"],
+            saved=progress.get("arguments"),
+            current=self._arguments,
         )
         self._check_resume(is_finished=False, is_main=accelerator.is_main_process)
 
@@ -362,17 +371,8 @@ class RepositoryCheckpointer:
         if other_frozen and not accept_other_base:
             raise OtherBaseModelError(label=label, names=", ".join(other_frozen[:5]))
 
-        epochs_number, _ = position or (None, None)
-        for number, (loader, saved_loader) in enumerate(
-            zip(prepared.loaders, rank_values["loaders"], strict=True)
-        ):
-            epoch, generators, state = saved_loader
-            loader.set_epoch(epoch)
-            loaders.set_own_generator_states(loader, generators)
-            if number == epochs_number:  # `epochs` moves this loader to its position
-                continue
-            if state is not None and not restart_epoch:
-                loader.load_state_dict(state)
+        epochs_loader_number, _ = position or (None, None)
+        _restore_loaders(prepared, rank_values["loaders"], epochs_loader_number, restart_epoch=restart_epoch)
 
         accelerator.step = rank_values["accumulated"]
         self._steps = progress["steps"]
@@ -415,14 +415,31 @@ class RepositoryCheckpointer:
                 )
         if rank_values["position"] is None:
             return None
-        number, position, sharding = rank_values["position"]
+        number, position_fields, sharding_fields = rank_values["position"]
+        position = LoaderPosition(*position_fields)
         if restart_epoch:
-            return number, LoaderPosition(LoaderPosition(*position).epoch)
+            return number, LoaderPosition(epoch=position.epoch)
         loader = prepared.loaders[number]
         current_sharding = BatchSharding.of(loader, self._accelerator.num_processes)
-        return number, loaders.moved(
-            LoaderPosition(*position), BatchSharding(*sharding), current_sharding, loader
-        )
+        return number, loaders.moved(position, BatchSharding(*sharding_fields), current_sharding, loader)
+
+
+def _restore_loaders(
+    prepared: PreparedObjects,
+    saved_loaders: list[Any],
+    epochs_loader_number: int | None,
+    *,
+    restart_epoch: bool,
+) -> None:
+    """Give each prepared loader its saved epoch, generators and state."""
+    for number, (loader, saved_loader) in enumerate(zip(prepared.loaders, saved_loaders, strict=True)):
+        epoch, generators, state = saved_loader
+        loader.set_epoch(epoch)
+        loaders.set_own_generator_states(loader, generators)
+        if number == epochs_loader_number:  # `epochs` moves this loader to its position
+            continue
+        if state is not None and not restart_epoch:
+            loader.load_state_dict(state)
 
 
 def _refuse_unsupported(accelerator: Any) -> None:

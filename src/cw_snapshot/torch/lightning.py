@@ -118,7 +118,7 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
         if self._saving:
             self._pending.append(self._files.submit(self._remove, os.fspath(path), self._saving))
         else:
-            self._remove(os.fspath(path), None)
+            self._remove(os.fspath(path), replacement=None)
 
     def teardown(self) -> None:
         """Wait for saves and removals, and raise their failure."""
@@ -153,7 +153,8 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
         is_rank0 = group is None or group.rank() == 0
         outline, places, state = take_apart(checkpoint, reserved=[_OUTLINE, _ARGUMENTS])
         if is_rank0:
-            state[_OUTLINE] = (outline, places, getattr(checkpoint.get("state_dict"), "_metadata", None))
+            module_versions = getattr(checkpoint.get("state_dict"), "_metadata", None)
+            state[_OUTLINE] = (outline, places, module_versions)
             trainer = _calling_trainer("save_checkpoint")
             if trainer:
                 state[_ARGUMENTS] = (_arguments_of(trainer),)  # in a tuple, which DCP takes for one value
@@ -172,8 +173,10 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
         self.teardown()
         path = os.fspath(path)
         ref = _read_pointer(path)
-        if ref is None and get_filesystem(path).exists(path):
+        is_lightnings_own = ref is None and get_filesystem(path).exists(path)
+        if is_lightnings_own:
             return None
+        # Without a pointer, `path` is the label or id of one of this run's entries.
         name = ref.job if ref else self._name
         reader = Reader(self._series.repository, name)
         reader.reset(ref.snapshot if ref else path)
@@ -204,10 +207,13 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
         self._delete(replaced_ref)
 
     def _remove(self, path: str, replacement: Future[Any] | None) -> None:
-        if replacement is None or not replacement.exception():
-            ref = _read_pointer(path)
-            TorchCheckpointIO().remove_checkpoint(path)
-            self._delete(ref)
+        if replacement is not None:
+            save_error = replacement.exception()  # waits for the save
+            if save_error:
+                return
+        ref = _read_pointer(path)
+        TorchCheckpointIO().remove_checkpoint(path)
+        self._delete(ref)
 
     def _delete(self, ref: SnapshotRef | None) -> None:
         if ref and ref.job == self._name:

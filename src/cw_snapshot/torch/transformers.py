@@ -84,9 +84,13 @@ class TrainerCheckpoints:
         )
         self._writer = Writer(self._series.repository, name, defer=defer)
         self._rotation = folders.CheckpointRotation(self._series)
+
+        # What a checkpoint holds.
         self._capture = StateCapture()
         self._data = LastBatchCheck()
         self._tokenizer_entries: dict[str, Any] = {}
+
+        # The running save, and its folder.
         self._callback_files: CallbackFiles | None = None
         """The files of the save whose callbacks are running."""
         self._will_run_callbacks = False
@@ -95,6 +99,7 @@ class TrainerCheckpoints:
         self._finishing: Future[None] | None = None
         """The `_finish` of the last save, on the first rank of each node."""
         self._folder_being_saved: Path | None = None
+
         self._resumed: dict[str, StoredCheckpoint] = {}
         """The resumed checkpoint, by the temporary folder that the Trainer was given for it."""
         self._group = None
@@ -188,11 +193,7 @@ class TrainerCheckpoints:
 
         early_callback_files = {}
         if is_first_of_node:
-            # Remove an earlier run's files, but keep those that a callback of this run has already written,
-            # in `on_step_end` or `on_evaluate`.
-            earlier_run_files = self._earlier_files.pop(folder, {})
-            early_callback_files = folders.stamps(folder, but=earlier_run_files)
-            folders.clear(folder, earlier_run_files.keys() - early_callback_files.keys())
+            early_callback_files = self._clear_earlier_run(folder)
         self._barrier()
         folders.create(folder)
         self._folder_being_saved = folder
@@ -270,6 +271,15 @@ class TrainerCheckpoints:
         if args.process_index == 0:
             self._tokenizer_entries = tokenizer_entries(trainer)
 
+    def _clear_earlier_run(self, folder: Path) -> dict[str, folders.FileStamp]:
+        """Remove an earlier run's files from a checkpoint's folder. Keep and return those that a callback of
+        this run has already written, in `on_step_end` or `on_evaluate`.
+        """
+        earlier_run_files = self._earlier_files.pop(folder, {})
+        early_callback_files = folders.stamps(folder, but=earlier_run_files)
+        folders.clear(folder, earlier_run_files.keys() - early_callback_files.keys())
+        return early_callback_files
+
     def _reader(self, name: str) -> Reader:
         return Reader(self._series.repository, name)
 
@@ -293,16 +303,16 @@ class TrainerCheckpoints:
         message: list[Any] = [None, None]  # the answer, and the text of an error
         try:
             if self._trainer.args.process_index == 0:
-                message[0] = decide()
+                message = [decide(), None]
         except Exception as error:
-            message[1] = f"{type(error).__name__}: {error}"
+            message = [None, f"{type(error).__name__}: {error}"]
             raise
         finally:
             dist.broadcast_object_list(message, 0, self._group)
-        _, error_text = message
+        answer: _Answer
+        answer, error_text = message
         if error_text:
             raise UsageError(what=f"Rank 0 has stopped with {error_text}")
-        answer: _Answer = message[0]
         return answer
 
     def _resolve(self, path: str) -> SnapshotRef | None:

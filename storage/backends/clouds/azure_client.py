@@ -79,14 +79,14 @@ class AzureClient:
                 key, bytes(data), overwrite=replace, validate_content=True, connection_timeout=IDLE_SECONDS
             )
             stored = True
-        return stored  # noqa: RET504  # an expected error skips the assignment
+        return stored  # noqa: RET504  # a suppressed error skips the assignment
 
     def download(self, key: str, offset: int, length: int | None) -> bytes | None:
         start = offset if offset or length else None  # the SDK reads an empty blob only without a range
         data = None
         with self._translating_errors("BlobNotFound", "InvalidRange"):
             data = self._container.download_blob(key, start, length).readall()
-        return data  # noqa: RET504  # an expected error skips the assignment
+        return data  # noqa: RET504  # a suppressed error skips the assignment
 
     def size(self, key: str) -> int | None:
         blob = None
@@ -114,8 +114,8 @@ class AzureClient:
         return bool(policy and policy.enabled)
 
     @contextmanager
-    def _translating_errors(self, *expected: str) -> Iterator[None]:
-        """Translate the SDK's errors into ours. An `expected` error code only ends the block."""
+    def _translating_errors(self, *suppressed: str) -> Iterator[None]:
+        """Translate the SDK's errors into ours. An error with a `suppressed` code only ends the block."""
         store = self._address.location
         try:
             yield
@@ -124,7 +124,7 @@ class AzureClient:
             # The SDK gives the codes that it knows as members of an enum.
             code = getattr(code, "value", code)
             status = getattr(error, "status_code", None) or 0
-            if code in expected:
+            if code in suppressed:
                 return
             if code == "ContainerNotFound":
                 raise BucketNotFoundError(store=store, bucket=self._address.bucket) from error
@@ -147,7 +147,7 @@ def _is_folder(blob: BlobProperties) -> bool:
 def _refuse_cut_answer(answer: Response, **_: object) -> None:
     """Raise if an answer's headers are incomplete, which means that the connection broke off within them."""
     is_read = answer.request.method in ("GET", "HEAD") and answer.status_code < 300
-    whole_size = answer.headers.get("Content-Range", "").partition("/")[2]
+    whole_size = answer.headers.get("Content-Range", "").partition("/")[2]  # bytes FIRST-LAST/SIZE
     lacks_range = answer.status_code == 206 and not whole_size.isdigit()
     needs_length = is_read or "Content-Length" in answer.headers
     lacks_length = needs_length and not announces_end(answer.headers)
@@ -197,8 +197,8 @@ def _endpoint_and_credential(address: CloudAddress) -> tuple[str, Any]:
         what = "it needs a storage account's name, as `?account=NAME` or in AZURE_STORAGE_ACCOUNT"
         raise UnsupportedUrlError(url=address.location, what=what)
     endpoint = address.endpoint or f"https://{account}.blob.core.windows.net"
-    # The environment's keys are not used if it says that they belong to another account.
-    keys = _keys(account) if environment_account in ("", account) else None
+    keys_are_for_account = environment_account in ("", account)
+    keys = _keys(account) if keys_are_for_account else None
     return endpoint, keys or DefaultAzureCredential(logger=_REQUEST_LOG)
 
 

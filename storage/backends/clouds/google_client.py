@@ -83,6 +83,7 @@ class GoogleClient:
         self._refreshing = threading.Lock()
 
     def upload(self, key: str, data: Bytes, *, replace: bool) -> bool:
+        # Generation 0 matches only if the object does not exist.
         query = {"uploadType": "multipart", "ifGenerationMatch": None if replace else "0"}
         body = _MultipartBody(key, data)
         headers = {"Content-Type": body.content_type}
@@ -103,11 +104,14 @@ class GoogleClient:
         return data if status == HTTPStatus.PARTIAL_CONTENT and data else None
 
     def size(self, key: str) -> int | None:
-        status, body = self._send("GET", self._path(key), {"fields": "kind,size"}, (HTTPStatus.NOT_FOUND,))
+        status, body = self._send(
+            "GET", self._path(key), {"fields": "kind,size"}, expected=(HTTPStatus.NOT_FOUND,)
+        )
         if status != HTTPStatus.NOT_FOUND:
             return int(self._document(body)["size"])
-        if not self._has_seen_bucket:  # a missing bucket has the same status, but no listing
-            self.page(f"{key}/", None)
+        # A missing bucket gives the same status. A listing then raises `BucketNotFoundError`.
+        if not self._has_seen_bucket:
+            self.page(f"{key}/", token=None)
         return None
 
     def page(self, prefix: str, token: str | None) -> tuple[list[StoredObject], str | None]:
@@ -123,7 +127,7 @@ class GoogleClient:
         return objects, page.get("nextPageToken")
 
     def delete(self, key: str) -> None:
-        self._send("DELETE", self._path(key), {}, (HTTPStatus.NOT_FOUND,))
+        self._send("DELETE", self._path(key), query={}, expected=(HTTPStatus.NOT_FOUND,))
 
     def keeps_deleted(self) -> bool:
         _, body = self._send("GET", self._bucket_path, {})

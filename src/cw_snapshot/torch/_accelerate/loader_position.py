@@ -216,13 +216,14 @@ class ResumableLoader:
         """Yield the rest of the epoch."""
         loader = self.loader
         loader.set_epoch(self.position.epoch)
-        if not self.position.batches:
+        is_within_epoch = self.position.batches != 0
+        if is_within_epoch:
+            batches = self._resume_epoch()
+        else:
             self._recent_loader_states.clear()
             self._note_loader_state()
             self.position = self.position._replace(at_start=generator_states(loader))
             batches = iter(loader)
-        else:
-            batches = self._resume_epoch()
         before_fetch = generator_states(loader)
         for batch in batches:
             self._note_loader_state()
@@ -263,26 +264,9 @@ class ResumableLoader:
         position = self.position
         states_at_save = generator_states(loader)
 
-        # Skip the early batches without loading them, if the loader allows that.
-        skipped = position.skippable_batches()
-        source = loader
-        if skipped and position.loader_state is not None:
-            loader.load_state_dict(position.loader_state)
-        elif skipped and self._may_skip_batches():
-            source = skip_first_batches(loader, skipped)
-            # Before accelerate 1.15 the new loader is in epoch 0, and would set the sampler back to that.
-            source.set_epoch(position.epoch)
-            # Persistent workers draw their seed when they first start. Start them before the generators are
-            # set back, where the saved run had started them already.
-            if loader.persistent_workers:
-                _start_workers(loader)
-                if position.epoch:
-                    _start_workers(source)
-                loader.set_epoch(position.epoch)
-        else:
-            skipped = 0
+        source, skipped = self._skip_early_batches()
 
-        # Fetch the others again, the last ones with the saved run's random numbers.
+        # Fetch the other batches again, the last ones with the saved run's random numbers.
         self._recent_loader_states.append(position.loader_state)
         set_generator_states(loader, position.at_start)
         batches: Iterator[Any] = iter(source)
@@ -292,7 +276,8 @@ class ResumableLoader:
         }
         for batch_number in range(skipped + 1, position.batches + 1):
             # The first fetch draws the epoch's order, from the generators of the epoch's start.
-            if states_before_batch.get(batch_number) and batch_number > skipped + 1:
+            is_first_fetch = batch_number == skipped + 1
+            if states_before_batch.get(batch_number) and not is_first_fetch:
                 host_state, _ = states_before_batch[batch_number]
                 set_host_random_state(host_state)
             batch = next(batches, _EXHAUSTED)
@@ -305,6 +290,31 @@ class ResumableLoader:
         set_generator_states(loader, states_at_save)
         self._check_last_batch(batch, has_skipped=skipped > 0)
         return batches
+
+    def _skip_early_batches(self) -> tuple[Any, int]:
+        """Skip batches without loading them, if possible. Return the loader to go on with, and how many."""
+        loader = self.loader
+        position = self.position
+        skippable = position.skippable_batches()
+        if not skippable:
+            return loader, 0
+        if position.loader_state is not None:
+            loader.load_state_dict(position.loader_state)
+            return loader, skippable
+        if not self._may_skip_batches():
+            return loader, 0
+
+        skipping_loader = skip_first_batches(loader, skippable)
+        # Before accelerate 1.15 the new loader is in epoch 0, and would set the sampler back to that.
+        skipping_loader.set_epoch(position.epoch)
+        # Persistent workers draw their seed when they first start. Where the saved run had started them
+        # already, start them now, before the caller sets the generators back.
+        if loader.persistent_workers:
+            _start_workers(loader)
+            if position.epoch:
+                _start_workers(skipping_loader)
+            loader.set_epoch(position.epoch)
+        return skipping_loader, skippable
 
     def _may_skip_batches(self) -> bool:
         return _can_skip(self.loader) and not self._replay and not is_stateful(self.loader)

@@ -53,12 +53,14 @@ class PreparedObjects(NamedTuple):
             if any(isinstance(module, FullyShardedDataParallel) for module in model.modules()):
                 raise unsupported("FSDP1")
         return cls(
-            [accelerator.unwrap_model(model, keep_torch_compile=False) for model in accelerator._models],
-            accelerator._optimizers,
-            accelerator._schedulers,
-            accelerator._custom_objects,
-            [] if accelerator.scaler is None else [accelerator.scaler],
-            accelerator._dataloaders,
+            models=[
+                accelerator.unwrap_model(model, keep_torch_compile=False) for model in accelerator._models
+            ],
+            optimizers=accelerator._optimizers,
+            schedulers=accelerator._schedulers,
+            objects=accelerator._custom_objects,
+            scaler=[] if accelerator.scaler is None else [accelerator.scaler],
+            loaders=accelerator._dataloaders,
         )
 
     def counts(self) -> dict[str, int]:
@@ -116,12 +118,7 @@ class PreparedStateAccess:
             for index, model in enumerate(prepared.models)
         ]
         _, _, targets = take_apart(_nest(required_parts))
-        # The place of a model's tensor begins with (part,) for the first model, else ("models", index, part).
-        roots: set[Place] = set()
-        for index, parts in enumerate(required_parts):
-            model_place = ("models", index) if index else ()
-            roots.update((*model_place, part) for part in parts)
-        saved_names = {name for name, place in places.items() if place[:1] in roots or place[:3] in roots}
+        saved_names = _names_in_parts(required_parts, places)
 
         faults = [f"the model lacks {name}" for name in sorted(saved_names - set(targets))]
         for name, tensor in targets.items():
@@ -190,6 +187,16 @@ def _nest(models: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
 
 def _parts_of(nested: Mapping[str, Any], index: int) -> Any:
     return nested["models"][index] if index else nested
+
+
+def _names_in_parts(parts_by_model: list[Mapping[str, Any]], places: Mapping[str, Place]) -> set[str]:
+    """Return the names of the stored tensors that lie within these parts of each model."""
+    # The place of a model's tensor begins with (part,) for the first model, else ("models", index, part).
+    roots: set[Place] = set()
+    for index, parts in enumerate(parts_by_model):
+        model_place = ("models", index) if index else ()
+        roots.update((*model_place, part) for part in parts)
+    return {name for name, place in places.items() if place[:1] in roots or place[:3] in roots}
 
 
 def module_versions(nested: Mapping[str, Any]) -> list[Any]:
@@ -275,7 +282,7 @@ def _optimizer_shards(
             shards[name] = _make_quantized_state(optimizer, parameter)[keys[0]]
         elif description.size == parameter.shape:
             shards[name] = torch.empty_like(parameter, dtype=description.properties.dtype)
-        elif description.size:
+        elif description.size:  # only a scalar, such as the step count, may have another shape
             raise mismatch(name, [f"{name} can't be sharded like its parameter"])
     return shards
 

@@ -73,7 +73,7 @@ class _LoadableShapes(NamedTuple):
         state = model.state_dict(keep_vars=True)
         names = adapter_names(model)
         if not names:
-            return cls(_shapes({"model": state}), {}, "model")
+            return cls(required=_shapes({"model": state}), optional={}, part="model")
         # A prompt encoder's weights come from the part `named`, and not from peft's file.
         loaded_adapters = [
             name for name in names if not (by_name and model.peft_config[name].is_prompt_learning)
@@ -84,9 +84,10 @@ class _LoadableShapes(NamedTuple):
         }
         parts = {"model": adapter_tensors.pop(names[0], {}), "adapters": adapter_tensors}
         if not by_name:
-            return cls(_shapes({**parts, "unfrozen": unfrozen_parameters(model, state)}), {}, "unfrozen")
+            parts["unfrozen"] = unfrozen_parameters(model, state)
+            return cls(required=_shapes(parts), optional={}, part="unfrozen")
         parts["named"] = {name: state[name] for name in sorted(adapter_tensor_names(model, state))}
-        return cls(_shapes(parts), _shapes({"named": state}), "named")
+        return cls(required=_shapes(parts), optional=_shapes({"named": state}), part="named")
 
     def faults(self, saved: Mapping[str, Any]) -> list[str]:
         """Return the reasons why the model can't load a checkpoint.
@@ -113,6 +114,7 @@ class StateCapture:
         self.named = PeftStateCapture(store_changed=False)
         self._arguments: dict[str, str] | None = None
         self._loadable: _LoadableShapes | None = None
+        """What each save is checked against. None before the training, and once a save has warned."""
 
     def before_training(self, trainer: Any) -> None:
         """Note what the model can load as the script has built it, since a restart builds it so again."""
@@ -156,7 +158,8 @@ class StateCapture:
         outline, places, state = take_apart(nested)
         if args.process_index == 0:
             self._warn_unless_loadable(state)
-            state[_OUTLINE] = (outline, places, getattr(nested["model"], "_metadata", None))
+            module_versions = getattr(nested["model"], "_metadata", None)
+            state[_OUTLINE] = (outline, places, module_versions)
             state["pretrained_files"] = pretrained_files(model)
         else:
             state = {name: tensor for name, tensor in state.items() if isinstance(tensor, DTensor)}
@@ -249,8 +252,11 @@ class StoredCheckpoint:
         # Such a tensor's place is ("optimizer", "state", the parameter's index, key).
         shards = {}
         for name, place in self._places.items():
-            if place[:2] == ("optimizer", "state") and place[2] in range(len(parameters)):
-                parameter = parameters[place[2]]
+            if place[:2] != ("optimizer", "state"):
+                continue
+            parameter_index = place[2]
+            if parameter_index in range(len(parameters)):
+                parameter = parameters[parameter_index]
                 description = self._stored.state_dict_metadata[name]
                 if isinstance(parameter, DTensor) and getattr(description, "size", None) == parameter.shape:
                     shards[name] = torch.empty_like(parameter, dtype=description.properties.dtype)
