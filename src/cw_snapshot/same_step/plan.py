@@ -210,25 +210,27 @@ def _fingerprints(journal: JournalSummary, step: int) -> tuple[int, ...]:
     return tuple(fingerprints)
 
 
-def _sources(prints: Mapping[int, tuple[int, ...]], with_donor: set[int]) -> dict[str, list[int]]:
+def _sources(
+    fingerprints_by_group: Mapping[int, tuple[int, ...]], with_donor: set[int]
+) -> dict[str, list[int]]:
     """Return for each group without a donor the group that supplies each of its parameters."""
     suppliers: dict[tuple[int, int], int] = {}
     for group in sorted(with_donor):
-        for position, fingerprint in enumerate(prints[group]):
+        for position, fingerprint in enumerate(fingerprints_by_group[group]):
             suppliers.setdefault((position, fingerprint), group)
 
     sources = {}
-    for group in sorted(prints.keys() - with_donor):
+    for group in sorted(fingerprints_by_group.keys() - with_donor):
         unsupplied = [
             position
-            for position, fingerprint in enumerate(prints[group])
+            for position, fingerprint in enumerate(fingerprints_by_group[group])
             if (position, fingerprint) not in suppliers
         ]
         if unsupplied:
             raise RollbackNeededError(
                 f"no survivor has a replica of parameter {unsupplied[0]} of rank {group}"
             )
-        sources[str(group)] = [suppliers[entry] for entry in enumerate(prints[group])]
+        sources[str(group)] = [suppliers[entry] for entry in enumerate(fingerprints_by_group[group])]
     return sources
 
 

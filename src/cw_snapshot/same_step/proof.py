@@ -64,15 +64,15 @@ class DeterminismEvidence:
         """Compare the steps that a restored rank has computed with their first run, up to a difference."""
         steps = sorted(first_run.keys() & computed.keys())
         for step in steps:
-            has_other_prints = first_run[step].fingerprints != computed[step].fingerprints
-            if not has_other_prints and first_run[step].notes == computed[step].notes:
+            fingerprints_differ = first_run[step].fingerprints != computed[step].fingerprints
+            if not fingerprints_differ and first_run[step].notes == computed[step].notes:
                 continue
             first_calls = _compared_parts(first_run[step])
             repeated_calls = _compared_parts(computed[step])
             distant_call = _first_distant_call(first_calls, repeated_calls)
             # With equal gradients, a large difference is no rounding: an unseeded sample, for example.
             differs_by_rounding = first_calls != repeated_calls and not distant_call
-            if has_other_prints or differs_by_rounding:
+            if fingerprints_differ or differs_by_rounding:
                 self.is_refuted = True
                 # A step is known to have begun with equal weights only if an equal step precedes it.
                 if distant_call and step > steps[0]:

@@ -88,7 +88,7 @@ class RegionRunner:
         """False once the script uses `torch.compile`, which would compile the tracer."""
         self._running: tuple[Any, WatchReading] | None = None
         """The key of the region that runs, and the watched state before it."""
-        self._unchecked_weights: list[int] | None = None
+        self._unchecked_weight_versions: list[int] | None = None
         """The weights' versions before a region, until its writes are checked."""
         self._changing_lines: dict[str, str] = {}
         """The line that makes each change, by the stop's reason; "" if it was not found."""
@@ -127,7 +127,7 @@ class RegionRunner:
 
     def has_spoiled_weights(self) -> bool:
         """Tell a rescue whether an unfinished region has written weights that `WeightCopies` lacks."""
-        before = self._unchecked_weights
+        before = self._unchecked_weight_versions
         if before is None:
             return False
         _, all_have_copies = self._state.written_weights(before, self._kept.weights_written_so_far())
@@ -188,12 +188,12 @@ class RegionRunner:
     def _check_weights(self, kind: str) -> None:
         """Make this step a stop if a region has touched more than the parameters' gradients."""
         log = self._log
-        before = self._unchecked_weights
+        before = self._unchecked_weight_versions
         written = self._kept.take_written_weights()
         if before is not None and not self._state.has_copies_of(before, written):
             log.cannot_skip(f"{kind} changes the weights")
             log.unusable = log.stop
-        self._unchecked_weights = None
+        self._unchecked_weight_versions = None
         if kind in _WITH_BACKWARD and self._state.has_other_gradients():
             log.cannot_skip(f"{kind} computes the gradient of a tensor that is not a parameter")
 
@@ -213,7 +213,7 @@ class RegionRunner:
             self._late_reads.note(inputs, kind)
             state.note_leaves(inputs)
             state.note_region()
-            note = self._first_note(key, kind)
+            note = self._take_first_run_note(key, kind)
             if log.skipping:
                 log.notes.append((key, note))
                 return self._skip(*note)
@@ -263,7 +263,7 @@ class RegionRunner:
                 log.notes.append((key, produced))
         return result
 
-    def _first_note(self, key: Any, kind: str) -> Any:
+    def _take_first_run_note(self, key: Any, kind: str) -> Any:
         """Return the first run's note of this call. A call that a rescue interrupted has only a census."""
         note = self._log.expect(key, kind)
         if not isinstance(note, _Interrupted):
@@ -297,7 +297,7 @@ class RegionRunner:
         is_proof = bool(self._log.first_run)
         if is_proof:
             self.require_computed(kind, inputs)
-        self._unchecked_weights = (
+        self._unchecked_weight_versions = (
             None if kind in (CLIPPING, SHARDED_UPDATE) else self._state.weight_versions()
         )
         if kind not in (FORWARD, CLIPPING, SHARDED_UPDATE):

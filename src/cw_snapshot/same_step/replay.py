@@ -105,12 +105,12 @@ class RankReplay:
             return True
         if self._files_are_there is None:
             try:
-                self._files_are_there = hook.glue.files.check_for(self._first_run(), self._target)
+                self._files_are_there = hook.glue.files.check_for(self._load_first_run(), self._target)
             except Exception:  # `_begin_skipping` refuses a damaged journal
                 return True
         return self._files_are_there(step) and not self._must_repeat_a_step(hook)
 
-    def _first_run(self) -> dict[int, StepRecord]:
+    def _load_first_run(self) -> dict[int, StepRecord]:
         self._records = self._records or read_journal(self._journal)
         return self._records
 
@@ -161,7 +161,7 @@ class RankReplay:
         log = hook.log
         log.on_refusal = lambda why: self.enter("refused", why)
         try:
-            records = self._first_run()
+            records = self._load_first_run()
             # The mirror's version may be older than the journal. A job that is not deterministic can
             # repeat one step from equal weights, but not more.
             log.first_run = {step: record for step, record in records.items() if step <= self._target + 1}
@@ -188,10 +188,10 @@ class RankReplay:
             sources = [
                 (self._tensors[group], offsets[group][position]) for position, group in enumerate(groups)
             ]
-            is_version = self._is_version(hook)
+            is_version = self._is_mirror_version(hook)
             state.load(sources, log.first_run[log.step].buffers, checksums=not is_version)
             # A writer clears a slot's stamp first, so an unchanged stamp proves a whole read.
-            if is_version != self._is_version(hook):
+            if is_version != self._is_mirror_version(hook):
                 raise ValueError("the mirror's version was overwritten while it was read")
             hook.late.install(log.first_run[log.step].large_results)
         except Exception as error:
@@ -222,7 +222,7 @@ class RankReplay:
             determinism.is_refuted = True
             self._is_tolerant = True
 
-    def _is_version(self, hook: RankHook) -> bool:
+    def _is_mirror_version(self, hook: RankHook) -> bool:
         """Return whether the tensors are this rank's version of the target, from the run that the journal is
         of. Any other file must have checksums.
         """

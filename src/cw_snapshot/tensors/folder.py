@@ -313,15 +313,15 @@ class FolderCopy:
                 what=what,
                 fix="load these weights with a Reader, or with a Follower that has no folder",
             )
-        in_memory = {tensor.name for tensor in tensors}
+        tensor_names = {tensor.name for tensor in tensors}
         if self._for_engine:
-            unmerged = unmerged_adapter_name(sorted(in_memory), files)
+            unmerged = unmerged_adapter_name(sorted(tensor_names), files)
             if unmerged:
                 raise UnmergedAdapterError(name=unmerged[:200])
 
         with parsing(self._name):
             names = adapter_names(tensors) if is_adapter(files) else EngineNames.among(files)
-        unconverted = sorted(in_memory.intersection(names.unconverted))
+        unconverted = sorted(tensor_names.intersection(names.unconverted))
         if unconverted:
             _log.warning(
                 "%d tensors in %s, such as %r, are not as save_pretrained writes them. "

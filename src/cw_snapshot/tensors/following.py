@@ -121,7 +121,7 @@ class VersionReader:
         arrays = copy.holding(self.version.state, self.tensors)
         if arrays is not None:
             with suppress(TensorsDamagedError):
-                return self._check(arrays)
+                return self._patch_and_check(arrays)
         else:
             route = self._route(copy.states())
             if route:
@@ -172,7 +172,7 @@ class VersionReader:
             self._patch(arrays, fetched_patches)
             fetched_patches.clear()  # free this batch before the next is fetched
             fetched_patches = self._fetch(batch)
-        self._check(arrays, fetched_patches)
+        self._patch_and_check(arrays, fetched_patches)
         copy.finish(self.version)
 
     def _entry(self, link: Link) -> Entry:
@@ -210,7 +210,9 @@ class VersionReader:
         with parsing(self._name), ThreadPoolExecutor(THREADS) as pool:
             list(pool.map(partial(_patch_piece, arrays), patches, patches.values()))
 
-    def _check(self, arrays: Arrays, patches: Mapping[Piece, Sequence[ByteArray]] | None = None) -> None:
+    def _patch_and_check(
+        self, arrays: Arrays, patches: Mapping[Piece, Sequence[ByteArray]] | None = None
+    ) -> None:
         """Compare each piece's digest. Its last patches are applied just before, while the CPU caches it."""
 
         def check(piece: Piece, expected: object) -> None:

@@ -96,8 +96,8 @@ def divide(layouts: Sequence[RankLayout]) -> tuple[list[list[Piece]], dict[str, 
 
     shares: list[list[Piece]] = [[] for _ in layouts]
     share_bytes = [0] * len(layouts)
-    for piece, ranks in holders.items():
-        rank = min(ranks, key=share_bytes.__getitem__)
+    for piece, manifests in holders.items():
+        rank = min(manifests, key=share_bytes.__getitem__)
         shares[rank].append(piece)
         share_bytes[rank] += piece.nbytes
     return shares, aliases
@@ -199,10 +199,10 @@ class VersionWriter:
         self._on_rank0(lambda: self._series.retention.keep_last(self._ids, self._keep_last))
         if base.chain.keyframe_due:
             since = Stopwatch()
-            ranks = self._on_all_ranks(partial(self._write_keyframe, base))
-            keyframe = _link(ranks, _tensor_bytes(ranks), base.chain.links[-1].state)
-            base = _Base(base.id, Chain((keyframe,), base.id), ranks, since)
-            self._begin_chain(ranks, since)
+            manifests = self._on_all_ranks(partial(self._write_keyframe, base))
+            keyframe = _link(manifests, _tensor_bytes(manifests), base.chain.links[-1].state)
+            base = _Base(base.id, Chain((keyframe,), base.id), manifests, since)
+            self._begin_chain(manifests, since)
         self._base = base
 
     def _write_patch(self, pieces: Mapping[Piece, ByteArray]) -> RankManifest | None:
@@ -246,12 +246,17 @@ class VersionWriter:
         return write_rank(self._series.repository, self._rank, patches, values, history=None)
 
     def _commit_patch(
-        self, base: _Base, ranks: Sequence[RankManifest], version: int, ids: list[str], stopwatch: Stopwatch
+        self,
+        base: _Base,
+        manifests: Sequence[RankManifest],
+        version: int,
+        ids: list[str],
+        stopwatch: Stopwatch,
     ) -> _Base | None:
         """Commit the patch as a version. Return None if a prune may have deleted a part of the chain."""
         if base.id not in ids or self._chain_is_marked(base.chain):
             return None
-        self._chain_packs.update(*(rank.packs for rank in ranks))
+        self._chain_packs.update(*(rank.packs for rank in manifests))
 
         # A prune can have missed a keyframe that no commit names yet, or a patch that took long.
         checks = None
@@ -260,10 +265,10 @@ class VersionWriter:
             intact = all(rank.intact for rank in base.keyframe) and not since_first_write.late
             checks = NodeChecks(packs_exist=intact)
 
-        patch = _link(ranks, _stored_bytes(ranks))
+        patch = _link(manifests, _stored_bytes(manifests))
         chain = replace(base.chain, links=(*base.chain.links, patch))
         try:
-            return self._commit(ids, chain, ranks, version, checks, _stored_bytes(base.keyframe))
+            return self._commit(ids, chain, manifests, version, checks, _stored_bytes(base.keyframe))
         except PrunedMeanwhileError:
             return None
 
@@ -308,21 +313,21 @@ class VersionWriter:
         """
         for _ in range(_KEYFRAME_TRIES):
             stopwatch = Stopwatch()
-            ranks = self._on_all_ranks(partial(self._write_keyframe, base))
-            published = self._on_rank0(partial(self._commit_keyframe, ranks, stopwatch))
+            manifests = self._on_all_ranks(partial(self._write_keyframe, base))
+            published = self._on_rank0(partial(self._commit_keyframe, manifests, stopwatch))
             if published:
-                self._begin_chain(ranks, stopwatch)
+                self._begin_chain(manifests, stopwatch)
                 return published
         raise PrunedMeanwhileError(
             what=f"a prune deleted the stored data in each of {_KEYFRAME_TRIES} attempts"
         )
 
-    def _commit_keyframe(self, ranks: Sequence[RankManifest], stopwatch: Stopwatch) -> _Base | None:
+    def _commit_keyframe(self, manifests: Sequence[RankManifest], stopwatch: Stopwatch) -> _Base | None:
         ids = self._series.ids()
-        checks = NodeChecks(packs_exist=all(rank.intact for rank in ranks) and not stopwatch.late)
-        chain = Chain((_link(ranks, _tensor_bytes(ranks)),))
+        checks = NodeChecks(packs_exist=all(rank.intact for rank in manifests) and not stopwatch.late)
+        chain = Chain((_link(manifests, _tensor_bytes(manifests)),))
         try:
-            return self._commit(ids, chain, ranks, self._version, checks)
+            return self._commit(ids, chain, manifests, self._version, checks)
         except PrunedMeanwhileError:
             return None
 
@@ -360,7 +365,7 @@ class VersionWriter:
         self,
         ids: list[str],
         chain: Chain,
-        ranks: Sequence[RankManifest],
+        manifests: Sequence[RankManifest],
         version: int,
         checks: NodeChecks | None,
         stored_before: int = 0,
@@ -369,9 +374,9 @@ class VersionWriter:
             "version": version,
             "label": str(version),
             "chain": chain.encode(),
-            "stored_bytes": stored_before + _stored_bytes(ranks),
+            "stored_bytes": stored_before + _stored_bytes(manifests),
         }
-        commit = self._series.add(ids, ranks, chain.nodes, summary, checks)
+        commit = self._series.add(ids, manifests, chain.nodes, summary, checks)
         self._ids = [*ids, commit.snapshot]
         return _Base(commit.snapshot, chain)
 
@@ -395,13 +400,13 @@ class VersionWriter:
         return rank0_result
 
 
-def _link(ranks: Sequence[RankManifest], nbytes: int, state: str | None = None) -> Link:
-    return Link(state or secrets.token_hex(16), tuple(rank.node("") for rank in ranks), nbytes)
+def _link(manifests: Sequence[RankManifest], nbytes: int, state: str | None = None) -> Link:
+    return Link(state or secrets.token_hex(16), tuple(rank.node("") for rank in manifests), nbytes)
 
 
-def _stored_bytes(ranks: Sequence[RankManifest]) -> int:
-    return sum(rank.stored_bytes for rank in ranks)
+def _stored_bytes(manifests: Sequence[RankManifest]) -> int:
+    return sum(rank.stored_bytes for rank in manifests)
 
 
-def _tensor_bytes(ranks: Sequence[RankManifest]) -> int:
-    return sum(rank.tensor_bytes for rank in ranks)
+def _tensor_bytes(manifests: Sequence[RankManifest]) -> int:
+    return sum(rank.tensor_bytes for rank in manifests)

@@ -294,9 +294,9 @@ class _FileCheck:
                 return False
 
         deadline = time.monotonic() + _SECONDS_AT_A_GATE
-        return all(self._is_intact(saved, deadline) for saved in newest.values())
+        return all(self._continue_checksum(saved, deadline) for saved in newest.values())
 
-    def _is_intact(self, saved: SavedFile, deadline: float) -> bool:
+    def _continue_checksum(self, saved: SavedFile, deadline: float) -> bool:
         """Compare a file's checksum. Return False at the deadline; the next call reads on from there."""
         path = saved.path
         version = _version_of(path)

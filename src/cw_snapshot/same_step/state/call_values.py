@@ -131,7 +131,7 @@ class ResultUnpickler(pickle.Unpickler):
 
     def __init__(self, pickled: bytes, state: TrainingState, meshes: list[Any], tensors: list[Any]) -> None:
         super().__init__(io.BytesIO(pickled))
-        self._places = {
+        self._objects_by_kind = {
             "absent": [ABSENT],
             "mesh": meshes,
             "module": state.modules,
@@ -141,4 +141,4 @@ class ResultUnpickler(pickle.Unpickler):
 
     def persistent_load(self, place: Any) -> Any:
         kind, position = place
-        return self._places[kind][position]
+        return self._objects_by_kind[kind][position]

@@ -243,7 +243,7 @@ class KeptTensors:
         active = list(self._active.values())
         # A backward pass frees its graph, which counts as a holder in newer versions of torch.
         counted = [] if backward else [kept for kept in active if kept.may_be_torchs]
-        holders = _holders(counted)
+        holders = _reference_counts(counted)
         versioned = [kept for kept in active if kept.has_version]
         compared = list(self._suspects.values())
         if torch.is_inference_mode_enabled():  # nothing else can write a tensor without a version
@@ -272,7 +272,7 @@ class KeptTensors:
         if reading is None:
             return None
         # A replaced tensor is not freed while the script has it too, say for its log.
-        for kept, old, new in zip(reading.counted, reading.holders, _holders(reading.counted)):
+        for kept, old, new in zip(reading.counted, reading.holders, _reference_counts(reading.counted)):
             if 0 < new < old:
                 self._note_replaced(kept)
 
@@ -409,7 +409,7 @@ class KeptTensors:
 
     def unexplained(self) -> str:
         """Compare some samples. Return what has happened unseen in an earlier step, or ""."""
-        self._take_samples(self._next_to_sample())
+        self._take_samples(self._take_next_to_sample())
         if not self._finding_of_step():
             self._finding = self.step, self._made_unseen()
             for key, step in list(self._found_late.items()):
@@ -467,12 +467,12 @@ class KeptTensors:
         )
         return list(filter(_is_comparable, map(KeptTensor.tensor, references)))
 
-    def _next_to_sample(self) -> list[KeptTensor]:
+    def _take_next_to_sample(self) -> list[KeptTensor]:
         """Return the tensors that have just outlived a step, and a few others in turn."""
         active = list(self._active.values())
         new = [kept for kept in active if kept.since == self.step - 1]
         if len(active) > _MOST_ACTIVE:
-            self._set_aside(active)
+            self._deactivate_unwritten(active)
         if not self._to_sample:
             self._to_sample.extend(
                 kept for kept in list(self._references.values()) if kept.since < self.step - 1
@@ -480,7 +480,7 @@ class KeptTensors:
         count = min(len(self._to_sample), _SAMPLED_AT_A_GATE)
         return new + [self._to_sample.popleft() for _ in range(count)]
 
-    def _set_aside(self, active: Sequence[KeptTensor]) -> None:
+    def _deactivate_unwritten(self, active: Sequence[KeptTensor]) -> None:
         """Leave tensors that were never written to their samples: a data set must not slow every region."""
         for kept in active:
             if kept.sample is None:
@@ -584,7 +584,7 @@ def _versions(references: Sequence[KeptTensor]) -> list[int | None]:
     return [None if tensor is None else tensor._version for tensor in map(KeptTensor.tensor, references)]
 
 
-def _holders(references: Sequence[KeptTensor]) -> list[int]:
+def _reference_counts(references: Sequence[KeptTensor]) -> list[int]:
     """Return the reference count of each tensor, or 0 if it is freed."""
     return [0 if tensor is None else sys.getrefcount(tensor) for tensor in map(KeptTensor.tensor, references)]
 

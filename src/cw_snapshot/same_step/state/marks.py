@@ -41,7 +41,7 @@ hollow_storages: weakref.WeakSet[Any] = weakref.WeakSet()
 _UNPATCHED = torch._C.TensorBase
 """Has the methods of a tensor without the hook's own wrappers."""
 _NO_DISPATCH = torch.Tensor.__torch_dispatch__
-_NAN = 0xFF
+_NAN_BYTE = 0xFF
 """A float whose bytes all have this value is NaN."""
 _MEMORY = ctypes.c_ubyte * (1 << 46)
 """Longer than any tensor: ctypes would make a class for each length."""
@@ -92,7 +92,7 @@ def mark(tensor: Any, level: int, role: str = "") -> Any:
 
 def make_hollow(tensor: Any, role: str = "") -> Any:
     """Fill a new tensor with NaN, so that a reader whom we don't see gets nothing usable, and mark it."""
-    storage_of(tensor).fill_(_NAN)
+    storage_of(tensor).fill_(_NAN_BYTE)
     return mark(tensor, HOLLOW, role)
 
 

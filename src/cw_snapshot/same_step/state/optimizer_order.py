@@ -87,13 +87,13 @@ class OptimizerOrder:
         self._turns: deque[_Turn] = deque(maxlen=_MOST_TURNS)
         self._has_several_optimizers = False
         self._leftovers: dict[int, _LeftoverGradient] = {}
-        self._touched: set[int] = set()
+        self._touched_storages: set[int] = set()
         """The storages of the gradients that the glue has used in this step."""
-        self._needed: dict[int, set[int]] = {}
+        self._needed_gradients: dict[int, set[int]] = {}
         """For each optimizer, the parameters whose gradients a later step takes as they are, by id."""
         self._blocked: dict[int, str] = {}
         """For each optimizer after whose step no replay can end, the reason."""
-        self._walks: Counter[int] = Counter()
+        self._backward_passes: Counter[int] = Counter()
         """The number of backward passes that have followed each optimizer's steps."""
         self.held: dict[int, Any] = {}
         """The gradients that belong to the state after the last step, by the id of their parameter."""
@@ -105,7 +105,7 @@ class OptimizerOrder:
 
     def ends_with(self, optimizer: int) -> bool:
         """Tell whether an optimizer's step ends an iteration, so that the next step needs nothing of it."""
-        return optimizer not in self._blocked and optimizer not in self._needed
+        return optimizer not in self._blocked and optimizer not in self._needed_gradients
 
     @property
     def doubt(self) -> str:
@@ -128,15 +128,15 @@ class OptimizerOrder:
             used_storages = {
                 id(marks.storage_of(tensor)) for tensor in tensors if marks.role_of(tensor) == "gradient"
             }
-            self._touched |= used_storages
+            self._touched_storages |= used_storages
             if used_storages and any(
                 id(marks.storage_of(gradient)) in used_storages for gradient in self.held.values()
             ):
-                self._release()
+                self._give_up_held_gradients()
 
     def note_change_of_gradients(self) -> None:
         """Call this before a region that may change any gradient."""
-        self._release()
+        self._give_up_held_gradients()
         self._leftovers = {key: leftover for key, leftover in self._leftovers.items() if leftover.remains()}
         for leftover in self._leftovers.values():
             leftover.touched = True
@@ -146,8 +146,11 @@ class OptimizerOrder:
         if not self._has_several_optimizers or self.why_no_target:
             return
         last_optimizer = self._turns[-1].optimizer
-        self._walks[last_optimizer] += 1
-        if self._walks[last_optimizer] <= _FIRST_WALKS or self._walks[last_optimizer] % _WALK_EVERY == 0:
+        self._backward_passes[last_optimizer] += 1
+        if (
+            self._backward_passes[last_optimizer] <= _FIRST_WALKS
+            or self._backward_passes[last_optimizer] % _WALK_EVERY == 0
+        ):
             oldest = _oldest_node(roots)
             self._blocked.update(
                 (turn.optimizer, _WHY_GRAPH) for turn in self._turns if oldest < turn.next_node
@@ -160,11 +163,11 @@ class OptimizerOrder:
         for parameter in _parameters(optimizer):
             leftover = self._leftovers.pop(id(parameter), None)
             if leftover and leftover.remains():
-                for earlier in leftover.outlived:
-                    if leftover.touched or leftover.storage in self._touched:
-                        self._blocked.setdefault(earlier, _WHY_CHANGED)
+                for earlier_optimizer in leftover.outlived:
+                    if leftover.touched or leftover.storage in self._touched_storages:
+                        self._blocked.setdefault(earlier_optimizer, _WHY_CHANGED)
                     else:
-                        self._needed.setdefault(earlier, set()).add(id(parameter))
+                        self._needed_gradients.setdefault(earlier_optimizer, set()).add(id(parameter))
 
     def end_step(self, step: int, optimizer: int, parameters: Sequence[Any]) -> None:
         """Note the gradients that outlive this step, and hold those that are needed. The caller has the lock.
@@ -182,16 +185,16 @@ class OptimizerOrder:
             if parameter.grad is not None and marks.role_of(parameter.grad):
                 leftover = earlier_leftovers.get(id(parameter))
                 if leftover and leftover.remains():
-                    leftover.touched |= leftover.storage in self._touched
+                    leftover.touched |= leftover.storage in self._touched_storages
                 else:
                     leftover = _LeftoverGradient(parameter, step)
                 leftover.outlived.add(optimizer)
                 self._leftovers[id(parameter)] = leftover
-        self._touched = set()
-        needed = () if self.why_no_target else self._needed.get(optimizer, ())
+        self._touched_storages = set()
+        needed = () if self.why_no_target else self._needed_gradients.get(optimizer, ())
         self.held = {key: self._leftovers[key].parameter.grad for key in needed if key in self._leftovers}
 
-    def _release(self) -> None:
+    def _give_up_held_gradients(self) -> None:
         """Give up the held gradients, which may change now. No replay can then end at the last step."""
         if self.held:
             with self._lock:

@@ -26,7 +26,7 @@ from typing import Any
 
 from . import marks
 
-_RECEIVED = ("args_recv_info", "grad_recv_info")
+_RECEIVE_BUFFERS = ("args_recv_info", "grad_recv_info")
 _CACHES = ("fwd_cache", "bwd_cache", "output_chunks")
 """Each call fills these attributes of a stage before it reads them. Tensors elsewhere are kept tensors."""
 
@@ -63,14 +63,14 @@ class PipelineSchedules:
     """The schedules that a rank has called. None is kept alive."""
 
     def __init__(self) -> None:
-        self._trains: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
+        self._is_training: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
         """Whether the last call of each had a backward pass."""
-        self._at_last_gate = self._trains.copy()
+        self._was_training_at_gate = self._is_training.copy()
 
     def note_call(self, schedule: Any) -> bool:
         """Return whether this call has a backward pass, which `eval` turns off."""
-        self._trains[schedule] = bool(schedule._has_backward)
-        return self._trains[schedule]
+        self._is_training[schedule] = bool(schedule._has_backward)
+        return self._is_training[schedule]
 
     def end_step(self) -> str:
         """Return why this step can't be skipped, or "".
@@ -78,18 +78,18 @@ class PipelineSchedules:
         At its first call, and between training and evaluation, a schedule runs its models once more to learn
         their shapes. That changes their buffers, so skipped steps must leave a schedule as they found it.
         """
-        if not self._trains or self._trains == self._at_last_gate:
+        if not self._is_training or self._is_training == self._was_training_at_gate:
             return ""
-        self._at_last_gate = self._trains.copy()
+        self._was_training_at_gate = self._is_training.copy()
         return "a pipeline's schedule is new, or has changed between training and evaluation"
 
     def scratch_tensors(self) -> list[Any]:
         """Return the tensors whose values no later call reads."""
         caches_and_buffers: list[Any] = []
-        stages = (stage for schedule in self._trains for stage in _stages(schedule))
+        stages = (stage for schedule in self._is_training for stage in _stages(schedule))
         for stage in stages:
             caches_and_buffers += (getattr(stage, name) for name in _CACHES)
-            for name in _RECEIVED:
+            for name in _RECEIVE_BUFFERS:
                 for microbatch in getattr(stage, name).values():
                     caches_and_buffers += (getattr(received, "buffer", None) for received in microbatch)
         tensors = marks.tensors_in(caches_and_buffers)

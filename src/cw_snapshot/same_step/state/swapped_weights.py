@@ -68,18 +68,18 @@ class SwappedWeights:
             if key in self._written_before_region:
                 self._note_swap(storage)
             elif key not in written and _may_begin_swap(storage):
-                self._copy(storage)
+                self._copy_if_affordable(storage)
             storage.cw_was_written = True
 
     def _note_swap(self, storage: Any) -> None:
         storage.cw_is_swapped = True
         if id(storage) not in self._copies:
             self.why_no_target = "the script has since changed the weights for a call, and back"
-            # The next swap gets a copy, unless one of the limits of `_copy` prevents it.
+            # The next swap gets a copy, unless one of the limits of `_copy_if_affordable` prevents it.
             if self._bytes_left < storage.nbytes() or id(storage) in self._written_in_last_step:
                 self.doubt = _NO_COPY
 
-    def _copy(self, storage: Any) -> None:
+    def _copy_if_affordable(self, storage: Any) -> None:
         # What is written in every step would be copied in every step.
         if id(storage) not in self._written_in_last_step and storage.nbytes() <= self._bytes_left:
             self._bytes_left -= storage.nbytes()

@@ -172,8 +172,8 @@ def users_globals() -> list[tuple[str, Any]]:
 
 def is_users_object(value: Any) -> bool:
     kind = type(value)
-    users = _category(kind) == "object" and _is_users_module(sys.modules.get(kind.__module__))
-    return users and hasattr(value, "__dict__")
+    is_of_users_class = _category(kind) == "object" and _is_users_module(sys.modules.get(kind.__module__))
+    return is_of_users_class and hasattr(value, "__dict__")
 
 
 def _is_large(value: Any) -> bool:
@@ -233,7 +233,7 @@ class _Group:
         self._paths: list[str] = []
         self._containers: list[Any] = []
         """For each of `_paths`, the container and then `_SEPARATOR`."""
-        self._others: list[tuple[str, Any]] = []
+        self._versioned: list[tuple[str, Any]] = []
         """The objects that are compared by `_version`, with their paths."""
         for path, value in objects:
             category = _category(type(value))
@@ -245,15 +245,15 @@ class _Group:
             elif category in ("container", "value"):
                 is_training_state = torch.is_tensor(value) and marks.role_of(value)
                 if not is_training_state:
-                    self._others.append((path, value))
+                    self._versioned.append((path, value))
 
     def read(self) -> tuple[list[Any], list[Any]]:
         """Return the contents of all containers as one flat list, and the versions of the other objects."""
-        return _contents(self._containers), [_version(value) for _, value in self._others]
+        return _contents(self._containers), [_version(value) for _, value in self._versioned]
 
     def leading_to(self, path: str) -> list[tuple[str, Any]]:
         """Return the objects whose change would be reported by this path."""
-        members = (*zip(self._paths, self._containers[::2]), *self._others)
+        members = (*zip(self._paths, self._containers[::2]), *self._versioned)
         return [(prefix, member) for prefix, member in members if f"{path}.".startswith(f"{prefix}.")]
 
     def changed_since(self, before: tuple[list[Any], list[Any]]) -> str:
@@ -261,7 +261,7 @@ class _Group:
         old_contents, old_versions = before
         contents, versions = self.read()
         if versions != old_versions:
-            rows = zip(self._others, old_versions, versions)
+            rows = zip(self._versioned, old_versions, versions)
             return next(path for (path, _), old, new in rows if old != new)
         if _identical(contents, old_contents):
             return ""
@@ -310,7 +310,7 @@ class StateWatch:
         owners = [(path, vars(value)) for path, value in self.objects.values() if is_users_object(value)]
         self._owners = (owners + users_globals()) if objects else []
         """The dicts of attributes and globals in which newer objects are searched, with their paths."""
-        self._owned = {id(attributes) for _, attributes in self._owners}
+        self._owner_ids = {id(attributes) for _, attributes in self._owners}
         """The ids of the dicts in `_owners`."""
         self._paths: list[str] = []
         for module in modules:
@@ -352,7 +352,7 @@ class StateWatch:
             return
         old_ids = set(last_ids)
         for path, attributes in zip(self._paths, self._attributes):
-            if id(attributes) in self._owned:
+            if id(attributes) in self._owner_ids:
                 continue
             has_new_container = any(
                 type(member) in _CONTAINERS
@@ -362,7 +362,7 @@ class StateWatch:
                 for key, member in attributes.items()
             )
             if has_new_container:
-                self._owned.add(id(attributes))
+                self._owner_ids.add(id(attributes))
                 self._owners.append((path, attributes))
 
     def changed_since(self, before: WatchReading) -> str:

@@ -28,7 +28,7 @@ MODULE_STATE = "state_dict"
 LIGHTNING = "lightning"
 _TRAINER = "transformers"
 _ACCELERATE = "accelerate"
-_ADAPTERS = {LIGHTNING: "state_dict", _TRAINER: "model", _ACCELERATE: "model"}
+_MODEL_KEY_BY_ADAPTER = {LIGHTNING: "state_dict", _TRAINER: "model", _ACCELERATE: "model"}
 """The entries in which adapters store `(outline, places, _metadata)`, each with the key of the model."""
 _BESIDE_OUTLINE = re.compile(r"pretrained_files|(files|random|accelerate)\.[0-9]+")
 """The entries that the adapters for the Trainer and accelerate store whole, beside their outline."""
@@ -220,23 +220,23 @@ def _flatten_for_adapter(adapter: str, state: Any, flat: FlatState) -> None:
     """Store the state as that adapter does, so that its trainer resumes from the import."""
     places = []
 
-    def outline(value: Any, place: list[Any]) -> Any:
+    def extract_tensors(value: Any, place: list[Any]) -> Any:
         """Return the value with None for each tensor, and add those tensors to `flat` and `places`."""
         if is_tensor(value):
             places.append([flat.add((dotted(place),), value), {"tuple": place}])
             return None
         if type(value) is list:
-            return [outline(child, [*place, index]) for index, child in enumerate(value)]
+            return [extract_tensors(child, [*place, index]) for index, child in enumerate(value)]
         if not is_taken_apart(value):
             return value
         copy = rebuilt(value, lambda _, leaf: leaf)
         for pair in pairs_of(copy) or ():
             key, child = pair
-            pair[1] = outline(child, [*place, key])
+            pair[1] = extract_tensors(child, [*place, key])
         return copy
 
     fields = fields_of(state)
-    model: Any = fields.get(_ADAPTERS[adapter])
+    model: Any = fields.get(_MODEL_KEY_BY_ADAPTER[adapter])
     # After the outline and the places, an adapter stores the model's `_metadata`. accelerate's stores more.
     extras = [model[MODULE_STATE][1] if tag_of(model) == MODULE_STATE else None]
     if adapter == _ACCELERATE:
@@ -248,7 +248,7 @@ def _flatten_for_adapter(adapter: str, state: Any, flat: FlatState) -> None:
         state = {
             "dict": [pair for pair in pairs_of(state) or () if pair[0] not in (*whole_keys, _ACCELERATE)]
         }
-    flat.add((adapter,), {"tuple": [outline(state, []), {"dict": places}, *extras]})
+    flat.add((adapter,), {"tuple": [extract_tensors(state, []), {"dict": places}, *extras]})
 
 
 # --- from flat to nested ------------------------------------------------------------------------
@@ -259,17 +259,17 @@ def nested(flat: FlatState) -> Any:
     if flat.outline is not None:
         return _fill_outline(flat.outline, flat.entries)
     entries = dict(flat.entries)
-    for key, model_key in _ADAPTERS.items():
-        match entries.get(key):
+    for adapter, model_key in _MODEL_KEY_BY_ADAPTER.items():
+        match entries.get(adapter):
             case {"tuple": [outline, {"dict": places}, *extras]} if is_taken_apart(outline):
-                del entries[key]
+                del entries[adapter]
                 state = _put_together(outline, places, entries)
                 _attach_versions(state, model_key, extras[0] if extras else None)
-                if key == LIGHTNING:  # the export is to equal Lightning's own file
+                if adapter == LIGHTNING:  # the export is to equal Lightning's own file
                     entries.pop("run_arguments", None)
                 other_pairs = _nest_by_paths(entries, flat.paths)["dict"]
-                if key == _ACCELERATE:  # its step count, without which an import could not be resumed
-                    other_pairs.append([key, {"tuple": extras}])
+                if adapter == _ACCELERATE:  # its step count, without which an import could not be resumed
+                    other_pairs.append([adapter, {"tuple": extras}])
                 (pairs_of(state) or []).extend(other_pairs)
                 return state
     return _nest_by_paths(entries, flat.paths)

@@ -55,13 +55,13 @@ PERSISTENT = "a persistent id"
 _CONSTANTS = {pickle.NONE: None, pickle.NEWTRUE: True, pickle.NEWFALSE: False, pickle.EMPTY_TUPLE: ()}
 # The struct format of each opcode's argument.
 _NUMBERS = {pickle.BININT1: "<B", pickle.BININT2: "<H", pickle.BININT: "<i", pickle.BINFLOAT: ">d"}
-_PUTS = {pickle.BINPUT: "<B", pickle.LONG_BINPUT: "<I"}
-_GETS = {pickle.BINGET: "<B", pickle.LONG_BINGET: "<I"}
+_MEMO_PUTS = {pickle.BINPUT: "<B", pickle.LONG_BINPUT: "<I"}
+_MEMO_GETS = {pickle.BINGET: "<B", pickle.LONG_BINGET: "<I"}
 # The bytes to skip after each opcode.
 _IGNORED = {pickle.PROTO: 1, pickle.FRAME: 8}
 # The number of objects that each opcode takes from the stack.
 _TUPLES = {pickle.TUPLE1: 1, pickle.TUPLE2: 2, pickle.TUPLE3: 3}
-_SINGLE_ITEMS = {pickle.APPEND: 1, pickle.SETITEM: 2}
+_ADDS_ONE_ITEM = {pickle.APPEND: 1, pickle.SETITEM: 2}
 
 
 def _text(data: bytes) -> str:
@@ -135,12 +135,12 @@ class PickleParser:
         return root
 
     def _run_plain_opcode(self, opcode: bytes) -> bool:
-        if opcode in _PUTS:
-            self._memo[self._read_number(_PUTS[opcode])] = self._stack[-1]
+        if opcode in _MEMO_PUTS:
+            self._memo[self._read_number(_MEMO_PUTS[opcode])] = self._stack[-1]
         elif opcode == pickle.MEMOIZE:
             self._memo[len(self._memo)] = self._stack[-1]
-        elif opcode in _GETS:
-            self._stack.append(self._memo[self._read_number(_GETS[opcode])])
+        elif opcode in _MEMO_GETS:
+            self._stack.append(self._memo[self._read_number(_MEMO_GETS[opcode])])
         elif opcode in _NUMBERS:
             self._stack.append(self._read_number(_NUMBERS[opcode]))
         elif opcode in _CONSTANTS:
@@ -165,8 +165,8 @@ class PickleParser:
             self._outer_stacks.append(self._stack)
             self._stack = []
             return True
-        if opcode in _SINGLE_ITEMS or opcode in (pickle.APPENDS, pickle.SETITEMS, pickle.ADDITEMS):
-            items = self._pop(_SINGLE_ITEMS[opcode]) if opcode in _SINGLE_ITEMS else self._pop_to_mark()
+        if opcode in _ADDS_ONE_ITEM or opcode in (pickle.APPENDS, pickle.SETITEMS, pickle.ADDITEMS):
+            items = self._pop(_ADDS_ONE_ITEM[opcode]) if opcode in _ADDS_ONE_ITEM else self._pop_to_mark()
             container = self._stack.pop()
             members = container.items if isinstance(container, PickledCall) else container
             members.extend(items)

@@ -313,11 +313,11 @@ def as_loaded(tensors: Mapping[str, Piece], files: dict[str, bytes]) -> dict[str
     if not is_peft_adapter:
         return dict(tensors)
 
-    renamed = {name: replace(tensor, name=name) for name, tensor in tensors.items()}
-    names = adapter_names(list(renamed.values()))
+    named_tensors = {name: replace(tensor, name=name) for name, tensor in tensors.items()}
+    names = adapter_names(list(named_tensors.values()))
     by_saved_name = {}
     for name, tensor in tensors.items():
-        saved_name, _shape = names.parts_of(renamed[name])[0]
+        saved_name, _shape = names.parts_of(named_tensors[name])[0]
         by_saved_name[saved_name] = tensor
     # The saved names lack the adapter's own name, so those of two adapters collide.
     if len(by_saved_name) < len(tensors):
