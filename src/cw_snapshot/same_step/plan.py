@@ -184,23 +184,30 @@ def _plan_with_donors(
     # A rank that still waits at the target's gate counts too. Another survivor has passed that gate, so all
     # records of the step are copied, and the rank may finish the step alone.
     ranks_at_target = [
-        rank for rank, report in sorted(survivors.items()) if report["step"] + report["at_gate"] >= target
+        rank for rank, report in sorted(survivors.items()) if _reachable_step(report) >= target
     ]
     donors = [rank for rank in ranks_at_target if not survivors[rank]["unusable"]]
     if not donors:
-        raise RollbackNeededError(f"rank {ranks_at_target[0]}: {survivors[ranks_at_target[0]]['unusable']}")
+        rank = ranks_at_target[0]
+        raise RollbackNeededError(f"rank {rank}: {survivors[rank]['unusable']}")
 
     # The first rank with certain fingerprints gives its number to their group.
-    group_by_prints: dict[tuple[int, ...], int] = {}
+    group_by_fingerprints: dict[tuple[int, ...], int] = {}
     groups = []
     for rank in range(world):
         fingerprints = _fingerprints(journals[rank], target)
-        groups.append(group_by_prints.setdefault(fingerprints, rank))
-    prints_by_group = {group: prints for prints, group in group_by_prints.items()}
-    sources = _sources(prints_by_group, {groups[donor] for donor in donors})
+        group_by_fingerprints.setdefault(fingerprints, rank)
+        groups.append(group_by_fingerprints[fingerprints])
+    fingerprints_by_group = {group: fingerprints for fingerprints, group in group_by_fingerprints.items()}
+    sources = _sources(fingerprints_by_group, with_donor={groups[donor] for donor in donors})
     return ReplayPlan(
         start=start, why_start=why, target=target, groups=groups, donors=donors, sources=sources
     )
+
+
+def _reachable_step(report: RescueReport) -> int:
+    """Return the last step that a survivor has finished, or can finish alone."""
+    return report["step"] + 1 if report["at_gate"] else report["step"]
 
 
 def _fingerprints(journal: JournalSummary, step: int) -> tuple[int, ...]:
@@ -259,7 +266,7 @@ def failure_domains(nodes: Sequence[Hashable], zones: Sequence[str]) -> Sequence
 
 
 def neighbours_of_all(nodes: Sequence[Hashable]) -> list[tuple[int, int]]:
-    """Return for each rank the rank that mirrors it, and the one that it mirrors, given each rank's node.
+    """Return for each rank who keeps its journal's copy, and whose copy it keeps, given each rank's node.
 
     Both are on other nodes, unless one node has more than half of the ranks.
     """
@@ -290,8 +297,11 @@ class LiveRank(NamedTuple):
 
 def unmirrored_rank(ranks: Sequence[LiveRank]) -> LiveRank | None:
     """Return a rank whose journal would die with its node."""
-    holders = {rank.mirrors: rank.node for rank in ranks}
-    return next((rank for rank in ranks if holders.get(rank.rank, rank.node) == rank.node), None)
+    node_of_copy = {holder.mirrors: holder.node for holder in ranks}
+    for live_rank in ranks:
+        if live_rank.rank not in node_of_copy or node_of_copy[live_rank.rank] == live_rank.node:
+            return live_rank
+    return None
 
 
 def all_groups_span_nodes(ranks: Sequence[LiveRank]) -> bool:

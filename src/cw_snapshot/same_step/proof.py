@@ -70,7 +70,8 @@ class DeterminismEvidence:
             first_calls = _compared_parts(first_run[step])
             repeated_calls = _compared_parts(computed[step])
             distant_call = _first_distant_call(first_calls, repeated_calls)
-            # With equal gradients, a large difference is no rounding: an unseeded sample, for example.
+            # Equal fingerprints mean equal gradients. A difference beyond the tolerance then has another
+            # cause than rounding, such as an unseeded sample, and is no evidence.
             differs_by_rounding = first_calls != repeated_calls and not distant_call
             if fingerprints_differ or differs_by_rounding:
                 self.is_refuted = True
@@ -85,7 +86,7 @@ class DeterminismEvidence:
 
 def values_entry(tensor: Any, data: Any) -> TensorEntry:
     """Return an entry by which `is_close` compares `data` as values of this tensor's type."""
-    return TensorEntry((), (), tensor.dtype, None, False, data)
+    return TensorEntry(shape=(), stride=(), dtype=tensor.dtype, device=None, requires_grad=False, data=data)
 
 
 def tolerance_for(notes: Sequence[Any]) -> float:
@@ -112,7 +113,7 @@ def _has_close_values(first: TensorEntry, again: TensorEntry, tolerance: float) 
         return False
     old = _values(first)
     new = _values(again)
-    largest_finite = float(old.nan_to_num(0, 0, 0).abs().max())
+    largest_finite = float(old.nan_to_num(nan=0, posinf=0, neginf=0).abs().max())
     scale = max(largest_finite, _LEAST_SCALE)
     return bool(old.shape == new.shape and old.allclose(new, rtol=0, atol=tolerance * scale, equal_nan=True))
 

@@ -48,6 +48,10 @@ class ReadsAfterStep:
         self.doubt = ""
         """Why a death in some later step would be a rollback."""
 
+    @property
+    def _has_seen_late_read(self) -> bool:
+        return self._last_read_step != 0
+
     def note(self, inputs: Sequence[Any], reader: str, written: Sequence[Any] = ()) -> None:
         """Check whether `reader` reads a result of the previous step that a replay would lack."""
         log = self._log
@@ -73,7 +77,7 @@ class ReadsAfterStep:
     def _note_late_read(self, reader: str) -> None:
         log = self._log
         why = f"{reader} reads a large result or a gradient after the optimizer's step"
-        is_first_or_in_a_row = not self._last_read_step or self._last_read_step == log.step - 1
+        is_first_or_in_a_row = not self._has_seen_late_read or self._last_read_step == log.step - 1
         if is_first_or_in_a_row:
             log.cannot_skip(why)
         elif self._last_read_step != log.step:
@@ -86,8 +90,12 @@ class ReadsAfterStep:
         If the script also hands its results to NumPy or keeps them, only whole ones let it skip steps. Those
         fill the journal sooner.
         """
-        self._stops_in_a_row = self._stops_in_a_row + 1 if has_new_stop and self._last_read_step else 0
-        if self.whole_bytes or self._stops_in_a_row < _STOPS_IN_A_ROW:
+        if has_new_stop and self._has_seen_late_read:
+            self._stops_in_a_row += 1
+        else:
+            self._stops_in_a_row = 0
+        has_turned_already = self.whole_bytes > 0
+        if has_turned_already or self._stops_in_a_row < _STOPS_IN_A_ROW:
             return False
         self.whole_bytes = _WHOLE_BYTES
         return True
@@ -95,7 +103,7 @@ class ReadsAfterStep:
     def values_for_record(self) -> dict[Any, tuple[Any, bytes]]:
         """Return the form and the bytes of the step's large results that the script still has."""
         values: dict[Any, tuple[Any, bytes]] = {}
-        if not self._last_read_step:
+        if not self._has_seen_late_read:
             return values
         bytes_left = MOST_BYTES
         living = results.living_results(self._log.step)
@@ -112,10 +120,12 @@ class ReadsAfterStep:
         """Give the last skipped step's large results their values. What the record lacks stays hollow."""
         if not values:
             return
+        forms = {key: form for key, (form, _) in values.items()}
         for storage, views in results.living_results(self._log.step):
-            if all(key in values and values[key][0] == _form(view) for key, view in views.items()):
+            if all(forms.get(key) == _form(view) for key, view in views.items()):
                 for key, view in views.items():
-                    marks.overwrite(view, values[key][1])
+                    _, contents = values[key]
+                    marks.overwrite(view, contents)
                 storage.cw_level = marks.TAINTED
                 storage.cw_recorded = True
 

@@ -1,9 +1,5 @@
 """Runs or skips regions: outermost model calls, backward passes, clipping and pipelines' steps.
 
-The first run journals a note for each region. Its key identifies the inputs, and its value has the results
-and side effects. A replay compares the key, and rebuilds the results without the call. A side effect that a
-note can't hold makes the step a stop, which a replay must compute.
-
 Terms (more in docs/internals/same-step.md):
 
     replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
@@ -16,6 +12,10 @@ Terms (more in docs/internals/same-step.md):
     kept tensor  any tensor besides weights, optimizer state, buffers and gradients, such as a metric
     ban          no step of the job can be skipped, so the hook turns itself off
     guard        `with log.guard:` swallows an error of the hook's own, and bans the job
+
+The first run journals a note for each region. Its key identifies the inputs, and its value has the results
+and side effects. A replay compares the key, and rebuilds the results without the call. A side effect that a
+note can't hold makes the step a stop, which a replay must compute.
 
 Start at `RegionRunner.run`. `_describe` makes a note's value, and `_skip` reverses that. There are two side
 paths:
@@ -178,7 +178,8 @@ class RegionRunner:
             return id(value.__self__) in self._state.positions
         if isinstance(value, (torch.device, torch.dtype)):  # Lightning moves a metric that it logs
             return True
-        return type(value) is torch.Tensor and value.numel() <= results.SMALL and not marks.level_of(value)
+        is_small_tensor = type(value) is torch.Tensor and value.numel() <= results.SMALL
+        return is_small_tensor and marks.level_of(value) == marks.CLEAN
 
     def require_computed(self, kind: str, tensors: list[Any]) -> None:
         """Refuse the replay if a real call would get placeholders in place of values."""
@@ -293,7 +294,7 @@ class RegionRunner:
             self._kept.search_due |= self._log.step > UNWATCHED_STEPS
 
     def _before_real_call(self, kind: str, inputs: list[Any]) -> StaleGradients:
-        """Note the weights and gradients that a region finds. Return the gradients that are hollow."""
+        """Record the weights' versions and the use of gradients. Return the gradients that are hollow."""
         is_proof = bool(self._log.first_run)
         if is_proof:
             self.require_computed(kind, inputs)
@@ -324,7 +325,6 @@ class RegionRunner:
         """Return the value of a region's note. Its four parts are the arguments of `_skip`."""
         log = self._log
         pickled = io.BytesIO()
-        gradients = []
         pickler = ResultPickler(pickled, self._state, self._meshes)
         known_meshes = len(self._meshes)
         try:
@@ -333,15 +333,9 @@ class RegionRunner:
             log.cannot_skip(f"the result of {kind} can't be recorded in the journal: {error}")
         if len(self._meshes) > known_meshes:
             log.cannot_skip(f"{kind} returns the first DTensor of a device mesh")
+        gradients = []
         if kind in (*_WITH_BACKWARD, COMPILED):
-            for position, parameter in enumerate(self._state.parameters):
-                gradient = parameter.grad
-                if gradient is not None:
-                    gradients.append((position, _own_layout(gradient, parameter)))
-                    storage = marks.storage_of(gradient)
-                    storage.cw_level = marks.TAINTED
-                    storage.cw_role = "gradient"
-                    storage.cw_step = log.step
+            gradients = self._taint_gradients()
 
         whole = sum(tensor.nbytes for tensor in pickler.tensors) <= self._late_reads.whole_bytes
         entries = [
@@ -351,6 +345,19 @@ class RegionRunner:
         self._kept.add(pickler.tensors, is_result=True)
         advanced_generators = results.changed_random_states(generators) if generators else {}
         return pickled.getvalue(), entries, advanced_generators, gradients
+
+    def _taint_gradients(self) -> list[tuple[int, Any]]:
+        """Mark the gradients as this step's. Return the parameter's position and the layout of each."""
+        gradients = []
+        for position, parameter in enumerate(self._state.parameters):
+            gradient = parameter.grad
+            if gradient is not None:
+                gradients.append((position, _own_layout(gradient, parameter)))
+                storage = marks.storage_of(gradient)
+                storage.cw_level = marks.TAINTED
+                storage.cw_role = "gradient"
+                storage.cw_step = self._log.step
+        return gradients
 
     def _skip(self, pickled: bytes, entries: list[Any], generators: Any, gradients: list[Any]) -> Any:
         """Repeat a region's side effects from its note, and return its result."""
@@ -364,9 +371,11 @@ class RegionRunner:
         self._kept.add(tensors, is_result=True)
         result, assigned, calls = ResultUnpickler(pickled, state, self._meshes, tensors).load()
         for (position, name), value in assigned.items():
-            vars(state.modules[position])[name] = value
+            attributes = vars(state.modules[position])
             if value is ABSENT:
-                del vars(state.modules[position])[name]
+                attributes.pop(name, None)
+            else:
+                attributes[name] = value
         for module, name, args, kwargs in calls:
             getattr(module, name)(*args, **kwargs)
         results.set_random_states(generators)

@@ -100,8 +100,8 @@ class RankReplay:
         tell whether it is deterministic.
         """
         step = hook.log.step
-        # No skipping would begin at this step, and `advance` needs the vote to go on.
-        if self.phase != "waiting" or not self._start <= step < self._target:
+        could_begin_skipping = self.phase == "waiting" and self._start <= step < self._target
+        if not could_begin_skipping:  # there is nothing to wait for, and `advance` needs the vote to go on
             return True
         if self._files_are_there is None:
             try:
@@ -111,7 +111,8 @@ class RankReplay:
         return self._files_are_there(step) and not self._must_repeat_a_step(hook)
 
     def _load_first_run(self) -> dict[int, StepRecord]:
-        self._records = self._records or read_journal(self._journal)
+        if not self._records:
+            self._records = read_journal(self._journal)
         return self._records
 
     def _must_repeat_a_step(self, hook: RankHook) -> bool:
@@ -180,14 +181,7 @@ class RankReplay:
         log = hook.log
         state = hook.state
         try:
-            offsets = {group: read_offsets(file) for group, file in self._tensors.items()}
-            groups = list(self._sources)
-            if not groups:  # one group supplies all parameters
-                for group, group_offsets in offsets.items():
-                    groups += [group] * len(group_offsets)
-            sources = [
-                (self._tensors[group], offsets[group][position]) for position, group in enumerate(groups)
-            ]
+            sources = self._locate_parameters()
             is_version = self._is_mirror_version(hook)
             state.load(sources, log.first_run[log.step].buffers, checksums=not is_version)
             # A writer clears a slot's stamp first, so an unchanged stamp proves a whole read.
@@ -203,8 +197,17 @@ class RankReplay:
         log.skipping = False
         self.enter("proving")
 
+    def _locate_parameters(self) -> list[tuple[IO[bytes], int]]:
+        """Return the file and the offset of each parameter's saved state."""
+        offsets = {group: read_offsets(file) for group, file in self._tensors.items()}
+        groups = list(self._sources)
+        if not groups:  # one group supplies all parameters
+            for group, group_offsets in offsets.items():
+                groups += [group] * len(group_offsets)
+        return [(self._tensors[group], offsets[group][position]) for position, group in enumerate(groups)]
+
     def _adopt_records(self, hook: RankHook) -> None:
-        """Mirror the skipped steps' records, so that a second death before the next snapshot skips them too.
+        """Journal the skipped steps again, so that a second death before the next snapshot skips them too.
 
         The same exchange tells whether any rank is not deterministic: its rounding reaches the others.
         """

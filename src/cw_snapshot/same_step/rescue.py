@@ -1,8 +1,5 @@
 """The rescue: after a rank's death, gets the journals and weights out of a surviving rank.
 
-It runs in the control socket's thread, since the training thread may hang in a collective. It stops the
-training by taking the lock `hook.update`, which each change of the weights needs, and never releasing it.
-
 Terms (more in docs/internals/same-step.md):
 
     replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
@@ -12,6 +9,9 @@ Terms (more in docs/internals/same-step.md):
     donor        a surviving rank that supplies the weights for a replay
     mirror       copies a rank's own state to a second node; the copy after one step is a version
     kept tensor  any tensor besides weights, optimizer state, buffers and gradients, such as a metric
+
+It runs in the control socket's thread, since the training thread may hang in a collective. It stops the
+training by taking the lock `hook.update`, which each change of the weights needs, and never releasing it.
 
 A rank has two journals: `own`, and `mirrored`, its copy of a peer's. `write_journals` can report three kinds
 of trouble, each as a reason or "":
@@ -69,6 +69,10 @@ class RankRescue:
         self._steps_finished = 0
         """1 if we have finished the step that the rank was in."""
 
+    @property
+    def _last_finished_step(self) -> int:
+        return self._hook.log.step - 1 + self._steps_finished
+
     def write_journals(self, own: IO[bytes], mirrored: IO[bytes]) -> RescueReport:
         """Stop the rank, which must have a gate, and write its journal and the one that it mirrors."""
         hook = self._hook
@@ -84,12 +88,15 @@ class RankRescue:
             unusable = why_distrusted
         else:
             seconds = _MIRRORED_UPDATE_SECONDS if hook.mirror else _UPDATE_SECONDS
-            self.stopped = self.stopped or hook.update.acquire(timeout=seconds)
-            why_distrusted = hook.ban
-            unusable = hook.ban or log.unusable
             if not self.stopped:
-                unusable = "the rank hangs in the optimizer's step"
+                self.stopped = hook.update.acquire(timeout=seconds)
+            why_distrusted = hook.ban
+            unusable = (
+                (hook.ban or log.unusable) if self.stopped else "the rank hangs in the optimizer's step"
+            )
         unusable = unusable or self._why_spoiled()
+        # Check the kept tensors only if a replay could use this rank's state: its versions if the job has the
+        # mirror, and otherwise its weights.
         is_ruled_out = why_distrusted if hook.mirror else unusable
         if not is_ruled_out and not self._unexplained:
             with devices.own_streams(hook.state.parameters, hook.state.written):
@@ -100,7 +107,7 @@ class RankRescue:
         at_gate = hook.pending_update is not None
         report = RescueReport(
             world=gate.world,
-            step=log.step - 1 + self._steps_finished,
+            step=self._last_finished_step,
             at_gate=at_gate,
             unusable=unusable,
             no_target=hook.state.why_no_target,
@@ -111,7 +118,9 @@ class RankRescue:
             report["own"]["stops"] += [(report["step"] + ahead, self._unexplained) for ahead in (0, 1)]
         if why_distrusted and hook.mirror:  # its versions are no better than its living state
             report["own"]["stops"].append((report["step"] + 1, why_distrusted))
-        interrupted = StepRecord([], [], pickle.dumps(hook.regions.notes_so_far()), [])
+        interrupted = StepRecord(
+            stops=[], fingerprints=[], notes=pickle.dumps(hook.regions.notes_so_far()), buffers=[]
+        )
         _write_journal({log.step: interrupted, **gate.own.records}, own)
         _write_journal(gate.mirrored.records.copy(), mirrored)
         return report
@@ -128,7 +137,7 @@ class RankRescue:
             hook.pending_update = None
             update()
             self._steps_finished = 1
-        has_finished_step = self.stopped and hook.log.step - 1 + self._steps_finished == step
+        has_finished_step = self.stopped and self._last_finished_step == step
         if not has_finished_step or hook.log.unusable:
             raise ValueError(hook.log.unusable or f"the rank does not have the state after step {step}")
         size = hook.state.tensor_bytes()

@@ -9,6 +9,8 @@ Terms (more in docs/internals/same-step.md):
     kept tensor   any tensor besides weights, optimizer state, buffers and gradients, such as a metric
     large result  a call's result whose values are too many to journal in every step
     gate          the barrier at each optimizer step, where a rank sends its record of the step to a peer
+    stop          a step that a replay can't skip, and must compute
+    ban           no step of the job can be skipped, so the hook turns itself off
 
 Trouble has three degrees: `cannot_skip` makes a step a stop, `forbid` bans the job, and `refuse` ends a
 replay, so that the job rolls back.
@@ -129,7 +131,7 @@ class StepLog:
             self.refuse(f"{name} gives another result than in the first run{beyond}")
 
     def refuse(self, why: str) -> NoReturn:
-        """Stop the rank for good. An exception could be caught, and the script go on with wrong values."""
+        """End the rank for good. An exception could be caught, and the script go on with wrong values."""
         why = f"step {self.step} can't be replayed: {why}{_users_line()}"
         say(why)
         if self.on_refusal:
@@ -141,13 +143,15 @@ class StepLog:
         """Make this step a stop; the first reason counts. If it is being skipped, refuse the replay."""
         if self.skipping:
             self.refuse(why)
-        self.stop = self.stop or why + (line or _users_line())
+        if not self.stop:
+            self.stop = why + (line or _users_line())
 
     def forbid(self, why: str, *, at_line: bool = True) -> None:
         """Ban the job for good. A replay that is not yet proven is refused."""
         if self.first_run:
             self.refuse(why)
-        self.ban = self.ban or why + (_users_line() if at_line else "")
+        if not self.ban:
+            self.ban = why + (_users_line() if at_line else "")
 
     def is_next(self, key: Any) -> bool:
         """Tell whether the first run has made this call at this point."""

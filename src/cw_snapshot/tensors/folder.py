@@ -244,7 +244,8 @@ class FolderCopy:
         :param files: the keyframe's small files, which `finish` writes.
         """
         layout = SafetensorsLayout(tensors)
-        header = self._new_header(layout, tensors, files) if state is None else b""
+        is_patch = state is not None
+        header = b"" if is_patch else self._new_header(layout, tensors, files)
         self._files = files
         spare = self._file(_SPARE)
         next_file = self._file(_NEXT)
@@ -261,11 +262,11 @@ class FolderCopy:
                 require_memory(layout.data_size, f"the weights in {self.path}")
             with _open(next_file, "xb") as stream:
                 stream.write(header)
-            if state is not None:
+            if is_patch:
                 shutil.copyfile(self._file(MODEL), next_file)
 
         with _open(next_file, "r+b") as stream:
-            if state is not None and not layout.fits(stream):
+            if is_patch and not layout.fits(stream):
                 raise TensorsDamagedError(entry=str(self.path), what="the file of weights has a wrong size")
             # A full disk would otherwise kill the process with SIGBUS.
             os.posix_fallocate(stream.fileno(), 0, _header_size(stream) + layout.data_size)
@@ -285,7 +286,8 @@ class FolderCopy:
             self._file(ADAPTER).symlink_to(MODEL)
 
         # Keep the outgoing file as the spare. A checkpoint, which has no version number, gets no patches.
-        if version.version is not None and file_system_of(model.parent) in _WITH_LEASES:
+        may_get_patches = version.version is not None
+        if may_get_patches and file_system_of(model.parent) in _WITH_LEASES:
             with suppress(FileNotFoundError):  # the first version
                 os.link(model, self._file(_SPARE))
         next_file.rename(model)

@@ -4,8 +4,9 @@ A keyframe holds all weights, and a patch the changes of one version (`chain.py`
 of the weights that result. A copy counts as a version only after the digest of each piece has matched the
 publisher's.
 
-A replica looks for its own state among a chain's links, and applies those behind it. Failing that, it tries
-the chain of `parent`, and then fetches the keyframe.
+A *chain* is a keyframe and its patches, each of which is a *link*. A replica looks for its own state among
+the links, and applies those behind it. Failing that, it tries the chain before (`parent`), and then fetches
+the keyframe.
 """
 
 from __future__ import annotations
@@ -113,6 +114,10 @@ class VersionReader:
             if not set(self.aliases.values()) <= self._last_entry.tensors.keys():
                 raise ValueError("a tensor is tied to another tensor that this version lacks")
 
+    @property
+    def _patches_since_keyframe(self) -> tuple[Link, ...]:
+        return self._chain.links[1:]
+
     def update(self, copy: WeightsCopy) -> None:
         """Make the copy hold this version.
 
@@ -121,7 +126,7 @@ class VersionReader:
         arrays = copy.holding(self.version.state, self.tensors)
         if arrays is not None:
             with suppress(TensorsDamagedError):
-                return self._patch_and_check(arrays)
+                return self._patch_and_check(arrays, patches=None)
         else:
             route = self._route(copy.states())
             if route:
@@ -135,7 +140,7 @@ class VersionReader:
                         raise  # starting from the keyframe would need the same damaged patches
 
         # The copy is of no use, so start from the keyframe.
-        return self._build(copy, None, self._chain.links[1:])
+        return self._build(copy, state=None, patches=self._patches_since_keyframe)
 
     def _route(self, states: Sequence[str]) -> tuple[str, Sequence[Link]] | None:
         """Return the first of `states` from which patches lead to this version, and those patches."""
@@ -147,7 +152,7 @@ class VersionReader:
             if self._parent_chain:
                 patches = self._parent_chain.after(state)
                 if patches is not None:
-                    return state, patches + self._chain.links[1:]
+                    return state, patches + self._patches_since_keyframe
         return None
 
     @cached_property
@@ -168,6 +173,7 @@ class VersionReader:
             keyframe.read(arrays)
         else:
             arrays = copy.begin(state, self.tensors, {})
+        # Each round applies the batch before. The last batch is applied together with the check.
         for batch in batches:
             self._patch(arrays, fetched_patches)
             fetched_patches.clear()  # free this batch before the next is fetched
@@ -217,7 +223,8 @@ class VersionReader:
 
         def check(piece: Piece, expected: object) -> None:
             piece_patches = patches.get(piece, ()) if patches else ()
-            if digest(_patch_piece(arrays, piece, piece_patches)) != expected:
+            piece_bytes = _patch_piece(arrays, piece, piece_patches)
+            if digest(piece_bytes) != expected:
                 raise ValueError(f"the digest of {piece.name[:200]!r} differs from the publisher's")
 
         with parsing(self._name), ThreadPoolExecutor(THREADS) as pool:

@@ -96,8 +96,8 @@ def divide(layouts: Sequence[RankLayout]) -> tuple[list[list[Piece]], dict[str, 
 
     shares: list[list[Piece]] = [[] for _ in layouts]
     share_bytes = [0] * len(layouts)
-    for piece, manifests in holders.items():
-        rank = min(manifests, key=share_bytes.__getitem__)
+    for piece, ranks in holders.items():
+        rank = min(ranks, key=share_bytes.__getitem__)
         shares[rank].append(piece)
         share_bytes[rank] += piece.nbytes
     return shares, aliases
@@ -162,8 +162,9 @@ class VersionWriter:
         def write_patch() -> tuple[int, RankManifest | None]:
             """Fill `pieces`. Return the version, and the patch's manifest or None if there is no patch."""
             pieces.update(get_pieces())
-            can_patch = base is not None and RankLayout.of(pieces) == self._layout
-            return version, self._write_patch(pieces) if can_patch else None
+            if base is None or RankLayout.of(pieces) != self._layout:
+                return version, None
+            return version, self._write_patch(pieces)
 
         # Rank 0 lists the versions while the patch is written. The other ranks need no listing.
         with ThreadPoolExecutor(1) as pool:
@@ -200,8 +201,9 @@ class VersionWriter:
         if base.chain.keyframe_due:
             since = Stopwatch()
             manifests = self._on_all_ranks(partial(self._write_keyframe, base))
-            keyframe = _link(manifests, _tensor_bytes(manifests), base.chain.links[-1].state)
-            base = _Base(base.id, Chain((keyframe,), base.id), manifests, since)
+            keyframe = _link(manifests, _tensor_bytes(manifests), state=base.chain.links[-1].state)
+            new_chain = Chain(links=(keyframe,), parent=base.id)
+            base = _Base(base.id, new_chain, keyframe=manifests, since=since)
             self._begin_chain(manifests, since)
         self._base = base
 
@@ -256,19 +258,22 @@ class VersionWriter:
         """Commit the patch as a version. Return None if a prune may have deleted a part of the chain."""
         if base.id not in ids or self._chain_is_marked(base.chain):
             return None
-        self._chain_packs.update(*(rank.packs for rank in manifests))
+        self._chain_packs.update(*(manifest.packs for manifest in manifests))
 
         # A prune can have missed a keyframe that no commit names yet, or a patch that took long.
         checks = None
-        if base.since or stopwatch.late:
+        has_uncommitted_keyframe = base.since is not None
+        if has_uncommitted_keyframe or stopwatch.late:
             since_first_write = base.since or stopwatch
-            intact = all(rank.intact for rank in base.keyframe) and not since_first_write.late
+            intact = all(manifest.intact for manifest in base.keyframe) and not since_first_write.late
             checks = NodeChecks(packs_exist=intact)
 
         patch = _link(manifests, _stored_bytes(manifests))
         chain = replace(base.chain, links=(*base.chain.links, patch))
         try:
-            return self._commit(ids, chain, manifests, version, checks, _stored_bytes(base.keyframe))
+            return self._commit(
+                ids, chain, manifests, version, checks, stored_before=_stored_bytes(base.keyframe)
+            )
         except PrunedMeanwhileError:
             return None
 
@@ -288,7 +293,9 @@ class VersionWriter:
         return any(digest_of(name) in marked for name in self._chain_packs)
 
     def _begin_chain(self, keyframe: Sequence[RankManifest], since: Stopwatch) -> None:
-        self._chain_packs = {pack for rank in keyframe for pack in rank.packs} if self._rank == 0 else set()
+        self._chain_packs = (
+            {pack for manifest in keyframe for pack in manifest.packs} if self._rank == 0 else set()
+        )
         self._since_marks_read = since
 
     def _copy_pieces(self, pieces: Mapping[Piece, ByteArray]) -> None:
@@ -324,7 +331,7 @@ class VersionWriter:
 
     def _commit_keyframe(self, manifests: Sequence[RankManifest], stopwatch: Stopwatch) -> _Base | None:
         ids = self._series.ids()
-        checks = NodeChecks(packs_exist=all(rank.intact for rank in manifests) and not stopwatch.late)
+        checks = NodeChecks(packs_exist=all(manifest.intact for manifest in manifests) and not stopwatch.late)
         chain = Chain((_link(manifests, _tensor_bytes(manifests)),))
         try:
             return self._commit(ids, chain, manifests, self._version, checks)
@@ -401,12 +408,12 @@ class VersionWriter:
 
 
 def _link(manifests: Sequence[RankManifest], nbytes: int, state: str | None = None) -> Link:
-    return Link(state or secrets.token_hex(16), tuple(rank.node("") for rank in manifests), nbytes)
+    return Link(state or secrets.token_hex(16), tuple(manifest.node("") for manifest in manifests), nbytes)
 
 
 def _stored_bytes(manifests: Sequence[RankManifest]) -> int:
-    return sum(rank.stored_bytes for rank in manifests)
+    return sum(manifest.stored_bytes for manifest in manifests)
 
 
 def _tensor_bytes(manifests: Sequence[RankManifest]) -> int:
-    return sum(rank.tensor_bytes for rank in manifests)
+    return sum(manifest.tensor_bytes for manifest in manifests)

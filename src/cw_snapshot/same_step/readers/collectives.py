@@ -1,18 +1,18 @@
 """Which collectives a replay skips. All ranks skip such a collective, or the step is a stop.
 
-A collective of all ranks in which each rank sends (`all_reduce`, `all_gather`, `reduce_scatter`,
-`all_to_all`) is journaled like any operator, and its results are tainted. A rank whose own tensors are clean
-would run it in a replay, and wait for ranks that skip it. So the ranks compare `digest` at the gate.
-
-Other collectives, such as a broadcast or those of a smaller group, run in a replay too. A rank hands its
-tainted tensors to them as `ExportedValues` says, so the receivers get true values.
-
 Terms (more in docs/internals/same-step.md):
 
     replay   after a death, restored ranks run the lost steps again, with the heavy calls skipped
     tainted  computed from the weights, so that a replay lacks the values; the opposite is clean
     stop     a step that a replay can't skip, and must compute
     gate     the barrier at each optimizer step, where a rank sends its record of the step to a peer
+
+A collective of all ranks in which each rank sends (`all_reduce`, `all_gather`, `reduce_scatter`,
+`all_to_all`) is journaled like any operator, and its results are tainted. A rank whose own tensors are clean
+would run it in a replay, and wait for ranks that skip it. So the ranks compare `digest` at the gate.
+
+Other collectives, such as a broadcast or those of a smaller group, run in a replay too. A rank hands its
+tainted tensors to them as `ExportedValues` says, so the receivers get true values.
 """
 
 from __future__ import annotations
@@ -49,11 +49,21 @@ def _group_of(operator: Any, args: Any, keywords: Any) -> Any:
 
 
 def finished(operator: Any, outputs: Any) -> Any:
-    """Return what an operator of `c10d` returns, with a `Work` that is complete."""
+    """Return the result of a skipped operator of `c10d`.
+
+    Its caller waits for a `Work`, torch's handle of a running collective. So it gets one that is complete.
+    """
     future: Any = torch.futures.Future()
     future.set_result(outputs)
     work = torch._C._distributed_c10d._create_work_from_future(future).boxed()
     return work if len(operator._schema.returns) == 1 else (outputs, work)
+
+
+def _all_ranks_send(operator: Any, args: Any, keywords: Any) -> bool:
+    name = operator._schema.name.replace("_", "")
+    if not any(kind in name for kind in _ALL_SEND):
+        return False
+    return bool(_group_of(operator, args, keywords).size() == dist.get_world_size())
 
 
 class SkippedCollectives:
@@ -62,27 +72,29 @@ class SkippedCollectives:
     def __init__(self, log: StepLog) -> None:
         self._log = log
         self._step = 0
+        """The step that `_count` and `_skipped` are about."""
         self._count = 0
         self._skipped: list[object] = []
         """For each collective of this step that a replay would skip: its number, then its group's name."""
 
     def count(self, operator: Any, args: Any, keywords: Any) -> bool:
         """Count a collective if all ranks send in it, and return whether they do. Call this for every one."""
-        name = operator._schema.name.replace("_", "")
-        if not any(kind in name for kind in _ALL_SEND):
+        if not _all_ranks_send(operator, args, keywords):
             return False
-        if _group_of(operator, args, keywords).size() != dist.get_world_size():
-            return False
+        self._reset_if_new_step()
+        self._count += 1
+        return True
+
+    def _reset_if_new_step(self) -> None:
         if self._step != self._log.step:
             self._step = self._log.step
             self._count = 0
             self._skipped = []
-        self._count += 1
-        return True
 
     def note_skippable(self, operator: Any, args: Any, keywords: Any) -> None:
         """Note that a replay would skip the collective that was counted last."""
-        self._skipped += self._count, _group_of(operator, args, keywords).group_name
+        group_name = _group_of(operator, args, keywords).group_name
+        self._skipped.extend([self._count, group_name])
 
     def digest(self) -> int:
         """Return a number that is the same on all ranks if they would skip the same collectives."""

@@ -1,14 +1,5 @@
 """Tainted values that the script hands to code which a replay runs: NumPy, `tolist`, or a broadcast.
 
-The journal has up to 8 MiB of them for each step, and a replay writes them into the tensor before it is read.
-A step that hands out more is a stop.
-
-A NumPy array shares the memory of a host tensor. If that is a whole activation, the tensor is clean from then
-on. Otherwise the array must be gone at the gate, and its values unchanged until then.
-
-An array of the second kind is a *loan*. `reader` is always the reading call's name, and `state/marks.py`
-lists the `cw_*` attributes of storages.
-
 Terms (more in docs/internals/same-step.md):
 
     replay     after a death, restored ranks run the lost steps again, with the heavy calls skipped
@@ -19,6 +10,15 @@ Terms (more in docs/internals/same-step.md):
     stop       a step that a replay can't skip, and must compute
     gate       the barrier at each optimizer step, where a rank sends its record of the step to a peer
     rescue     saving a surviving rank's journals and weights after a death, from another thread
+
+The journal has up to 8 MiB of them for each step, and a replay writes them into the tensor before it is read.
+A step that hands out more is a stop.
+
+A NumPy array shares the memory of a host tensor. If that is a whole activation, the tensor is clean from then
+on. Otherwise the array must be gone at the gate, and its values unchanged until then.
+
+An array of the second kind is a *loan*. `reader` is always the reading call's name, and `state/marks.py`
+lists the `cw_*` attributes of storages.
 """
 
 from __future__ import annotations
@@ -66,18 +66,8 @@ class ExportedValues:
         log = self._log
         self._late_reads.note(tensors, reader)
         note = log.expect(reader, reader)
-        if self._step != log.step:
-            self._step = log.step
-            self._bytes_left = MOST_BYTES
-        self._bytes_left -= sum(tensor.nbytes for tensor in tensors)
-        for index, tensor in enumerate(tensors):
-            if log.skipping or marks.level_of(tensor) == marks.HOLLOW:
-                # After the skipped steps, weights are hollow only if they were rescued with writes that the
-                # script has yet to reach. The journal's older values must not overwrite them.
-                is_ahead = not log.skipping and marks.role_of(tensor) == "state"
-                if note is None or is_ahead:
-                    log.refuse(f"{reader} {NOT_COMPUTED}")
-                marks.overwrite(tensor, note[index])
+        self._charge_to_step(tensors)
+        self._fill_from_note(tensors, note, reader)
 
         values = None
         if log.skipping:
@@ -96,6 +86,25 @@ class ExportedValues:
                     log.require_same(reader, values_entry(tensor, first), values_entry(tensor, again))
         log.notes.append((reader, values))
         return values is not None
+
+    def _charge_to_step(self, tensors: Sequence[Any]) -> None:
+        """Subtract the tensors' size from the bytes that this step may still journal."""
+        if self._step != self._log.step:
+            self._step = self._log.step
+            self._bytes_left = MOST_BYTES
+        self._bytes_left -= sum(tensor.nbytes for tensor in tensors)
+
+    def _fill_from_note(self, tensors: Sequence[Any], note: Any, reader: str) -> None:
+        """Write the first run's values into the tensors that a replay has not computed."""
+        log = self._log
+        for index, tensor in enumerate(tensors):
+            if log.skipping or marks.level_of(tensor) == marks.HOLLOW:
+                # After the skipped steps, weights are hollow only if they were rescued with writes that the
+                # script has yet to reach. The journal's older values must not overwrite them.
+                is_ahead = not log.skipping and marks.role_of(tensor) == "state"
+                if note is None or is_ahead:
+                    log.refuse(f"{reader} {NOT_COMPUTED}")
+                marks.overwrite(tensor, note[index])
 
     def read(self, tensor: Any, reader: str, call: Callable[[], Any]) -> Any:
         """Run `numpy` or `tolist` of a tainted tensor."""
@@ -147,9 +156,9 @@ class ExportedValues:
             results.make_clean(storage)
             storage.cw_lent = True
         elif not log.skipping:
-            settle = functools.partial(self._on_array_freed, id(array), tensor, _version(tensor), reader)
+            on_freed = functools.partial(self._on_array_freed, id(array), tensor, _version(tensor), reader)
             self._loans[id(array)] = _Loan(
-                weakref.ref(array, settle), reader, marks.role_of(tensor) == "state"
+                array=weakref.ref(array, on_freed), reader=reader, of_weights=marks.role_of(tensor) == "state"
             )
 
     def _on_array_freed(
@@ -161,6 +170,7 @@ class ExportedValues:
             if self._loans.pop(key, None) and _version(tensor) != version_before:
                 log.cannot_skip(f"a tensor changes while the script has its array from {reader}")
                 if marks.role_of(tensor) == "state":
+                    # The weights have changed, so a rescue can't use them, for the same reason as the stop's.
                     log.unusable = log.stop
 
 

@@ -44,10 +44,11 @@ def compares_addresses(frame: FrameType | None) -> bool:
 
 def has_callbacks(args: Any, keywords: Any) -> bool:
     """Tell whether `generate` gets more than tensors and settings, such as a streamer."""
-    return not all(
-        type(leaf) in SCALARS or torch.is_tensor(leaf) or type(leaf).__name__ == "GenerationConfig"
-        for leaf in flatten((args, keywords), [])
-    )
+    return not all(map(_is_tensor_or_setting, flatten((args, keywords), leaves=[])))
+
+
+def _is_tensor_or_setting(leaf: Any) -> bool:
+    return type(leaf) in SCALARS or torch.is_tensor(leaf) or type(leaf).__name__ == "GenerationConfig"
 
 
 class LibraryPatches:
@@ -77,7 +78,8 @@ class LibraryPatches:
         patched = self._as_save("safetensors' save_file", original, "tensors", "filename")
         # Other modules have imported the function by name, so replace it in the globals of each.
         for holder in gc.get_referrers(original):
-            if type(holder) is dict and "__spec__" in holder:
+            is_module_globals = type(holder) is dict and "__spec__" in holder
+            if is_module_globals:
                 holder.update({name: patched for name, member in list(holder.items()) if member is original})
 
     def _patch_generate(self) -> None:

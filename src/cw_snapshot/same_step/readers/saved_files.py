@@ -128,6 +128,18 @@ def _backdate_access(path: str, written_ns: int) -> int:
     return Path(path).stat().st_atime_ns
 
 
+def _checksum_and_watch_reads(path: str, written_ns: int) -> tuple[int, bool]:
+    """Return a file's checksum, and whether its access time will show the next read."""
+    unread_ns = _backdate_access(path, written_ns) if _is_local(path) else None
+    *_, checksum = _running_checksums(path)
+    # That read shows whether the file system keeps access times.
+    accessed_ns = Path(path).stat().st_atime_ns
+    if unread_ns is None or accessed_ns == unread_ns:
+        return checksum, False
+    backdated_ns = _backdate_access(path, written_ns)
+    return checksum, backdated_ns < written_ns
+
+
 class SavedFiles:
     """Runs a save and notes its file, or skips it."""
 
@@ -220,19 +232,17 @@ class SavedFiles:
             return None
         _, size, written_ns = now.written
         try:
-            unread_ns = _backdate_access(path, written_ns) if _is_local(path) else None
-            *_, checksum = _running_checksums(path)
-            # That read shows whether the file system keeps access times.
-            shows_reads = unread_ns not in (None, Path(path).stat().st_atime_ns)
-            shows_reads = shows_reads and _backdate_access(path, written_ns) < written_ns
+            checksum, shows_reads = _checksum_and_watch_reads(path, written_ns)
         except OSError as error:
             log.cannot_skip(f"{saver} writes {path}, which can't be read: {error.strerror}")
             return None
         after = _times_of(path)
-        self._after_last_save[path] = _FileTimes(now.written, after.used if after and shows_reads else None)
+        use_times = after.used if after and shows_reads else None
+        self._after_last_save[path] = _FileTimes(written=now.written, used=use_times)
         self._savers_in_step[path] = saver
         if len(self._after_last_save) > _MOST_PATHS:
-            del self._after_last_save[next(iter(self._after_last_save))]
+            oldest_path = next(iter(self._after_last_save))
+            del self._after_last_save[oldest_path]
         replaces_unread = after_last_save is not None and after_last_save == before
         return SavedFile(path, size, checksum, replaces_unread, origin)
 
@@ -245,7 +255,8 @@ class SavedFiles:
         may_be_other_save = is_new_name and (origin != note.origin or os.path.lexists(path))
         if may_be_other_save:  # a copy would give this file the values of another
             self._log.refuse(f"{path} is saved, where the first run has made another save, to {note.path}")
-        if self._copies.setdefault(note.path, path) != path:
+        self._copies.setdefault(note.path, path)
+        if self._copies[note.path] != path:
             self._log.refuse(f"{path} is saved, where the first run has overwritten {note.path}")
         if path != note.path:  # its name has the time in it, say
             shutil.copyfile(note.path, path)
@@ -297,7 +308,7 @@ class _FileCheck:
         return all(self._continue_checksum(saved, deadline) for saved in newest.values())
 
     def _continue_checksum(self, saved: SavedFile, deadline: float) -> bool:
-        """Compare a file's checksum. Return False at the deadline; the next call reads on from there."""
+        """Read on in a file, and return whether its checksum is right. False if the deadline comes first."""
         path = saved.path
         version = _version_of(path)
         if path not in self._progress or self._progress[path].version != version:

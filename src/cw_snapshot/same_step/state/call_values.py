@@ -87,6 +87,7 @@ class ResultPickler(pickle.Pickler):
         self.tensors: list[Any] = []
 
     def persistent_id(self, value: Any) -> Any:
+        """Return the kind and position that stand for a value, or None to have it pickled as usual."""
         if type(value) in SCALARS:
             return None
         if value is ABSENT:
@@ -103,11 +104,15 @@ class ResultPickler(pickle.Pickler):
             return None
         if type(value) is not torch.Tensor or not marks.is_plain(value):
             raise TypeError(f"the value contains a {type(value).__name__} with layout {value.layout}")
-        for position, tensor in enumerate(self.tensors):
-            if tensor is value:
-                return ("tensor", position)
-        self.tensors.append(value)
-        return ("tensor", len(self.tensors) - 1)
+        return ("tensor", self._collect_tensor(value))
+
+    def _collect_tensor(self, tensor: Any) -> int:
+        """Add a tensor to `tensors` unless it is there, and return its position."""
+        for position, earlier_tensor in enumerate(self.tensors):
+            if earlier_tensor is tensor:
+                return position
+        self.tensors.append(tensor)
+        return len(self.tensors) - 1
 
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, types.MethodType) and id(value.__self__) in self._state.positions:

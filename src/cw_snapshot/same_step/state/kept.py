@@ -116,6 +116,8 @@ class KeptTensors:
 
     def __init__(self) -> None:
         self.step = 1
+
+        # The tensors, and how closely each is followed.
         self._references: dict[int, KeptTensor] = {}
         """All kept tensors, by id."""
         self._active: dict[int, KeptTensor] = {}
@@ -125,6 +127,8 @@ class KeptTensors:
         self._to_sample: deque[KeptTensor] = deque()
         self._found_late: dict[int, int] = {}
         """For each tensor that only a later search has found, the step from which it counts as kept."""
+
+        # The running region.
         self._aliases: list[Any] = []
         """What `.data` has returned in the running region, for tensors that the region must not write."""
         self._written_weights: list[Any] = []
@@ -136,6 +140,8 @@ class KeptTensors:
         self._thread = threading.get_ident()
         self._repeated_call_lock = threading.RLock()
         """Held during a call that a replay repeats, whose writes are noted only when it ends."""
+
+        # Searches, and findings for the gate.
         self._finding = 0, ""
         """The last step whose gate has found something unexplained, and what."""
         self._in_garbage_collection = False
@@ -146,6 +152,10 @@ class KeptTensors:
         self.search_due = False
         """Asks the hook to call `search` at the next gate."""
         gc.callbacks.append(self._note_collection)
+
+    @property
+    def _in_region(self) -> bool:
+        return self._reading is not None
 
     # --- getting to know tensors --------------------------------------------------------------
 
@@ -168,7 +178,8 @@ class KeptTensors:
             kept.reported = reported
             kept.is_result = is_result
             marks.storage_of(tensor).cw_kept = True
-            self._references[kept.key] = self._active[kept.key] = kept
+            self._references[kept.key] = kept
+            self._active[kept.key] = kept
             added.append(kept)
         return added
 
@@ -260,7 +271,12 @@ class KeptTensors:
             )
             compared = []
         self._reading = KeptReading(
-            versioned, _versions(versioned), compared, _checksums(compared), counted, holders
+            versioned=versioned,
+            versions=_versions(versioned),
+            compared=compared,
+            checksums=_checksums(compared),
+            counted=counted,
+            holders=holders,
         )
 
     def end_region(self) -> Change | None:
@@ -304,7 +320,7 @@ class KeptTensors:
 
         :param guard: takes the errors of our own code.
         """
-        in_region = self._reading is not None and threading.get_ident() == self._thread
+        in_region = self._in_region and threading.get_ident() == self._thread
         in_optimizer = self._in_optimizer
         change = None
         paused_reading = None
@@ -328,7 +344,7 @@ class KeptTensors:
 
     def note_alias(self, tensor: Any, alias: Any) -> None:
         """Note that a region has taken a tensor's `.data`, which has a version of its own."""
-        if self._reading is not None and not alias.is_inference():
+        if self._in_region and not alias.is_inference():
             storage = marks.storage_of(tensor)
             is_state = getattr(storage, "cw_role", "") == "state"
             # The optimizer's step is meant to write the state.
@@ -341,7 +357,7 @@ class KeptTensors:
         kept = self._references.get(id(tensor))
         if kept:
             kept.sample = None
-        if self._reading is None:  # no region runs
+        if not self._in_region:
             return
         if kept or marks.role_of(tensor) == "state":
             self._note_written(tensor)
@@ -379,12 +395,10 @@ class KeptTensors:
         self._suspects.pop(kept.key, None)
         self._found_late.pop(kept.key, None)
         # What the garbage collector or another thread frees is not the region's doing.
-        in_region = (
-            self._reading is not None
-            and not self._in_garbage_collection
-            and threading.get_ident() == self._thread
+        is_freed_by_region = (
+            self._in_region and not self._in_garbage_collection and threading.get_ident() == self._thread
         )
-        if in_region:
+        if is_freed_by_region:
             self._note_replaced(kept)
 
     def _note_replaced(self, kept: KeptTensor) -> None:

@@ -44,7 +44,7 @@ _NO_DISPATCH = torch.Tensor.__torch_dispatch__
 _NAN_BYTE = 0xFF
 """A float whose bytes all have this value is NaN."""
 _MEMORY = ctypes.c_ubyte * (1 << 46)
-"""Longer than any tensor: ctypes would make a class for each length."""
+"""One array type for all tensors, whose views are cut to size: ctypes would make a class for each length."""
 
 
 def local(tensor: Any) -> Any:
@@ -142,7 +142,7 @@ def as_bytes(tensor: Any) -> Any:
     if not has_bytes:
         raise TypeError(f"a {type(dense).__name__} with layout {dense.layout} has no plain bytes")
     dense = dense.resolve_conj().resolve_neg().contiguous()
-    return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
+    return dense.as_strided(size=(dense.numel(),), stride=(1,)).view(torch.uint8)
 
 
 def memory_at(address: int, size: int) -> memoryview:

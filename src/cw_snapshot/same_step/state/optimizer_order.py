@@ -147,10 +147,9 @@ class OptimizerOrder:
             return
         last_optimizer = self._turns[-1].optimizer
         self._backward_passes[last_optimizer] += 1
-        if (
-            self._backward_passes[last_optimizer] <= _FIRST_WALKS
-            or self._backward_passes[last_optimizer] % _WALK_EVERY == 0
-        ):
+        passes = self._backward_passes[last_optimizer]
+        is_walk_due = passes <= _FIRST_WALKS or passes % _WALK_EVERY == 0
+        if is_walk_due:
             oldest = _oldest_node(roots)
             self._blocked.update(
                 (turn.optimizer, _WHY_GRAPH) for turn in self._turns if oldest < turn.next_node
@@ -174,7 +173,7 @@ class OptimizerOrder:
 
         :param parameters: none after a skipped step, whose gradients say nothing.
         """
-        self._turns.append(_Turn(step, optimizer, torch.autograd._get_sequence_nr()))
+        self._turns.append(_Turn(step, optimizer, next_node=torch.autograd._get_sequence_nr()))
         self._has_several_optimizers = any(turn.optimizer != optimizer for turn in self._turns)
         earlier_leftovers = self._leftovers
         self._leftovers = {}

@@ -1,8 +1,5 @@
 """What the schedules of `torch.distributed.pipelining` keep from one call to the next.
 
-A schedule's `step` is one region, with all its passes and transfers. That is right only while a call leaves
-nothing behind that a later call or the script would miss after a replay.
-
 Terms (more in docs/internals/same-step.md):
 
     replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
@@ -12,6 +9,11 @@ Terms (more in docs/internals/same-step.md):
     proof        the computed steps that end a replay, which must match the journal
     gate         the barrier at each optimizer step, where a rank sends its record of the step to a peer
     kept tensor  any tensor besides weights, optimizer state, buffers and gradients, such as a metric
+    stop         a step that a replay can't skip, and must compute
+    watch        compares the script's Python objects before and after a region
+
+A schedule's `step` is one region, with all its passes and transfers. That is right only while a call leaves
+nothing behind that a later call or the script would miss after a replay.
 
 `marks.py` lists the `cw_*` attributes of storages.
 
@@ -68,7 +70,7 @@ class PipelineSchedules:
         self._was_training_at_gate = self._is_training.copy()
 
     def note_call(self, schedule: Any) -> bool:
-        """Return whether this call has a backward pass, which `eval` turns off."""
+        """Record and return whether this call has a backward pass, which `eval` turns off."""
         self._is_training[schedule] = bool(schedule._has_backward)
         return self._is_training[schedule]
 

@@ -1,13 +1,13 @@
 """What a call has produced, as the journal keeps it: tensors and the states of random generators.
 
-To notice quickly that Python's or NumPy's global generator has advanced, the hook compares the memory of
-these objects. That depends on how CPython and NumPy lay them out.
-
 Terms (more in docs/internals/same-step.md):
 
     replay   after a death, restored ranks run the lost steps again, with the heavy calls skipped
     tainted  computed from the weights, so that a replay lacks the values; the opposite is clean
     hollow   a placeholder without values, which a replay has for a tainted tensor
+
+To notice quickly that Python's or NumPy's global generator has advanced, the hook compares the memory of
+these objects. That depends on how CPython and NumPy lay them out.
 
 A small result is journaled with its values. A large result is journaled only with its shape and type, and
 becomes tainted. Its *place*, the offset and layout in its storage, is noted so that `reads_after_step.py` can
@@ -70,7 +70,8 @@ def note_place(tensor: Any, step: int, key: Any) -> None:
     if tensor.is_conj() or tensor.is_neg():  # a view that is rebuilt from the place would lack these flags
         return
     place = tensor.dtype, tensor.storage_offset(), tuple(tensor.shape), tensor.stride()
-    vars(storage).setdefault("cw_places", {}).setdefault(place, key)
+    keys_by_place = vars(storage).setdefault("cw_places", {})
+    keys_by_place.setdefault(place, key)
     _placed.add(storage)
 
 
@@ -89,7 +90,8 @@ def living_results(step: int) -> list[tuple[Any, dict[Any, Any]]]:
 
 
 def taint(tensor: Any, step: int) -> None:
-    storage = marks.storage_of(marks.mark(tensor, marks.TAINTED))
+    marks.mark(tensor, marks.TAINTED)
+    storage = marks.storage_of(tensor)
     vars(storage).setdefault("cw_step", step)
     large_results.add(storage)
 
@@ -123,11 +125,12 @@ def rebuild(entry: TensorEntry, step: int, key: Any, *, with_graph: bool) -> Any
     """Make a tensor from its entry: with the journaled values, or else hollow. This reverses `describe`."""
     tensor = torch.empty_strided(entry.shape, entry.stride, dtype=entry.dtype, device=entry.device)
     if entry.data is None:
-        marks.storage_of(marks.make_hollow(tensor)).cw_step = step
+        marks.make_hollow(tensor)
+        marks.storage_of(tensor).cw_step = step
         note_place(tensor, step, key)
     else:
-        # An expanded tensor has fewer places than values.
-        tensor = tensor.contiguous() if 0 in entry.stride else tensor
+        if 0 in entry.stride:  # an expanded tensor's elements share memory, so it can't be overwritten
+            tensor = tensor.contiguous()
         marks.overwrite(tensor, entry.data)
     return with_skipped_graph(tensor) if with_graph and entry.requires_grad else tensor
 

@@ -75,13 +75,16 @@ class SwappedWeights:
         storage.cw_is_swapped = True
         if id(storage) not in self._copies:
             self.why_no_target = "the script has since changed the weights for a call, and back"
-            # The next swap gets a copy, unless one of the limits of `_copy_if_affordable` prevents it.
-            if self._bytes_left < storage.nbytes() or id(storage) in self._written_in_last_step:
+            # The next swap gets a copy, if that is affordable.
+            if not self._can_afford_copy(storage):
                 self.doubt = _NO_COPY
 
-    def _copy_if_affordable(self, storage: Any) -> None:
+    def _can_afford_copy(self, storage: Any) -> bool:
         # What is written in every step would be copied in every step.
-        if id(storage) not in self._written_in_last_step and storage.nbytes() <= self._bytes_left:
+        return id(storage) not in self._written_in_last_step and storage.nbytes() <= self._bytes_left
+
+    def _copy_if_affordable(self, storage: Any) -> None:
+        if self._can_afford_copy(storage):
             self._bytes_left -= storage.nbytes()
             self._copies[id(storage)] = torch.UntypedStorage(storage.nbytes(), device="cpu").copy_(storage)
 

@@ -1,8 +1,5 @@
 """The weights, optimizer states and buffers of a rank: what a replay does not compute, but is given.
 
-An entry is a dict with one parameter, under the key "", and the parts of its optimizer state. A file of
-tensors has for each entry a pickled header and the tensors' bytes. It ends with the entries' offsets.
-
 Terms (more in docs/internals/same-step.md):
 
     replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
@@ -14,6 +11,9 @@ Terms (more in docs/internals/same-step.md):
     donor        a surviving rank that supplies the weights for a replay
     mirror       copies a rank's own state to a second node; the copy after one step is a version
     fingerprint  a checksum of samples of one parameter; equal fingerprints show replicas
+
+An entry is a dict with one parameter, under the key `_WEIGHT`, and the parts of its optimizer state. A file
+of tensors has for each entry a pickled header and the tensors' bytes. It ends with the entries' offsets.
 
 `TrainingState` finds and marks this state (`taint`), follows writes to it between optimizer steps, takes its
 `fingerprints`, and has `save` for a donor and `load` for a replay. Buffers may differ between ranks, so they
@@ -59,7 +59,7 @@ _SLICES = 4096
 """A large tensor has about this many slices. Each step's fingerprint covers another slice."""
 _GOLDEN_SECTION = (math.sqrt(5) - 1) / 2
 _VERSION = operator.attrgetter("_version")
-_TURNS = 8
+_STATE_SAMPLED_EVERY = 8
 """A fingerprint covers a weight and its optimizer state only once in so many steps.
 
 Each step covers the gradients, and equal gradients keep the rest equal.
@@ -70,6 +70,8 @@ _HEADER_MAGIC = b"cw-head1"
 
 The older release a357bd17 writes and reads neither, so a header without this magic is accepted unchecked.
 """
+_WEIGHT = ""
+"""An entry's key for the parameter or average itself."""
 _GRADIENT = "gradient"
 _COUNTERS = "counters"
 """The names of the parts that an entry has only after some steps."""
@@ -99,11 +101,14 @@ class TrainingState:
     """
 
     def __init__(self) -> None:
+        # What the script has called.
         self.modules: list[Any] = []
         self.positions: dict[int, int] = {}
         """The position of each module, by its id."""
         self.optimizers: list[Any] = []
         self.parameters: list[Any] = []
+
+        # What a rescue needs to save the state after the last optimizer step.
         self.lock = threading.Lock()
         """Held while the weights or their averages change."""
         self.writes: Counter[int] = Counter()
@@ -121,10 +126,12 @@ class TrainingState:
         self.groups_before = GroupsBeforeStep()
         self.counters: Counters = {}
         """What the last step has changed in the optimizers' `param_groups`."""
-        self._turn: tuple[int, int, Sequence[Any]] | None = None
+        self._pending_turn: tuple[int, int, Sequence[Any]] | None = None
         """The arguments for `OptimizerOrder.end_step`, as noted before the update."""
         self._copies = WeightCopies()
         self._swapped = SwappedWeights()
+
+        # The tensors that are followed, and what shows that they have changed.
         self._averages: list[Any] = []
         self._averaged_buffers: list[Any] = []
         self._weights: list[Any] = []
@@ -155,7 +162,7 @@ class TrainingState:
         self.parameters = []
         self._storages = []
         self._weights = []
-        self._turn = None
+        self._pending_turn = None
         self._copies = WeightCopies()
         self._swapped = SwappedWeights()
         self.groups_before = GroupsBeforeStep()
@@ -220,8 +227,8 @@ class TrainingState:
         return [(id(buffer), buffer._version) for buffer in self.buffers() if not buffer.is_inference()]
 
     def _entry(self, parameter: Any) -> dict[str, Any]:
-        """Return a parameter's optimizer state, with the parameter itself under ""."""
-        return {"": parameter, **{name: holder[key] for name, holder, key in self._places(parameter)}}
+        """Return a parameter's optimizer state, with the parameter itself under `_WEIGHT`."""
+        return {_WEIGHT: parameter, **{name: holder[key] for name, holder, key in self._places(parameter)}}
 
     def _places(self, parameter: Any) -> Iterator[tuple[str, Any, Any]]:
         """Yield the name, the dict and the key of each part of a parameter's optimizer state.
@@ -251,13 +258,13 @@ class TrainingState:
     def _entries(self) -> Iterator[dict[str, Any]]:
         """Yield the state after the last step: an entry for each parameter, and then for each average."""
         for position, parameter in enumerate(self.parameters):
-            entry = {**self._entry(parameter), "": self._copies.of(parameter)}
+            entry = {**self._entry(parameter), _WEIGHT: self._copies.of(parameter)}
             if id(parameter) in self.order.held:
                 entry[_GRADIENT] = self.order.held[id(parameter)]
             if self.counters and position == 0:
                 entry[_COUNTERS] = self.counters
             yield self._swapped.unswapped(entry)
-        yield from (self._swapped.unswapped({"": average}) for average in self._whole_averages())
+        yield from (self._swapped.unswapped({_WEIGHT: average}) for average in self._whole_averages())
 
     def own_tensors(self) -> list[Any]:
         """Return the parameters with their gradients and optimizer states, and the buffers."""
@@ -283,12 +290,12 @@ class TrainingState:
     def checksums(self) -> list[tuple[str, int]]:
         """Return the checksum of each whole tensor, with a name."""
         entries = list(zip(self.names(), self._entries()))
-        entries += [("a buffer", {"": buffer}) for buffer in self._journaled_tensors()]
+        entries += [("a buffer", {_WEIGHT: buffer}) for buffer in self._journaled_tensors()]
         checksums = []
         for name, entry in entries:
             for key, part in entry.items():
                 if torch.is_tensor(part):
-                    label = f"the optimizer's {key.split('.', 1)[-1]} of {name}" if key else name
+                    label = name if key == _WEIGHT else f"the optimizer's {key.split('.', 1)[-1]} of {name}"
                     checksums.append((label, marks.checksum(part)))
         return checksums
 
@@ -387,7 +394,8 @@ class TrainingState:
             self._copies.add(
                 [self._weights[position] for position in positions if position < len(self.parameters)]
             )
-        return had_copies and all(map(self._follow_new_data, positions))
+            return False
+        return all(map(self._follow_new_data, positions))
 
     def written_weights(self, before: Sequence[int], written: Sequence[Any]) -> tuple[list[int], bool]:
         """Return the positions of the weights that a region has written, and whether all that it has written
@@ -429,7 +437,8 @@ class TrainingState:
         )
         self.order.note_gate(optimizer)
         self.groups_before = GroupsBeforeStep(self.optimizers)
-        self._turn = step, position, () if skipping else self.parameters
+        parameters = () if skipping else self.parameters
+        self._pending_turn = (step, position, parameters)
 
     def begin_step(self) -> None:
         """Take the state after an update as the state that a rescue saves."""
@@ -437,8 +446,8 @@ class TrainingState:
         self.writes.clear()
         self._former_storages.clear()
         self.counters = self.groups_before.changed()
-        if self._turn:
-            self.order.end_step(*self._turn)
+        if self._pending_turn:
+            self.order.end_step(*self._pending_turn)
         self._copies.renew()
         self.written = devices.mark_streams(self.parameters)
 
@@ -453,13 +462,18 @@ class TrainingState:
             gradient = parameter.grad
             if gradient is not None:
                 sampled.append((position, gradient))
-        due_positions = range(len(parameters)) if of_all else range(-step % _TURNS, len(parameters), _TURNS)
+        due_positions = (
+            range(len(parameters))
+            if of_all
+            else range(-step % _STATE_SAMPLED_EVERY, len(parameters), _STATE_SAMPLED_EVERY)
+        )
         for position in due_positions:
             parts = self._entry(parameters[position]).values()
             sampled += [(position, part) for part in parts if isinstance(part, torch.Tensor)]
 
-        # Without the second term, a weight with a multiple of `_TURNS` slices would miss most of them.
-        slice_number = step + step // _TURNS
+        # Without the second term, a weight would miss most of its slices if their number were a multiple of
+        # `_STATE_SAMPLED_EVERY`.
+        slice_number = step + step // _STATE_SAMPLED_EVERY
         slices = _slices([marks.local(tensor) for _, tensor in sampled], slice_number, spread=spread)
         fingerprints = [0] * len(parameters)
         for (position, _), slice_bytes in zip(sampled, slices):
@@ -481,14 +495,17 @@ class TrainingState:
         """Return the bytes of each buffer; none for a large one that has never changed, such as a mask."""
         buffers = [marks.local(buffer).detach() for buffer in self._journaled_tensors()]
         for position, buffer in enumerate(buffers):
-            # None marks a large buffer that has changed once. That is journaled in every step.
-            if buffer.nbytes > _SMALL_BUFFER_BYTES and self._large_buffers.get(position, 0) is not None:
+            if buffer.nbytes > _SMALL_BUFFER_BYTES and not self._has_buffer_ever_changed(position):
                 checksum = devices.checksum_of(buffer)
-                if self._large_buffers.setdefault(position, checksum) == checksum:
+                first_checksum = self._large_buffers.setdefault(position, checksum)
+                if first_checksum == checksum:
                     buffers[position] = buffer.new_empty(0)
                 else:
                     self._large_buffers[position] = None
         return list(map(bytes, devices.gather([buffer.reshape(-1) for buffer in buffers])))
+
+    def _has_buffer_ever_changed(self, position: int) -> bool:
+        return position in self._large_buffers and self._large_buffers[position] is None
 
     def tensor_bytes(self) -> int:
         """Return how many bytes `save` writes at least."""
@@ -535,7 +552,10 @@ class TrainingState:
         :param checksums: false for a version of the mirror, which has none.
         :raises ValueError: the file is damaged, or its state has another form.
         """
-        entries = [*map(self._entry, self.parameters), *({"": average} for average in self._whole_averages())]
+        entries = [
+            *map(self._entry, self.parameters),
+            *({_WEIGHT: average} for average in self._whole_averages()),
+        ]
         journaled = self._journaled_tensors()
         ahead: dict[int, int] = {}
         if (len(sources), len(buffers)) != (len(entries), len(journaled)):
@@ -549,7 +569,7 @@ class TrainingState:
             self._load_occasional_parts(entry, headers)
             if headers.keys() != entry.keys():
                 raise ValueError(f"the optimizer's state of parameter {position} has other entries")
-            places = {name: (holder, key) for name, holder, key in self._places(entry[""])}
+            places = {name: (holder, key) for name, holder, key in self._places(entry[_WEIGHT])}
             for name, (kind, header) in headers.items():
                 if kind == "value":
                     holder, key = places[name]
@@ -562,7 +582,8 @@ class TrainingState:
                 if form != _form(tensor) or checksum != actual_checksum:
                     raise ValueError(f"the rescued state of parameter {position} is damaged")
                 marks.overwrite(tensor, contents)
-                if ahead.setdefault(id(marks.storage_of(tensor)), writes) != writes:
+                writes_of_storage = ahead.setdefault(id(marks.storage_of(tensor)), writes)
+                if writes_of_storage != writes:
                     raise ValueError(
                         f"the surviving ranks that supplied parameter {position} were at different "
                         "points of the step"
@@ -584,10 +605,10 @@ class TrainingState:
         if _COUNTERS in headers:
             _, self.counters = headers.pop(_COUNTERS)
             assign_counters(self.optimizers, self.counters)
-        gradient = entry[""].grad
+        gradient = entry[_WEIGHT].grad
         if _GRADIENT in headers and gradient is not None:
             entry[_GRADIENT] = gradient
-            self.order.held[id(entry[""])] = gradient
+            self.order.held[id(entry[_WEIGHT])] = gradient
 
 
 def _header_checksum(header: bytes) -> bytes:

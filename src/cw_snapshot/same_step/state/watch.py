@@ -48,8 +48,9 @@ _LIBRARIES = (
     f"{Path(torch.__file__).parent}/",  # it may be on PYTHONPATH
     f"{Path(__file__).parents[1]}/",
 )
-_SEPARATOR = (object(),)
-"""Follows each container in a `_Group`. Its only element marks where that container's contents end."""
+_END_MARK = object()
+_SEPARATOR = (_END_MARK,)
+"""Follows each container in a `_Group`, so that `_END_MARK` shows where that container's contents end."""
 _OF_EVERY_MODULE = frozenset(vars(torch.nn.Module()))
 
 Found = dict[int, tuple[str, Any]]
@@ -191,7 +192,11 @@ def _version(value: Any) -> Any:
         is_clean_scalar = (
             value.is_cpu and marks.is_plain(value) and 0 < value.numel() <= 1 and not marks.level_of(value)
         )
-        return value._version, id(marks.storage_of(value)), is_clean_scalar and marks.checksum(value)
+        return (
+            value._version,
+            id(marks.storage_of(value)),
+            marks.checksum(value) if is_clean_scalar else False,
+        )
     if isinstance(value, torch.Generator):
         return marks.checksum(value.get_state())
     if isinstance(value, random.Random):
@@ -241,7 +246,7 @@ class _Group:
             has_slots = category == "object" and _has_slots(type(value))
             if is_small_container or has_slots:
                 self._paths.append(path)
-                self._containers += value, _SEPARATOR
+                self._containers.extend([value, _SEPARATOR])
             elif category in ("container", "value"):
                 is_training_state = torch.is_tensor(value) and marks.role_of(value)
                 if not is_training_state:
@@ -270,7 +275,7 @@ class _Group:
         difference = next(
             index for index, (old, new) in enumerate(zip(old_contents, contents)) if old is not new
         )
-        position = sum(member is _SEPARATOR[0] for member in contents[:difference])
+        position = sum(member is _END_MARK for member in contents[:difference])
         container = self._containers[2 * position]
         path = self._paths[position]
 
@@ -327,7 +332,7 @@ class StateWatch:
         :param callbacks: further code of the user's that the region calls, with names.
         """
         if not users_code:
-            return WatchReading([(self._values, self._values.read())], [])
+            return WatchReading(groups=[(self._values, self._values.read())], attributes=[])
         objects = self.objects
         self._add_changed_modules()
         roots = []
@@ -337,9 +342,9 @@ class StateWatch:
                     continue
                 if _category(type(member)) and not _is_hidden(key, member):
                     roots.append((f"{path}.{key}", member))
-        newer_objects = _Group(find_state([*roots, *callbacks], self._modules, objects).values())
+        newer_objects = _Group(find_state([*roots, *callbacks], self._modules, seen=objects).values())
         groups = [(group, group.read()) for group in (self._group, newer_objects)]
-        return WatchReading(groups, list(map(dict.copy, self._attributes)))
+        return WatchReading(groups, attributes=list(map(dict.copy, self._attributes)))
 
     def _add_changed_modules(self) -> None:
         """From now on search a library's module too, if the glue has given it new attributes: a metric gets

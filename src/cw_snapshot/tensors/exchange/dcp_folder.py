@@ -158,9 +158,9 @@ def read_dcp_folder(folder: InputFolder, left_out: list[str]) -> FlatState:
         left_out += [
             described(METADATA, name) for name in sorted(parser.names - KNOWN_NAMES - _METADATA_NAMES)
         ]
-        # The pickle as a whole is of a foreign class. The caller refuses the empty result, and names that
-        # class.
-        if left_out and getattr(pickled, "name", None) != _CLASSES + "Metadata":
+        # If the whole pickle is of a foreign class, the caller refuses the empty result, and names the class.
+        is_dcp_metadata = getattr(pickled, "name", None) == _CLASSES + "Metadata"
+        if left_out and not is_dcp_metadata:
             return flat
 
         metadata = _fields(pickled)
@@ -254,10 +254,12 @@ def _read_tensor(
             continue
         extent = places.pop((name, box.offsets))
         # Only a shard tells the tensor's class, so the first is opened now. The others wait until needed.
-        first_shard = None if shards else opener.open(box, extent)
-        if isinstance(first_shard, UnsupportedObject):
-            return first_shard
-        shards.append(_LazyShard(box, extent, opener, first_shard))
+        opened_shard = None
+        if not shards:
+            opened_shard = opener.open(box, extent)
+            if isinstance(opened_shard, UnsupportedObject):
+                return opened_shard
+        shards.append(_LazyShard(box, extent, opener, opened=opened_shard))
     check_cover(whole, [shard.box for shard in shards])
     return FileTensor(whole, shards)
 
@@ -307,7 +309,8 @@ class _LazyShard:
 
     def gather(self, part: Piece, target: ByteArray) -> None:
         with self.lock, reading_file(self.data.file.path):
-            self.opened = self.opened or self.opener.open(self.box, self.data)
+            if self.opened is None:
+                self.opened = self.opener.open(self.box, self.data)
             if isinstance(self.opened, UnsupportedObject):
                 raise ValueError(f"only some shards of {self.box.name[:200]!r} are plain tensors")
         self.opened.gather(part, target)

@@ -72,7 +72,8 @@ class PickleConverter:
 
     def spend(self, cost: int) -> None:
         """Pay from the budget, and check the free memory each time that `_COST_PER_CHECK` has been spent."""
-        check_is_due = cost > self._budget % _COST_PER_CHECK
+        cost_until_check = self._budget % _COST_PER_CHECK
+        check_is_due = cost > cost_until_check
         if check_is_due and cost <= self._budget:
             require_memory(_COST_PER_CHECK * _BYTES_PER_COST, "reading a pickle")
         self._budget -= cost
@@ -158,7 +159,10 @@ class PickleConverter:
             raise NotConvertibleError("a tensor that is a conjugated or negated view")
 
         whole = unnamed_tensor(dtype, shape)
-        start = checked_shape([offset])[0] * whole.width if whole.nbytes else 0
+        start = 0
+        if whole.nbytes:
+            (first_element,) = checked_shape([offset])
+            start = first_element * whole.width
         shard = FileShard(
             whole, storage_bytes.part(start, storage_bytes.size - start), checked_shape(strides)
         )
@@ -296,7 +300,7 @@ _CALLS: dict[str, Callable[[PickleConverter, PickledCall], Any]] = {
     "datetime.timedelta": lambda converter, call: {"timedelta": converter.values(call.arguments, int)},
     "numpy._core.multiarray._reconstruct": _array,
     "numpy._core.multiarray.scalar": lambda converter, call: {
-        "numpy.generic": _numpy_parts(converter, call.arguments[0], (), call.arguments[1])
+        "numpy.generic": _numpy_parts(converter, dtype=call.arguments[0], shape=(), data=call.arguments[1])
     },
     "torch.Size": lambda converter, call: {"torch.Size": converter.values(call.arguments[0], int)},
     "torch.device": _device,

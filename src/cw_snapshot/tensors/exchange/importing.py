@@ -140,29 +140,36 @@ def import_checkpoint(
         ) from error
     commit = series.commit([stored_rank], label)
     return ImportedCheckpoint(
-        commit.snapshot,
-        label,
-        source_state.form,
-        len(tensors),
-        total_bytes,
-        tuple(left_out),
-        source_state.unread,
+        id=commit.snapshot,
+        label=label,
+        form=source_state.form,
+        tensors=len(tensors),
+        tensor_bytes=total_bytes,
+        left_out=tuple(left_out),
+        unread=source_state.unread,
     )
 
 
 def _read(source: Path, follow_links: bool, left_out: list[str]) -> _SourceState:
-    if not source.is_dir():
-        file = InputFile(source)
-        file.refuse_lfs_pointer()
-        if is_torch_file(file.whole):
-            return _SourceState("torch", _flatten_supported(read_torch_file(file.whole), left_out), file.size)
-        if not pretrained.is_safetensors(file):
-            raise _unknown_form(source, "neither `torch.save` nor safetensors has written it")
-        model = pretrained.read_safetensors(file)
-        pretrained.refuse_empty(model, source)
-        state = {"dict": [[pretrained.MODEL_KEY, model]]}
-        return _SourceState("pretrained", _flatten_supported(state, left_out), file.size)
+    if source.is_dir():
+        return _read_folder(source, follow_links, left_out)
+    return _read_file(source, left_out)
 
+
+def _read_file(source: Path, left_out: list[str]) -> _SourceState:
+    file = InputFile(source)
+    file.refuse_lfs_pointer()
+    if is_torch_file(file.whole):
+        return _SourceState("torch", _flatten_supported(read_torch_file(file.whole), left_out), file.size)
+    if not pretrained.is_safetensors(file):
+        raise _unknown_form(source, "neither `torch.save` nor safetensors has written it")
+    model = pretrained.read_safetensors(file)
+    pretrained.refuse_empty(model, source)
+    state = {"dict": [[pretrained.MODEL_KEY, model]]}
+    return _SourceState("pretrained", _flatten_supported(state, left_out), file.size)
+
+
+def _read_folder(source: Path, follow_links: bool, left_out: list[str]) -> _SourceState:
     folder = InputFolder(source, follow_links=follow_links)
     weights = pretrained.weights_file(folder)
     if METADATA in folder.names:
@@ -181,7 +188,7 @@ def _read(source: Path, follow_links: bool, left_out: list[str]) -> _SourceState
         # An export trusts a stored config to fit the tensors. So drop the config if tensors are missing.
         if left_out:
             model_pair, _files_pair = state["dict"]
-            flat = _flatten_supported({"dict": [model_pair]}, [])
+            flat = _flatten_supported({"dict": [model_pair]}, left_out=[])
             left_out.append(described(pretrained.FILES, "the config of a model that is not whole"))
     elif any(name.endswith(".distcp") for name in folder.names):
         raise _unknown_form(source, f"it has no {METADATA}, which DCP writes last and `cp *` leaves out")
@@ -212,7 +219,7 @@ def _flatten_supported(state: Any, left_out: list[str]) -> FlatState:
     else:
         # Entries need names, so wrap the state in a mapping. The outline is unwrapped again, for exports.
         flat = flattened(converted({"dict": [[_VALUE, state]]}, _require_supported, left_out))
-        flat.outline = flat.outline["dict"][0][1] if flat.entries else None
+        flat.outline = dict(flat.outline["dict"])[_VALUE] if flat.entries else None
 
     # The modules' versions (`_metadata`) belong to no entry, so they can't be left out.
     tagged_entries = [entry for entry in flat.entries.values() if type(entry) is dict]
@@ -269,7 +276,8 @@ def _inline(value: Any, *, keep_versions: bool) -> Any:
     if tag is None:
         return value
     if tag == MODULE_STATE and not keep_versions:
-        return {"OrderedDict": _inline(value[tag][0], keep_versions=False)}
+        pairs, _versions = value[tag]
+        return {"OrderedDict": _inline(pairs, keep_versions=False)}
     return {tag: _inline(value[tag], keep_versions=keep_versions)}
 
 

@@ -67,8 +67,8 @@ class InputFile:
                     break
                 offset += count
                 target = target[count:]
-            # Room left in the target means that the file has shrunk.
-            if target or _identity(os.fstat(descriptor)) != self._identity:
+            has_shrunk = len(target) > 0
+            if has_shrunk or _identity(os.fstat(descriptor)) != self._identity:
                 raise ImportDamagedError(file=self.path, what="it has changed during the read")
         finally:
             os.close(descriptor)
@@ -83,7 +83,7 @@ class InputFile:
 
     @property
     def whole(self) -> Extent:
-        return Extent(self, 0, self.size)
+        return Extent(self, at=0, size=self.size)
 
 
 def _identity(status: os.stat_result) -> tuple[int, ...]:
@@ -224,10 +224,10 @@ class FileShard:
         span = self._span(part)
         extent = self.data.part(position(self.box, part, self.strides), span)
         steps = zip(part.sizes, self.strides, dense_strides(part.sizes), strict=True)
-        if target.flags.c_contiguous and all(
+        is_in_targets_order = target.flags.c_contiguous and all(
             size == 1 or stride == dense_stride for size, stride, dense_stride in steps
-        ):
-            # The file has the bytes in the target's order.
+        )
+        if is_in_targets_order:
             extent.file.read_into(extent.at, target.reshape(-1).data)
         elif span <= min(_LONGEST_READ, 8 * part.nbytes + _CHEAP_READ):
             # Little is read in vain, so read the whole span and pick the elements from it.
@@ -236,16 +236,17 @@ class FileShard:
             source: ByteArray = np.ndarray(target.shape, np.uint8, extent.read(), strides=strides)
             target.view(element)[...] = source.view(element)
         else:
-            # Halving the dimension that reaches farthest through the file shortens the reads most.
-            axis = max(
-                range(len(part.sizes)), key=lambda index: (part.sizes[index] - 1) * self.strides[index]
-            )
-            half = part.sizes[axis] // 2
-            for start, end in ((0, half), (half, part.sizes[axis])):
-                offsets = _replace_axis(part.offsets, axis, part.offsets[axis] + start)
-                smaller = replace(part, offsets=offsets, sizes=_replace_axis(part.sizes, axis, end - start))
-                outer_axes = (slice(None),) * axis
-                self.gather(smaller, target[(*outer_axes, slice(start, end))])
+            self._gather_halves(part, target)
+
+    def _gather_halves(self, part: Piece, target: ByteArray) -> None:
+        # Halving the dimension that reaches farthest through the file shortens the reads most.
+        axis = max(range(len(part.sizes)), key=lambda index: (part.sizes[index] - 1) * self.strides[index])
+        half = part.sizes[axis] // 2
+        for start, end in ((0, half), (half, part.sizes[axis])):
+            offsets = _replace_axis(part.offsets, axis, part.offsets[axis] + start)
+            smaller = replace(part, offsets=offsets, sizes=_replace_axis(part.sizes, axis, end - start))
+            outer_axes = (slice(None),) * axis
+            self.gather(smaller, target[(*outer_axes, slice(start, end))])
 
     def _span(self, part: Piece) -> int:
         """Return the bytes in the file from the part's first element to the end of its last."""

@@ -115,7 +115,8 @@ def pairs_of(value: Any) -> list[list[Any]] | None:
     tag = tag_of(value)
     if tag not in _PAIRS_AT:
         return None
-    pairs: list[list[Any]] = value[tag] if _PAIRS_AT[tag] is None else value[tag][_PAIRS_AT[tag]]
+    pairs_index = _PAIRS_AT[tag]
+    pairs: list[list[Any]] = value[tag] if pairs_index is None else value[tag][pairs_index]
     return pairs
 
 
@@ -223,7 +224,8 @@ def _flatten_for_adapter(adapter: str, state: Any, flat: FlatState) -> None:
     def extract_tensors(value: Any, place: list[Any]) -> Any:
         """Return the value with None for each tensor, and add those tensors to `flat` and `places`."""
         if is_tensor(value):
-            places.append([flat.add((dotted(place),), value), {"tuple": place}])
+            name = flat.add((dotted(place),), value)
+            places.append([name, {"tuple": place}])
             return None
         if type(value) is list:
             return [extract_tensors(child, [*place, index]) for index, child in enumerate(value)]
@@ -238,9 +240,13 @@ def _flatten_for_adapter(adapter: str, state: Any, flat: FlatState) -> None:
     fields = fields_of(state)
     model: Any = fields.get(_MODEL_KEY_BY_ADAPTER[adapter])
     # After the outline and the places, an adapter stores the model's `_metadata`. accelerate's stores more.
-    extras = [model[MODULE_STATE][1] if tag_of(model) == MODULE_STATE else None]
     if adapter == _ACCELERATE:
         extras = fields[_ACCELERATE]["tuple"]
+    elif tag_of(model) == MODULE_STATE:
+        _pairs, versions = model[MODULE_STATE]
+        extras = [versions]
+    else:
+        extras = [None]
     if adapter != LIGHTNING:
         whole_keys = [key for key in fields if isinstance(key, str) and _BESIDE_OUTLINE.fullmatch(key)]
         for key in whole_keys:
@@ -248,7 +254,8 @@ def _flatten_for_adapter(adapter: str, state: Any, flat: FlatState) -> None:
         state = {
             "dict": [pair for pair in pairs_of(state) or () if pair[0] not in (*whole_keys, _ACCELERATE)]
         }
-    flat.add((adapter,), {"tuple": [extract_tensors(state, []), {"dict": places}, *extras]})
+    outline = extract_tensors(state, place=[])
+    flat.add((adapter,), {"tuple": [outline, {"dict": places}, *extras]})
 
 
 # --- from flat to nested ------------------------------------------------------------------------
@@ -291,15 +298,16 @@ def _put_together(outline: Any, places: list[Any], entries: dict[str, Any]) -> A
 
     def fill(value: Any, place: list[Any]) -> Any:
         if value is None and repr(place) in names:
-            return entries.pop(names.pop(repr(place)))
+            name = names.pop(repr(place))
+            return entries.pop(name)
         if type(value) is list:
             return [fill(child, [*place, index]) for index, child in enumerate(value)]
         for pair in pairs_of(value) or ():
             pair[1] = fill(pair[1], [*place, pair[0]])
         return value
 
-    outline_copy = _fill_outline(outline, {})
-    state = fill(outline_copy, [])
+    outline_copy = _fill_outline(outline, entries={})
+    state = fill(outline_copy, place=[])
     if names:
         raise ValueError("its outline has no place for a tensor")
     return state

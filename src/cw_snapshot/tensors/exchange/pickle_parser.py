@@ -166,7 +166,10 @@ class PickleParser:
             self._stack = []
             return True
         if opcode in _ADDS_ONE_ITEM or opcode in (pickle.APPENDS, pickle.SETITEMS, pickle.ADDITEMS):
-            items = self._pop(_ADDS_ONE_ITEM[opcode]) if opcode in _ADDS_ONE_ITEM else self._pop_to_mark()
+            if opcode in _ADDS_ONE_ITEM:
+                items = self._pop(count=_ADDS_ONE_ITEM[opcode])
+            else:
+                items = self._pop_to_mark()
             container = self._stack.pop()
             members = container.items if isinstance(container, PickledCall) else container
             members.extend(items)
@@ -190,7 +193,7 @@ class PickleParser:
     def _run_object_opcode(self, opcode: bytes) -> bool:
         new_object: object
         if opcode == pickle.GLOBAL:
-            new_object = self._record_name(self._read_line(), self._read_line())
+            new_object = self._record_name(module=self._read_line(), name=self._read_line())
         elif opcode == pickle.STACK_GLOBAL:
             new_object = self._record_name(*self._pop(2))
         elif opcode in (pickle.REDUCE, pickle.NEWOBJ):

@@ -258,16 +258,8 @@ def model_tensors(state: Any, prefix: str | None) -> dict[str, Piece]:
     # This only visits each leaf. The rebuilt state is not needed.
     rebuilt(state, note)
 
-    # The default prefix must be a key of the nested state, not just the start of some names: a flat state of
-    # Llama has `model.norm.weight` beside `lm_head.weight`.
-    top_keys = sorted({str(path[0]) for path in tensors_by_path if len(path) > 1})
     if prefix is None:
-        if "unfrozen" in top_keys:
-            raise ExportRefusedError(
-                what="it has trained parameters beside its adapter, which an adapter's folder can't hold",
-                fix="export it with --to torch, or add --prefix model to export the adapter alone",
-            )
-        prefix = next((key for key in (MODEL_KEY, "state_dict") if key in top_keys), "")
+        prefix = _default_prefix(tensors_by_path)
 
     stem = prefix.removesuffix(".") + "." if prefix else ""
     tensors = {
@@ -290,6 +282,19 @@ def model_tensors(state: Any, prefix: str | None) -> dict[str, Piece]:
     return {plain: tensors[name] for name, plain in unwrapped_names(tensors).items()}
 
 
+def _default_prefix(tensors_by_path: Mapping[KeyPath, Any]) -> str:
+    """Return the key under which a state has its model, or "" if the whole state is the model."""
+    # It must be a key of the nested state, not just the start of some names: a flat state of Llama has
+    # `model.norm.weight` beside `lm_head.weight`.
+    top_keys = {str(path[0]) for path in tensors_by_path if len(path) > 1}
+    if "unfrozen" in top_keys:
+        raise ExportRefusedError(
+            what="it has trained parameters beside its adapter, which an adapter's folder can't hold",
+            fix="export it with --to torch, or add --prefix model to export the adapter alone",
+        )
+    return next((key for key in (MODEL_KEY, "state_dict") if key in top_keys), "")
+
+
 def as_loaded(tensors: Mapping[str, Piece], files: dict[str, bytes]) -> dict[str, Piece]:
     """Return the tensors by the names that their loader reads, and keep only that loader's config in `files`.
 
@@ -310,9 +315,11 @@ def as_loaded(tensors: Mapping[str, Piece], files: dict[str, bytes]) -> dict[str
             f"No loader reads names like {unreadable_name[:200]!a}",
             fix="load the checkpoint with a Reader, and call the model's `save_pretrained`",
         )
-    if not is_peft_adapter:
-        return dict(tensors)
+    return _by_saved_adapter_name(tensors) if is_peft_adapter else dict(tensors)
 
+
+def _by_saved_adapter_name(tensors: Mapping[str, Piece]) -> dict[str, Piece]:
+    """Return an adapter's tensors by the names under which peft saves them."""
     named_tensors = {name: replace(tensor, name=name) for name, tensor in tensors.items()}
     names = adapter_names(list(named_tensors.values()))
     by_saved_name = {}
