@@ -153,12 +153,12 @@ def refuse_if_running(
         being restored.
     """
     needed = dict.fromkeys(node for node in nodes if node not in assume_dead)
-    optional = assume_dead if patient else cluster.nodes
-    answers, slow = describe_nodes_patiently(job, cluster, needed, optional, epoch)
+    may_stay_silent = assume_dead if patient else cluster.nodes
+    answers, slow = describe_nodes_patiently(job, cluster, needed, may_stay_silent, epoch)
     running = [node for node, answer in answers.items() if _running_trees(answer)]
     if running:
         raise ClusterJobRunsError(job=job, nodes=nodes_text(running))
-    _refuse_if_restored(job, answers, operation)
+    _refuse_if_being_restored(job, answers, operation)
 
     silent = [f"{node}: is not in the cluster any more" for node in needed if node not in answers]
     silent += [
@@ -183,7 +183,7 @@ def vacant_nodes(job: str, cluster: Cluster) -> list[str]:
     return vacant
 
 
-def _refuse_if_restored(
+def _refuse_if_being_restored(
     job: str, answers: Mapping[str, wire.NodeFacts | CwError], operation: str = ""
 ) -> None:
     for answer in answers.values():
@@ -311,10 +311,10 @@ def record_end(
     """Record that a job need not run any more, if these answers show the end of every tree. Return its
     record. The caller must have checked that no command is changing the job.
     """
-    state = assess(survey_of_answers(job, trees))
-    if not state.is_over or len(state.ended) < len(job.nodes):
+    assessment = assess(survey_of_answers(job, trees))
+    if not assessment.is_over or len(assessment.ended) < len(job.nodes):
         return job
-    return jobs.mark_ended(job, max(state.exit_codes.values(), default=0))
+    return jobs.mark_ended(job, max(assessment.exit_codes.values(), default=0))
 
 
 def findings_of(job: ClusterJob, trees: Mapping[int, wire.JobFacts | CwError]) -> list[Finding]:
@@ -400,27 +400,29 @@ def end(
     """
     trees = dict.fromkeys((tree, node) for tree, node in enumerate(nodes) if node not in assume_dead)
     answers, _ = describe_nodes_patiently(job, cluster, (), assume_dead)
-    _refuse_if_restored(job, answers)
+    _refuse_if_being_restored(job, answers)
     for node, answer in answers.items():
         trees |= dict.fromkeys((tree, node) for tree in _running_trees(answer))
     reached = cluster.only(node for node, answer in answers.items() if not isinstance(answer, CwError))
-    ends = _end_trees(job, list(trees), cluster, reached, grace, epoch)
+    end_answers = _end_trees(job, list(trees), cluster, reached, grace, epoch)
 
-    silent = {node: end.message for (_, node), end in ends.items() if isinstance(end, NodeUnreachableError)}
-    accounted_for = {*reached.nodes, *assume_dead, *(node for _, node in ends)}
+    silent = {
+        node: end.message for (_, node), end in end_answers.items() if isinstance(end, NodeUnreachableError)
+    }
+    accounted_for = {*reached.nodes, *assume_dead, *(node for _, node in end_answers)}
     for node in must_answer():
         if node not in accounted_for:
             failure = answers.get(node)
             silent[node] = failure.message if isinstance(failure, CwError) else f"{node} has left the cluster"
     if silent:
-        ended = dict.fromkeys(node for _, node in ends if node not in silent)
+        ended = dict.fromkeys(node for _, node in end_answers if node not in silent)
         raise JobMayRunError(
             job=job,
             ended=nodes_text(ended) or "no node",
             silent=nodes_text(silent),
             evidence=list(silent.values()),
         )
-    return [(node, facts) for (_, node), facts in answers_of(ends).items()]
+    return [(node, facts) for (_, node), facts in answers_of(end_answers).items()]
 
 
 def _end_trees(
@@ -432,16 +434,16 @@ def _end_trees(
     epoch: int,
 ) -> dict[tuple[int, str], wire.JobFacts | CwError]:
     """End these trees, each given with its node, and follow those that migrate meanwhile."""
-    ends: dict[tuple[int, str], wire.JobFacts | CwError] = {}
+    end_answers: dict[tuple[int, str], wire.JobFacts | CwError] = {}
     while trees:
         with cluster.connect([node for _, node in trees]) as clients:
             calls = {
                 (tree, node): clients[node].end_call(job, tree, grace, epoch=epoch, stops_job=True)
                 for tree, node in trees
             }
-            ends |= ask_all(calls)
-        trees = _migrated_away(job, ends, reached)
-    return ends
+            end_answers |= ask_all(calls)
+        trees = _migrated_away(job, end_answers, reached)
+    return end_answers
 
 
 def _migrated_away(
@@ -579,7 +581,7 @@ def start(
                 with_witnesses_of(record, cluster).only(living),
                 request.lease,
             )
-            return _with_lease(jobs, record, request.lease) if request.lease else record
+            return _record_lease(jobs, record, request.lease) if request.lease else record
 
 
 def _require_utf8(request: StartRequest, environment: Mapping[str, str], interface: str | None) -> None:
@@ -608,12 +610,12 @@ def _start_trees(
     lease: timedelta | None,
 ) -> None:
     """Record the job, and start a tree on each of its nodes, or else on none."""
-    starts = {tree: clients[node].start_call(requests[node]) for tree, node in enumerate(record.nodes)}
+    start_calls = {tree: clients[node].start_call(requests[node]) for tree, node in enumerate(record.nodes)}
     answers: dict[int, wire.JobFacts | CwError] = {}
     try:
         with leases.leased_start(record, living, lease, jobs.hold_check(record.id)):
             jobs.save(record)
-            answers = ask_all(starts)
+            answers = ask_all(start_calls)
             answers_of(answers)  # raises the first error
     except CwError:
         # An unreachable node may have started its tree, with only the answer lost. A relay that dies loses
@@ -623,15 +625,15 @@ def _start_trees(
             for tree, answer in answers.items()
             if isinstance(answer, wire.JobFacts | NodeUnreachableError)
         }
-        ends = {
+        end_calls = {
             tree: clients[node].end_call(record.id, tree, timedelta(), epoch=requests[node].epoch)
             for tree, node in started.items()
         }
-        ask_all(ends)
+        ask_all(end_calls)
         raise
 
 
-def _with_lease(jobs: ClusterJobStore, record: ClusterJob, lease: timedelta) -> ClusterJob:
+def _record_lease(jobs: ClusterJobStore, record: ClusterJob, lease: timedelta) -> ClusterJob:
     try:
         return jobs.update(record, lease=lease.total_seconds())
     except ClusterStoreUnreachableError as error:

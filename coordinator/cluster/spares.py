@@ -268,12 +268,12 @@ class NodeReplacement:
             spares = self._pick_named(old, named, unfit) if named else self._pick_idle(len(old), unfit)
             # A named node that was busy before is shared on purpose.
             must_be_idle = [node for node in spares if self._if_idle or node in survey.idle]
-            with ExitStack() as holds:
-                taken = self._hold(spares, must_be_idle, holds)
-                if not taken:
-                    held.enter_context(holds.pop_all())
+            with ExitStack() as attempt_holds:
+                refusals = self._hold(spares, must_be_idle, attempt_holds)
+                if not refusals:
+                    held.enter_context(attempt_holds.pop_all())
                     return spares
-            unfit |= taken
+            unfit |= refusals
 
     def _pick_named(self, old: Sequence[str], named: Sequence[str], unfit: Mapping[str, str]) -> list[str]:
         usable = [node for node in named if node not in unfit]

@@ -380,21 +380,24 @@ class ClusterFileParser:
     def _store(
         self, value: object, default_tls_files: tuple[Path, Path, Path]
     ) -> EtcdConfig | KubernetesConfig | None:
-        kinds = {"etcd": ("endpoints", "prefix", *_TLS_KEYS), "kubernetes": ("namespace", *_SERVER_KEYS)}
+        keys_by_kind = {
+            "etcd": ("endpoints", "prefix", *_TLS_KEYS),
+            "kubernetes": ("namespace", *_SERVER_KEYS),
+        }
         if not isinstance(value, dict) or len(value) != 1:
             self.errors.append('store: must be either {"etcd": {…}} or {"kubernetes": {…}}')
             return None
         [(kind, fields)] = value.items()
-        if kind not in kinds:
-            self.errors.append(self._unknown_key("store.", kind, kinds))
+        if kind not in keys_by_kind:
+            self.errors.append(self._unknown_key("store.", kind, keys_by_kind))
             return None
         key_prefix = f"store.{kind}."
         if not isinstance(fields, dict):
-            self.errors.append(f'store.{kind}: must be an object: {{"{kinds[kind][0]}": …}}')
+            self.errors.append(f'store.{kind}: must be an object: {{"{keys_by_kind[kind][0]}": …}}')
             return None
         for key in fields:
-            if key not in kinds[kind]:
-                self.errors.append(self._unknown_key(key_prefix, key, kinds[kind]))
+            if key not in keys_by_kind[kind]:
+                self.errors.append(self._unknown_key(key_prefix, key, keys_by_kind[kind]))
         return self._etcd(fields, default_tls_files) if kind == "etcd" else self._kubernetes(fields)
 
     def _etcd(self, fields: Mapping[str, Any], default_tls_files: tuple[Path, Path, Path]) -> EtcdConfig:

@@ -185,7 +185,7 @@ class _StreamEnd:
                 sock.shutdown(socket.SHUT_RDWR)
         return self._failure
 
-    def _keep(self, sock: socket.socket) -> socket.socket:
+    def _register(self, sock: socket.socket) -> socket.socket:
         """Register a socket for `fail` and `close`. Raise if the stream has failed already."""
         self._sockets.append(sock)
         if self._failure:
@@ -248,14 +248,14 @@ class PageStreamSender(_StreamEnd):
         self._control_lane: queue.Queue[_Lane] = queue.Queue()
         """Holds the one connection for control messages, while it is free."""
         self._threads = ThreadPoolExecutor(4 * MAX_LANES, "page link")
-        self._counting = threading.Lock()
+        self._lock = threading.Lock()
         self.batch_bytes = BATCH_BYTES
         self.wire_bytes = 0
         """Bytes sent to the migration's destination so far, after compression."""
 
     def _listen(self, host: str) -> None:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        listener = self._keep(socket.create_server((host, 0), family=family, backlog=socket.SOMAXCONN))
+        listener = self._register(socket.create_server((host, 0), family=family, backlog=socket.SOMAXCONN))
         server = KeyedServer("page", listener, self._shake_hands, self._join, HANDSHAKE, hands_over=True)
         self.ports[host] = server.port
         self._servers.append(server)
@@ -264,12 +264,12 @@ class PageStreamSender(_StreamEnd):
         """Wait for the destination's connections. Callers without the key are turned away."""
         with ThreadPoolExecutor(len(self._servers)) as threads:
             list(threads.map(lambda server: server.run(limit), self._servers))
-        with self._counting:
+        with self._lock:
             if self._failure or not self._lanes:
                 raise self.fail(TimeoutError("timed out"))
             for server in self._servers:
                 server.listener.close()
-        self._use(self._lanes)
+        self._set_lanes(self._lanes)
         self._control_lane.put(self._joined[0])
         threading.Thread(target=self._watch, args=[self._joined[0].link], daemon=True).start()
 
@@ -282,7 +282,7 @@ class PageStreamSender(_StreamEnd):
         if connection.peer_revision:
             connection.send(_PROBE, _FULL_PACKETS)
             place = _receive(connection, _JOIN, _PLACE)
-        with self._counting:
+        with self._lock:
             # A destination of revision 0 sends no `_JOIN`, so its connections are numbered as they arrive.
             number, count = place or (len(self._joined), _OLD_CONNECTIONS)
             self._joined[int(number)] = _Lane(caller, connection)
@@ -292,7 +292,7 @@ class PageStreamSender(_StreamEnd):
                 for server in self._servers:
                     server.close()  # ends `accept`
 
-    def _use(self, lanes: list[_Lane]) -> None:
+    def _set_lanes(self, lanes: list[_Lane]) -> None:
         self._lanes = lanes
         self._free = queue.Queue()
         for lane in lanes:
@@ -331,7 +331,7 @@ class PageStreamSender(_StreamEnd):
                     f"and another carries {best_rate / 1e6:.0f} MB/s"
                 )
                 self.notes.append(f"no pages are sent from {address}: {why}")
-        self._use([lane for lane in lanes if lane.address not in slow_addresses])
+        self._set_lanes([lane for lane in lanes if lane.address not in slow_addresses])
 
         accepts_large_batches = lanes[0].connection.peer_revision >= 2
         if accepts_large_batches:
@@ -344,7 +344,7 @@ class PageStreamSender(_StreamEnd):
 
     def _measure(self, lanes: list[_Lane]) -> tuple[float, dict[str, float]]:
         """Return the bytes per second of these lanes together, and by address."""
-        self._use(lanes)
+        self._set_lanes(lanes)
         for lane in lanes:
             lane.acknowledged_bytes = 0
         started_at = time.monotonic()
@@ -434,7 +434,7 @@ class PageStreamSender(_StreamEnd):
         lane.acknowledged_bytes += nbytes
         lane.acknowledged_at = time.monotonic()
         wire_seconds = sending_seconds + lane.acknowledged_at - started_at - handling_seconds
-        with self._counting:
+        with self._lock:
             self._compression.sent(nbytes, max(0.0, wire_seconds))
             if kind != _PROBE:
                 self.wire_bytes += nbytes
@@ -534,7 +534,7 @@ class PageStreamReceiver(_StreamEnd):
 
     def _dial(self, path: PagePath, key: bytes, limit: timedelta) -> _Dialled:
         local_address = (path.own, 0) if path.own else None
-        link = self._keep(
+        link = self._register(
             socket.create_connection((path.host, path.port), path.limit.total_seconds(), local_address)
         )
         connection = EncryptedConnection(link, key, LARGEST_BATCH, limit, dialled=True, revision=_REVISION)

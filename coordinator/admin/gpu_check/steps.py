@@ -187,12 +187,10 @@ class DriverSteps:
 
     def _checkpoint(self) -> None:
         python = printed(self._options.python, "-c", f"import cw_snapshot.torch; {SEES_A_GPU}")
-        skip_reason = (
+        no_python = (
             f"{self._options.python} lacks cw-snapshot's wheel or a torch that sees a GPU: pass --python"
         )
-        self._do(
-            "checkpoint: saved beside the GPU's work", self._save_and_load, "" if python else skip_reason
-        )
+        self._do("checkpoint: saved beside the GPU's work", self._save_and_load, "" if python else no_python)
 
     def _save_and_load(self, _: Facts) -> None:
         self._jobs.stop()
@@ -282,10 +280,10 @@ class DriverSteps:
         job: list[str | Path] = [*JOB, "--mib", size, "--nccl", self._nccl_library, "--spread", "--rate"]
         nccl_facts: Facts = {}
 
-        def measure(name: str, plugin: str, facts: Facts) -> None:
-            settings = [*plugin_settings(name, plugin, transport), "NCCL_DEBUG=INFO"]
+        def measure(network: str, plugin: str, facts: Facts) -> None:
+            settings = [*plugin_settings(network, plugin, transport), "NCCL_DEBUG=INFO"]
             training = replace(
-                self._on_all_gpus(name, nodes), command=["env", *settings, *job], run_options=()
+                self._on_all_gpus(network, nodes), command=["env", *settings, *job], run_options=()
             )
             self._jobs.run(training, facts)
             log = self._jobs.output()
@@ -298,7 +296,7 @@ class DriverSteps:
             way = f"{transport} with GPUDirect" if facts["gpu_direct"] else transport
             facts["result"] = f"{way}: {rate:.3g} GB/s, a small sum {small_sum_us:.0f} us"
             # NCCL's own transport is measured first. Our plugin, `cwsnap`, is then compared with it.
-            if name != "cwsnap":
+            if network != "cwsnap":
                 nccl_facts.update(facts)
             elif nccl_facts:
                 facts["ratio"] = round(rate / nccl_facts["bus_gb_s"], 3)

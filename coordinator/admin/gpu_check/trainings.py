@@ -81,9 +81,9 @@ class Trainings:
         self._current: Training | None = None
         self._job_id = ""
         self._snapshot = ""
-        self._is_healthy = False
+        self._is_reusable = False
         """Whether the job was seen to go on after the last thing that a step did to it."""
-        self._prefix: Sequence[str] = ()
+        self._argv_prefix: Sequence[str] = ()
         (folder / "config.yaml").write_text("{}\n")
         inherited = {
             name: text
@@ -106,7 +106,7 @@ class Trainings:
         """
         on_nodes = self._current and self._current.nodes
         environment = self._environment | ({"CW_SNAPSHOT_CLUSTER": str(self._cluster)} if on_nodes else {})
-        argv = [*self._prefix, *CLI_ARGV, *str(words[0]).split(), "--json", *words[1:]]
+        argv = [*self._argv_prefix, *CLI_ARGV, *str(words[0]).split(), "--json", *words[1:]]
         process = subprocess.run(
             argv, env=environment, cwd="/", capture_output=True, text=True, errors="replace", check=False
         )
@@ -127,11 +127,11 @@ class Trainings:
     @contextmanager
     def behind(self, prefix: Sequence[str]) -> Iterator[None]:
         """In this block, command lines begin with these words."""
-        self._prefix = prefix
+        self._argv_prefix = prefix
         try:
             yield
         finally:
-            self._prefix = ()
+            self._argv_prefix = ()
 
     def scratch(self, name: str) -> Path:
         """Make a folder for a job's files, which the archive does not get."""
@@ -143,12 +143,12 @@ class Trainings:
 
         A job that was part of a failed step is replaced, so that one failure does not cause the next.
         """
-        if training is not self._current or not self._is_healthy:
+        if training is not self._current or not self._is_reusable:
             self.stop()
             self._current = training
             self._snapshot = ""
             self._job_id = f"gpu-check-{training.name}-{secrets.token_hex(3)}"
-            self._is_healthy = False
+            self._is_reusable = False
             ranks = [] if training.starts_ranks else ["--nproc-per-node", str(training.ranks)]
             placement = [*ranks, *_nodes_option(training.nodes)]
             self.command(
@@ -156,7 +156,7 @@ class Trainings:
             )
             self.goes_on(1)
         # The caller is about to disturb the job. It is healthy again once `goes_on` has passed.
-        self._is_healthy = False
+        self._is_reusable = False
 
     def tree(self) -> tree.Tree:
         return tree.find(self._records.running(self._job_id).root_pid)
@@ -199,7 +199,7 @@ class Trainings:
             raise StepFailedError(
                 f"{len(wrong)} losses differ from those of an uninterrupted run: {wrong[:3]}"
             )
-        self._is_healthy = True
+        self._is_reusable = True
         return step_lines
 
     def run(self, training: Training, facts: Facts) -> None:
@@ -264,7 +264,7 @@ class Trainings:
         """Kill the job that :meth:`take` took, and restore it, with each tree on the job's next node."""
         if training is not self._current or not self._snapshot:
             raise StepFailedError("the take left no snapshot")
-        self._is_healthy = False
+        self._is_reusable = False
         self._kill()
         started_at = time.monotonic()
         placement = _nodes_option([*training.nodes[1:], *training.nodes[:1]])
@@ -278,7 +278,7 @@ class Trainings:
         first = training.nodes[0]
         report_fields = ("pause_seconds", "predicted_parts_seconds", "phase_seconds")
         for way, source, destination in (("there", first, spare[0]), ("back", spare[0], first)):
-            self._is_healthy = False
+            self._is_reusable = False
             report = self.command("migrate", self._job_id, "--gpu", "--from", source, "--to", destination)
             facts[way] = {name: report[name] for name in (*report_fields, "trees", "findings")}
             self.goes_on()

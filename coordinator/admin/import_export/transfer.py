@@ -142,16 +142,18 @@ class _Transfer:
         # If the store is unreachable, reads are silently answered from cached copies. `outage` returns the
         # store's error if that happened to the last read, so read once first.
         self._shared.listed()
-        source_jobs = set(self._source.names())
+        names_in_source = set(self._source.names())
         error = self._shared.outage()
         if error:
             raise error
 
-        jobs = set(source_jobs)
+        jobs = set(names_in_source)
         if self._importing:  # a running job without a record gets a new one
             jobs.update(*self._running_by_node.values())
         for job in sorted(jobs):
-            yield from _isolated("job", job, partial(self._transfer_job, job, in_source=job in source_jobs))
+            yield from _isolated(
+                "job", job, partial(self._transfer_job, job, in_source=job in names_in_source)
+            )
         # The policy's state for the repository as a whole is stored like a job's, under this name.
         yield from self._transfer_policy_state(REPOSITORY)
 

@@ -154,7 +154,7 @@ class SetupFolder:
         sync_folder(self._authority_folder)
 
     def retire_previous(self) -> None:
-        self._keep_copy(self._authority_file(PREVIOUS))
+        self._archive_key(self._authority_file(PREVIOUS))
         self._authority_file(PREVIOUS).unlink()
 
     def publish_authorities(self) -> None:
@@ -230,14 +230,16 @@ class SetupFolder:
         trusted = read_pem(self.path / "ca.pem")
         certify = partial(self._certify, signer, valid)
         for name, endpoint in nodes.items():
-            folder = self._host_folder("nodes", name, trusted)
+            folder = self._prepare_host_folder("nodes", name, trusted)
             certify(folder / "node", partial(signer.node, name))
             if endpoint:
                 _set_variables(folder / "agent.env", {"AGENT_NODE": name, "AGENT_LISTEN": endpoint})
 
         for name, address in etcd.items():
             hosts = (address, name, "localhost", "127.0.0.1")
-            certify(self._host_folder("etcd", name, trusted) / "etcd", partial(signer.etcd_member, *hosts))
+            certify(
+                self._prepare_host_folder("etcd", name, trusted) / "etcd", partial(signer.etcd_member, *hosts)
+            )
         if etcd:
             certify(self.path / "etcd-root", partial(signer.client, "root"))
             # The settings of each member list all members, so the older ones' change too.
@@ -265,7 +267,7 @@ class SetupFolder:
                     raise CertificateError(path=key_file, why=why) from error
                 key_file.chmod(0o600)
             else:
-                self._keep_copy(key_file)
+                self._archive_key(key_file)
 
         pair = issue(key=key, valid=valid)
         if key is None:
@@ -278,12 +280,12 @@ class SetupFolder:
     def _replaced_keys_folder(self) -> Path:
         return self._authority_folder / "replaced" / f"{datetime.now(UTC):%Y%m%dT%H%M%S.%f}"
 
-    def _keep_copy(self, key: Path) -> None:
+    def _archive_key(self, key: Path) -> None:
         copy = self._replaced_keys_folder / key.relative_to(self.path)
         copy.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_private(copy, read_pem(key))
 
-    def _host_folder(self, kind: str, name: str, trusted: bytes) -> Path:
+    def _prepare_host_folder(self, kind: str, name: str, trusted: bytes) -> Path:
         (self.path / kind).mkdir(mode=0o700, exist_ok=True)
         # Copying this folder to a node may give its mode to /etc/cw-snapshot, which all users must read.
         folder = self.path / kind / name

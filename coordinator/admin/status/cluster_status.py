@@ -41,7 +41,7 @@ from cw_snapshot.errors import CwError
 TreeAnswers = Mapping[int, wire.JobFacts | CwError]
 """By the number of a job's tree, what its node has said of it, or why the node has not answered."""
 
-_CONDITIONS: dict[object, NodeCondition] = {
+_CONDITION_BY_PROBE: dict[object, NodeCondition] = {
     ProbeResult.LISTENS: NodeCondition.BAD_AGENT,
     ProbeResult.REFUSES: NodeCondition.NO_AGENT,
 }
@@ -96,16 +96,16 @@ def find_outages(
     if store_usable:
         silent_nodes: set[str] = set()
         for job, answers in jobs:
-            silent_nodes.update(job.nodes[tree] for tree in answers.keys() - _answered(answers))
+            silent_nodes.update(job.nodes[tree] for tree in answers.keys() - _facts_by_tree(answers))
         probe_results = _probe_all(silent_nodes & cluster.nodes.keys(), listing, cluster)
         nodes = _overviews(listing, cluster, {}, probe_results)
     else:  # a job may have moved since this machine has last read its record
         nodes = ask_nodes(listing, cluster)
-    trees = {record.id: answers for record, answers in jobs}
+    answers_by_job = {record.id: answers for record, answers in jobs}
 
     def assess_job(record: ClusterJob) -> OutageReport | None:
         job = JobOverview(record.id, nodes=list(dict.fromkeys(record.nodes)), should_run=should_run(record))
-        _job_answers(record, trees[record.id], cluster).apply_to(job)
+        _assess_trees(record, answers_by_job[record.id], cluster).apply_to(job)
         return assess_outage(job, nodes, runner=False, store_usable=store_usable)
 
     outages = for_each_job([record for record, _ in jobs], assess_job)
@@ -157,7 +157,7 @@ def _overviews(
         elif listed.off:
             node.condition = NodeCondition.OFF
         else:
-            node.condition = _CONDITIONS.get(failed[node.name], NodeCondition.SILENT)
+            node.condition = _CONDITION_BY_PROBE.get(failed[node.name], NodeCondition.SILENT)
     return nodes
 
 
@@ -175,7 +175,7 @@ def _ask_about_job(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOv
     }
     with cluster.connect(list(nodes_to_ask.values())) as clients:
         answers = ask_all({tree: clients[node].job_call(job.id, tree) for tree, node in nodes_to_ask.items()})
-    job_answers = _job_answers(job, answers, cluster)
+    job_answers = _assess_trees(job, answers, cluster)
     if job_answers.state == "running" and wants_same_step(job.labels):
         same_step = readiness(job, cluster)
         job_answers.same_step = same_step.verdict
@@ -184,29 +184,33 @@ def _ask_about_job(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOv
     return job_answers
 
 
-def _answered(answers: TreeAnswers) -> dict[int, wire.JobFacts]:
+def _facts_by_tree(answers: TreeAnswers) -> dict[int, wire.JobFacts]:
     return {tree: answer for tree, answer in answers.items() if not isinstance(answer, CwError)}
 
 
-def _job_answers(job: ClusterJob, answers: TreeAnswers, cluster: Cluster) -> JobAnswers:
+def _assess_trees(job: ClusterJob, answers: TreeAnswers, cluster: Cluster) -> JobAnswers:
     """Assess a job by its nodes' answers. If it misses trees, ask the witnesses about them."""
-    trees = _answered(answers)
+    trees = _facts_by_tree(answers)
     job_survey = survey_of_answers(job, trees)
-    loss = assess(job_survey)
+    assessment = assess(job_survey)
     job_answers = JobAnswers(job.id, listed_state(job_survey))
     if job_answers.state == "ended" and any(tree.exit_code and not tree.signal for tree in trees.values()):
         job_answers.state = "failed"
     job_answers.errors = [answer.message for answer in answers.values() if isinstance(answer, CwError)]
     job_answers.running_findings = findings_of(job, trees)
-    job_answers.finished = loss.is_over and not loss.exit_codes
+    job_answers.finished = assessment.is_over and not assessment.exit_codes
 
-    lost_trees = [job.nodes[tree] for tree in loss.lost if tree in trees]
-    job_answers.loss = JobLoss(lost_trees, loss.suspects, has_stalled=bool(lost_trees or loss.exit_codes))
-    if loss.lost and job.lease:
+    nodes_of_lost_trees = [job.nodes[tree] for tree in assessment.lost if tree in trees]
+    job_answers.loss = JobLoss(
+        nodes_of_lost_trees,
+        assessment.suspects,
+        has_stalled=bool(nodes_of_lost_trees or assessment.exit_codes),
+    )
+    if assessment.lost and job.lease:
         lease = leases.lease_status(job.id, with_witnesses_of(job, cluster), job.incarnation)
         # A lease with another start belongs to another run under the same job id.
         if lease and lease.started == job.started:
-            job_answers.loss = _with_lease(job_answers.loss, lease, loss.lost)
+            job_answers.loss = _with_lease(job_answers.loss, lease, assessment.lost)
     return job_answers
 
 

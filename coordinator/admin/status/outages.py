@@ -168,9 +168,9 @@ def assess_outage(
         return _without_store(report, job, nodes)
     unproven = _unproven(lost, nodes)
     if policy_outage and policy_outage.code != RECOVERING:
-        return _blocked_policy(report, policy_outage, unproven)
+        return _with_policy_obstacle(report, policy_outage, unproven)
     # With a lease, a recovery gets its proof by waiting.
-    return _recovery(report, job, policy_outage, [] if job.lease else unproven, runner=runner)
+    return _with_recovery(report, job, policy_outage, [] if job.lease else unproven, runner=runner)
 
 
 def _lost_nodes(loss: JobLoss, nodes: Mapping[str, NodeOverview], lost_by_policy: Sequence[str]) -> list[str]:
@@ -228,18 +228,18 @@ def _without_store(
     return replace(report, waits_for="the cluster store", why=why, command="cw-snapshot doctor")
 
 
-def _blocked_policy(report: OutageReport, outage: Outage, unproven: Sequence[str]) -> OutageReport:
+def _with_policy_obstacle(report: OutageReport, outage: Outage, unproven: Sequence[str]) -> OutageReport:
     """Say what keeps the policy from recovering the job, and what the operator can do."""
     condition = ""
     if outage.code in NO_PROOF:
-        condition = _if_off(unproven or report.nodes)
+        condition = _warning_for_assume_dead(unproven or report.nodes)
     elif outage.code in NO_SPARE:
         condition = "The policy goes on when a spare is free. Or type this, with an idle node's name for NODE"
     report = replace(report, waits_for=outage.waits_for, why=outage.message, by_policy=True)
     return replace(report, command=outage.command, condition=condition)
 
 
-def _recovery(
+def _with_recovery(
     report: OutageReport,
     job: JobOverview,
     policy_outage: Outage | None,
@@ -252,7 +252,7 @@ def _recovery(
     for name in unproven:
         options += ["--assume-dead", name]
     command = shlex.join(["cw-snapshot", "recover", job.id, *options])
-    report = replace(report, command=command, condition=_if_off(unproven))
+    report = replace(report, command=command, condition=_warning_for_assume_dead(unproven))
     if policy_outage and unproven:  # its recovery waits for a while before it is refused
         return replace(report, waits_for=f"proof that {_subject(unproven)} dead", by_policy=True)
     if policy_outage:
@@ -280,7 +280,7 @@ def _subject(nodes: Sequence[str]) -> str:
     return f"{nodes_text(nodes)} {'is' if len(nodes) == 1 else 'are'}"
 
 
-def _if_off(nodes: Sequence[str]) -> str:
+def _warning_for_assume_dead(nodes: Sequence[str]) -> str:
     """Return the warning that goes with a command which declares these nodes dead."""
     if not nodes:
         return ""

@@ -160,11 +160,11 @@ class _OverviewReader:
         """By snapshot id: when its take began, in seconds since 1970. The time in the snapshot's commit is
         later, because that is written after the upload.
         """
-        self._unread: list[str] = []
+        self._read_errors: list[str] = []
         """A message for each thing that could not be read."""
         self._redactor = Redactor()
         self._prune_failure = ""
-        self._health: StoreHealth | None = None
+        self._store_health: StoreHealth | None = None
         """The health of the cluster's store; None without a shared store."""
         self._has_local_runner = runner_is_active(settings.state_dir)
         """Whether a policy runner serves this machine's own jobs."""
@@ -191,14 +191,14 @@ class _OverviewReader:
         try:
             if not open_store(self._settings).shared:
                 return self._read_records()
-            readers, why = remote_status.collect_with_timeout(
+            readers, failure = remote_status.collect_with_timeout(
                 self._limit, lambda: iter([self._read_records()])
             )
             if readers:
                 return readers[0]
-            self._health = StoreHealth(False, why)
+            self._store_health = StoreHealth(False, failure)
         except CwError as error:
-            self._unread.append(f"cluster: {remote_status.describe_error(error)}")
+            self._read_errors.append(f"cluster: {remote_status.describe_error(error)}")
 
         # The cluster's records can't be read. Read this machine's own, as if it had no cluster.
         settings = self._settings
@@ -214,7 +214,7 @@ class _OverviewReader:
         """
         settings = self._settings
         cluster_store = open_store(self._settings)
-        self._health = cluster_store.health() if cluster_store.shared else None
+        self._store_health = cluster_store.health() if cluster_store.shared else None
         job_records = JobRecords.of(settings)
         local_documents = LocalPolicyState(settings.state_dir)
         leaders_documents = cluster_documents(settings) if self._store_usable else None
@@ -232,8 +232,8 @@ class _OverviewReader:
             with self._noting_errors("jobs on nodes"):
                 active = {job.id for job in job_records.cluster.active()}
                 names |= active | set(job_records.cluster.recent())
-        for name in sorted(name for name in names if self._knows(job_records, name, on_nodes=on_nodes)):
-            job = self._job(name)
+        for name in sorted(name for name in names if self._has_record(job_records, name, on_nodes=on_nodes)):
+            job = self._find_or_add_job(name)
             with self._noting_errors(f"job {name}"):
                 self._read_job_record(job_records, job, active=name in active)
             with self._noting_errors(f"policy history of {name}"):
@@ -251,7 +251,7 @@ class _OverviewReader:
 
     @property
     def _store_usable(self) -> bool:
-        return self._health is None or self._health.usable
+        return self._store_health is None or self._store_health.usable
 
     def _read_policy_state(self, job: JobOverview, documents: PolicyStateStorage) -> None:
         job.stats = read_stats(documents, job.id)
@@ -297,18 +297,18 @@ class _OverviewReader:
         texts = [*(outage.why for outage in outages), *(node.drained for node in nodes)]
         for entries in self._series.values():
             texts += [entry.text for entry in entries]
-        redacted = self._redact(repository, self._prune_failure, *self._unread, *texts)
+        redacted = self._redact(repository, self._prune_failure, *self._read_errors, *texts)
         return StatusOverview(
             host=records.host(),
             repository=redacted[repository],
             at=now,
             runner=self._has_local_runner or self._has_leader,
             jobs=risks,
-            unread=[*dict.fromkeys(redacted[text] for text in self._unread)],
+            unread=[*dict.fromkeys(redacted[text] for text in self._read_errors)],
             prune_failure=redacted[self._prune_failure],
             outages=[replace(outage, why=redacted[outage.why]) for outage in outages],
             nodes=[replace(node, drained=redacted[node.drained]) for node in nodes],
-            store=self._health,
+            store=self._store_health,
             warnings=self._warnings,
             series={
                 name: [replace(entry, text=redacted[entry.text]) for entry in entries]
@@ -354,9 +354,9 @@ class _OverviewReader:
             yield
         except Exception as error:
             log_unexpected(error, file_only=True)
-            self._unread.append(f"{what}: {remote_status.describe_error(error)}")
+            self._read_errors.append(f"{what}: {remote_status.describe_error(error)}")
 
-    def _knows(self, job_records: JobRecords, name: str, *, on_nodes: bool) -> bool:
+    def _has_record(self, job_records: JobRecords, name: str, *, on_nodes: bool) -> bool:
         """Return whether a job has a record. A damaged record counts, so that the page reports it."""
         try:
             return job_records.knows(name) or (on_nodes and job_records.cluster.find(name) is not None)
@@ -367,10 +367,10 @@ class _OverviewReader:
             log_dropped(error)
             return True
         except (CwError, OSError) as error:
-            self._unread.append(f"job {name}: {remote_status.describe_error(error)}")
+            self._read_errors.append(f"job {name}: {remote_status.describe_error(error)}")
             return False
 
-    def _job(self, name: str) -> JobOverview:
+    def _find_or_add_job(self, name: str) -> JobOverview:
         """Return a job's overview. A job that has none yet is added to the page."""
         return self._jobs.setdefault(name, JobOverview(name))
 
@@ -398,7 +398,7 @@ class _OverviewReader:
             elif any(op.runs and op.id == migration.operation for op in job.operations):
                 job.state = "moving"
             else:
-                self._unread.append(
+                self._read_errors.append(
                     f"job {job.id}: a migration is unfinished; run `cw-snapshot settle {job.id}`"
                 )
         else:
@@ -475,7 +475,7 @@ class _OverviewReader:
             event.text = f"from {record['snapshot']}"
         elif event.kind == "recover":
             event.text = recovery_text(record).replace("->", "→")
-        self._job(str(record["job"])).operations.append(event)
+        self._find_or_add_job(str(record["job"])).operations.append(event)
 
     def ask_nodes(self) -> None:
         def survey() -> Iterator[NodeOverview | JobAnswers | str]:
@@ -487,7 +487,7 @@ class _OverviewReader:
 
         if not (self._jobs_to_survey or self._settings.cluster):
             return
-        answers, why = remote_status.collect_with_timeout(self._limit, survey)
+        answers, failure = remote_status.collect_with_timeout(self._limit, survey)
         for answer in answers:
             if isinstance(answer, str):
                 self._warnings.append(answer)
@@ -500,18 +500,18 @@ class _OverviewReader:
                 job.mirror = answer.mirror
                 at_start = running_findings.to_json(job.findings)
                 job.running_findings = running_findings.since_start(answer.running_findings, at_start)
-                self._unread += answer.errors
-        if why:
-            self._unread.insert(0, f"nodes: {why}")
+                self._read_errors += answer.errors
+        if failure:
+            self._read_errors.insert(0, f"nodes: {failure}")
 
     def ask_slurm(self) -> None:
         if not (self._settings.cluster and shutil.which("squeue")):
             return
-        answers, why = remote_status.collect_with_timeout(
+        answers, failure = remote_status.collect_with_timeout(
             self._limit, lambda: iter([read_slurm(self._settings, store_usable=self._store_usable)])
         )
-        if why:
-            self._unread.append(f"Slurm: {why}")
+        if failure:
+            self._read_errors.append(f"Slurm: {failure}")
         self._slurm = answers[0] if answers else None
         if self._slurm:
             note_allocations(self._nodes, self._slurm.queue)
@@ -524,27 +524,30 @@ class _OverviewReader:
 
         if not (self._in_kubernetes and self._store_usable):
             return
-        answers, why = remote_status.collect_with_timeout(self._limit, read)
-        if why:
-            self._unread.append(f"Kubernetes: {why}")
+        answers, failure = remote_status.collect_with_timeout(self._limit, read)
+        if failure:
+            self._read_errors.append(f"Kubernetes: {failure}")
         for facts in filter(None, answers):
             agents = {name for name, node in self._nodes.items() if node.answers}
             self._pods = view_of_pods(facts, agents, runtime.time())
             self._warnings += facts.warnings
 
     def ask_repository(self) -> None:
-        running = {job.id: job.restored_from for job in self._jobs.values() if job.may_run or job.should_run}
-        listings, why = remote_status.collect_with_timeout(
-            self._limit, lambda: remote_status.recent_snapshots(self._settings, running, self._owners)
+        restored_from_by_job = {
+            job.id: job.restored_from for job in self._jobs.values() if job.may_run or job.should_run
+        }
+        listings, failure = remote_status.collect_with_timeout(
+            self._limit,
+            lambda: remote_status.recent_snapshots(self._settings, restored_from_by_job, self._owners),
         )
-        if why:
-            self._unread.insert(0, f"repository: {why}")
+        if failure:
+            self._read_errors.insert(0, f"repository: {failure}")
         else:
             # The listing is complete, so a job that is not in it has no snapshots. None would mean unknown.
             for job in self._jobs.values():
                 job.snapshots = []
         for name, entries, errors in listings:
-            self._unread += errors
+            self._read_errors += errors
             snapshots = [entry for entry in entries if entry.kind == EntryKind.SNAPSHOT]
             series_entries = [entry for entry in entries if entry.kind != EntryKind.SNAPSHOT]
             if series_entries:
@@ -552,18 +555,18 @@ class _OverviewReader:
                 # A damaged entry's kind is unknown, so it does not show that this name is a job's too.
                 if all(entry.outcome == "damaged" for entry in snapshots):
                     continue
-            self._job(name).snapshots = snapshots
+            self._find_or_add_job(name).snapshots = snapshots
             for snapshot in snapshots:
                 snapshot.at = self._take_started_at.get(snapshot.id, snapshot.at)
 
     def ask_probes(self) -> None:
         if self._probing:
-            verdicts, why = remote_status.collect_with_timeout(
+            verdicts, failure = remote_status.collect_with_timeout(
                 self._limit, lambda: iter([read_verdict(self._settings)])
             )
             self._network = verdicts[0] if verdicts else None
-            if why:
-                self._unread.append(f"network probes: {why}")
+            if failure:
+                self._read_errors.append(f"network probes: {failure}")
 
     def _redact(self, *others: str) -> dict[str, str]:
         """Hide secrets in the commands, labels and messages of all jobs, in place, and return what becomes

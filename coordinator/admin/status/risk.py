@@ -264,9 +264,9 @@ def _risk_of_ended_job(job: JobOverview, now: float) -> Risk:
         return Risk(job, RiskLevel.RISK, ["the job runs on only some of its nodes"])
 
     # A snapshot of a later incarnation shows that the job was restored since this record.
-    went_on = newest is not None and newest.incarnation > job.incarnation
+    was_restored_since = newest is not None and newest.incarnation > job.incarnation
     last_sign_of_life = max(job.last_seen, job.started or 0, newest.at if newest else 0)
-    if not went_on and now - last_sign_of_life < _ATTENTION_SECONDS:
+    if not was_restored_since and now - last_sign_of_life < _ATTENTION_SECONDS:
         if job.state == "lost":
             return Risk(job, RiskLevel.RISK, ["the job was killed, or its node restarted"])
         if job.state == "failed":

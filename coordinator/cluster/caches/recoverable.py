@@ -173,13 +173,13 @@ class _SnapshotSearch:
             with dropping(ImportError):  # the listing reports it
                 import_module(module)  # slow, so do it before the store's time limit starts
         self._store_asked_at = runtime.monotonic()
-        listing = runtime.in_background(partial(_list_store, self._url, job))
+        pending_listing = runtime.in_background(partial(_list_store, self._url, job))
 
         inventory = CacheInventory(cluster, alive, job, SHORT_TIMEOUT)
         needs_silent_caches = inventory.errors and not any(
             map(inventory.is_complete, inventory.pinned.values())
         )
-        if needs_silent_caches and listing.exception():  # `exception` waits for the listing to end
+        if needs_silent_caches and pending_listing.exception():  # `exception` waits for the listing to end
             # The store has failed too, so only a slow agent's cache can help. Ask again, and wait longer.
             inventory = CacheInventory(cluster, alive, job, CALL_TIMEOUT)
         self._inventory = inventory
@@ -203,8 +203,8 @@ class _SnapshotSearch:
         if not any(_is_kept_current(snapshot, members) for snapshot in restorable):
             # These caches may be stale, so only the store can tell whether there is a newer snapshot.
             self._patience = max(patience, _NEWER_SNAPSHOT_TIMEOUT)
-        self._listing = self._from_store(
-            listing, restorable, newer=all(SUPERSEDED in snapshot.flags for snapshot in restorable)
+        self._listing = self._wait_for_store(
+            pending_listing, restorable, newer=all(SUPERSEDED in snapshot.flags for snapshot in restorable)
         )
         """None if the store has failed or is late. `restorable` is not empty then."""
         self._config_and_keys = self._listing.small if self._listing else restorable[-1].pin.small
@@ -216,7 +216,7 @@ class _SnapshotSearch:
         )
         self.opened = Repository.open(offline, configured_keys(settings))
 
-    def _from_store(self, answer: Future[_T], cached: Sequence[object], *, newer: bool) -> _T | None:
+    def _wait_for_store(self, answer: Future[_T], cached: Sequence[object], *, newer: bool) -> _T | None:
         """Wait for the store's answer to a request. If the store fails or is late, and the nodes' caches have
         snapshots (`cached`), add a message for the user and return None.
 
@@ -246,7 +246,7 @@ class _SnapshotSearch:
         # A snapshot that a cache flags as durable, but the store does not list, has been deleted.
         commits = self._cached_commits(durable, flagged_durable - durable, faults)
         if listing:
-            self._read_commits(listing, commits, faults)
+            self._add_stored_commits(listing, commits, faults)
         visible = list(filter(is_visible, commits.values()))
         in_store = [commit for commit in visible if commit.snapshot in durable]
         only_cached = [commit for commit in visible if commit.snapshot not in durable]
@@ -284,12 +284,12 @@ class _SnapshotSearch:
                 self.unusable.add(snapshot)
                 self.notes.append(f"in the caches: {error.message}")
                 continue
-            fault = self._locate(pinned, commits[snapshot], in_store=in_store)
+            fault = self._record_locations(pinned, commits[snapshot], in_store=in_store)
             if fault:
                 faults[snapshot] = fault
         return commits
 
-    def _locate(self, pinned: PinnedSnapshot, commit: Commit, *, in_store: bool) -> str:
+    def _record_locations(self, pinned: PinnedSnapshot, commit: Commit, *, in_store: bool) -> str:
         """Return why a cached snapshot can't be restored, or "" if it can. If its restore needs no index from
         the store, also record the locations of its objects in `whole`.
         """
@@ -319,7 +319,7 @@ class _SnapshotSearch:
                 return answer.result(_NEWER_SNAPSHOT_TIMEOUT.total_seconds())
         return False
 
-    def _read_commits(
+    def _add_stored_commits(
         self, listing: _StoreListing, commits: dict[str, Commit], faults: dict[str, str]
     ) -> None:
         """Read the commits of the job's snapshots that are in the store but in no node's cache, and add them
@@ -329,12 +329,12 @@ class _SnapshotSearch:
         if not refs:
             return
         cached = [commits[snapshot] for snapshot in self.whole if snapshot not in faults]
-        older = {snapshot for commit in cached for snapshot in commit.before}
-        newer = any(ref.snapshot not in older for ref in refs)
+        older_than_cached = {snapshot for commit in cached for snapshot in commit.before}
+        store_has_newer = any(ref.snapshot not in older_than_cached for ref in refs)
         stored = Repository(listing.store, self.opened.config)
         self._store_asked_at = runtime.monotonic()
         reading = runtime.in_background(partial(_read_all, stored, refs))
-        outcomes = self._from_store(reading, cached, newer=newer) or {}
+        outcomes = self._wait_for_store(reading, cached, newer=store_has_newer) or {}
 
         commits |= {ref.snapshot: outcome for ref, outcome in outcomes.items() if isinstance(outcome, Commit)}
         intact_commits = list(commits.values())
@@ -348,12 +348,12 @@ class _SnapshotSearch:
         """Open the repository through the caches. Call it after `candidates`."""
         objects = {name: size for pinned in self._pinned for name, size in pinned.pin.objects.items()}
         pins = [pinned.pin for pinned in self._pinned if pinned.pin.snapshot in self.whole]
-        small = {pin.ref.name: pin.small[pin.ref.name] for pin in pins}
+        commit_objects = {pin.ref.name: pin.small[pin.ref.name] for pin in pins}
         shares = [share for pinned in self._pinned for share in pinned.shares.values()]
-        others = self._inventory.locations(objects)
-        everything = replace(others, small=small).with_shares(shares, self._inventory.peers)
+        without_shares = self._inventory.locations(objects)
+        everything = replace(without_shares, small=commit_objects).with_shares(shares, self._inventory.peers)
         with closing(NearestFirstBackend(self._url, everything)) as backend:
-            yield CachedRepository(backend, self.opened, self.whole, others, shares)
+            yield CachedRepository(backend, self.opened, self.whole, without_shares, shares)
 
 
 def _read_all(

@@ -75,11 +75,11 @@ class Replication:
         self._job = op.job
         self.entry = op.id
         self._nodes = list(dict.fromkeys(nodes))
-        self._left_out: dict[str, str] = {}
+        self._failed_caches: dict[str, str] = {}
         """The nodes whose caches have failed, each with its reason. They keep nothing of this take, so that
         a full one has room for the next.
         """
-        self._holders: list[str] = []
+        self._pinned_on: list[str] = []
         """The nodes that have pinned their part."""
         self._config_and_keys = config_and_keys(repository.backend)
         mark_caches_in_use(settings)
@@ -144,16 +144,16 @@ class Replication:
         results = [by_manifest[tree.digest] for tree in pending.nodes]
         for tree, result in zip(pending.nodes, results, strict=True):
             if "uncached" in result:
-                self._left_out[tree.node] = f"{tree.node}: {result['uncached']}"
+                self._failed_caches[tree.node] = f"{tree.node}: {result['uncached']}"
         try:
             self._replicate(pending, index, results)
-            self.why_not = _summary(self._left_out)
+            self.why_not = _summary(self._failed_caches)
         except InterruptedBySignalError:
             raise
         except CwError as error:
             self.why_not = " ".join([error.message, *error.evidence])
-        if self.why_not and self._holders:
-            self.why_not += f" Parts of it are cached on {nodes_text(self._holders)}."
+        if self.why_not and self._pinned_on:
+            self.why_not += f" Parts of it are cached on {nodes_text(self._pinned_on)}."
         return not self.why_not
 
     def _replicate(self, pending: Commit, index: ChunkIndex, results: Sequence[PagesResult]) -> None:
@@ -163,21 +163,21 @@ class Replication:
         entry = EntryOnNodes(self._cluster, self._job, self.entry, repository_url(self._settings))
         by_shares = self._agents_know_shares and all("share" in result for result in results)
         inventory = CacheInventory(self._cluster, self._nodes, self._job, CALL_TIMEOUT, names=not by_shares)
-        self._left_out |= self._obstacles(inventory)
+        self._failed_caches |= self._obstacles(inventory)
         if by_shares:
-            # From here on, each call of `entry` adds the nodes that fail to `self._left_out`.
-            entry = replace(entry, left_out=self._left_out)
+            # From here on, each call of `entry` adds the nodes that fail to `self._failed_caches`.
+            entry = replace(entry, left_out=self._failed_caches)
             held = self._copy_shares(entry, pending, [result["share"] for result in results], inventory)
             self._pin_shares(entry, pending, pin, held)
-        elif not self._left_out:  # older agents cache a snapshot whole, or not at all
+        elif not self._failed_caches:  # older agents cache a snapshot whole, or not at all
             full_index = index if index.packs else self._repository.load_index()
             obstacle = IndexReplication(entry, self._nodes, self._repository, inventory).run(
                 pending, full_index, pin
             )
             if obstacle:
-                self._left_out[self._nodes[0]] = obstacle
+                self._failed_caches[self._nodes[0]] = obstacle
             else:
-                self._holders = self._nodes
+                self._pinned_on = self._nodes
 
     def _copy_shares(
         self, entry: EntryOnNodes, pending: Commit, shares: Sequence[Share], inventory: CacheInventory
@@ -189,7 +189,7 @@ class Replication:
         for those on the nodes of the trees with which it shares chunks (`tree.peers`), and on their partners.
         """
 
-        def fill(shares_by_node: Mapping[str, Sequence[HeldShare]]) -> None:
+        def fetch_into_caches(shares_by_node: Mapping[str, Sequence[HeldShare]]) -> None:
             no_locations = CacheLocations(self._job, {}, {})
             entry.fill(
                 {
@@ -201,27 +201,27 @@ class Replication:
         node_of = {tree.locations: tree.node for tree in pending.nodes}
         first_copies: dict[str, list[HeldShare]] = defaultdict(list)
         for tree, share in zip(pending.nodes, shares, strict=True):
-            if tree.node not in self._left_out:
+            if tree.node not in self._failed_caches:
                 group = [tree.node, *(node_of[peer] for peer in tree.peers)]
                 sources = dict.fromkeys([*group, *(self._partner_of[node] for node in group)])
                 first_copies[tree.node].append(
                     HeldShare(share, [node for node in sources if node in inventory.peers])
                 )
-        fill(first_copies)
+        fetch_into_caches(first_copies)
 
         second_copies: dict[str, list[HeldShare]] = defaultdict(list)
         shares_held: dict[str, dict[str, Share]] = {node: {} for node in self._nodes}
         for number, (tree, share) in enumerate(zip(pending.nodes, shares, strict=True)):
-            if tree.node not in self._left_out:
+            if tree.node not in self._failed_caches:
                 partner = self._partner_of[tree.node]
                 second_copies[partner].append(HeldShare(share, [tree.node]))
                 shares_held[tree.node][str(number)] = share
                 shares_held[partner][str(number)] = share
-        fill(second_copies)
+        fetch_into_caches(second_copies)
         return {
             node: node_shares
             for node, node_shares in shares_held.items()
-            if node_shares and node not in self._left_out
+            if node_shares and node not in self._failed_caches
         }
 
     def _pin_shares(
@@ -236,7 +236,7 @@ class Replication:
             small_objects = pin.small if node in keepers else self._config_and_keys
             pins[node] = replace(pin, small=small_objects, shares=shares, trees=len(pending.nodes))
         entry.pin(pins, pending, {})
-        self._holders = [node for node in held if node not in self._left_out]
+        self._pinned_on = [node for node in held if node not in self._failed_caches]
 
     def drop_older(self) -> None:
         """Remove the job's older snapshots from the caches, once this one is recoverable or the job has
@@ -251,7 +251,7 @@ class Replication:
         uncached: CacheChanges = {"remove": [self.entry], "superseded": self._older_entries}
         cached: CacheChanges = {"durable": [self.entry], "superseded": self._older_entries}
         self._update_entries(
-            dict.fromkeys(self._nodes_with_cache, uncached) | dict.fromkeys(self._holders, cached)
+            dict.fromkeys(self._nodes_with_cache, uncached) | dict.fromkeys(self._pinned_on, cached)
         )
 
     def _update_entries(self, changes: Mapping[str, CacheChanges]) -> None:

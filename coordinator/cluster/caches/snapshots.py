@@ -55,12 +55,12 @@ def in_order_with_cached(durable: Sequence[Commit], cached_commits: Sequence[Com
     from cw_snapshot.storage.catalog.order import in_order
     from cw_snapshot.storage.catalog.repository import MAX_PREDECESSORS
 
-    def precedes(pending: Commit, commit: Commit) -> bool:
-        if commit.snapshot in pending.before:
+    def precedes(cached: Commit, durable_commit: Commit) -> bool:
+        if durable_commit.snapshot in cached.before:
             return False
-        if len(pending.before) >= MAX_PREDECESSORS:  # the list may have been cut, so it proves nothing
+        if len(cached.before) >= MAX_PREDECESSORS:  # the list may have been cut, so it proves nothing
             return False
-        return pending.incarnation <= commit.incarnation
+        return cached.incarnation <= durable_commit.incarnation
 
     def with_cached_predecessors(commit: Commit) -> Commit:
         earlier = (pending.snapshot for pending in cached_commits if precedes(pending, commit))
@@ -150,15 +150,17 @@ class CachedSnapshots:
         """Delete a snapshot from the repository and the caches, whether it is durable or only recoverable."""
         from cw_snapshot.storage.catalog.bad_marks import mark_bad
 
-        is_only_cached = any(pinned.pin.ref == ref and DURABLE not in pinned.flags for pinned in self._pinned)
-        if is_only_cached and repository.backend.head(ref.name) is None:
+        may_be_only_cached = any(
+            pinned.pin.ref == ref and DURABLE not in pinned.flags for pinned in self._pinned
+        )
+        if may_be_only_cached and repository.backend.head(ref.name) is None:
             with repository.deleting(ref):
                 self.forget(repository, [ref])
         else:
             repository.delete_snapshot(ref)
             self.forget(repository, [ref])
         some_cache_has_failed = bool(self.notes)
-        if is_only_cached and some_cache_has_failed:  # a silent node may come back with the snapshot
+        if may_be_only_cached and some_cache_has_failed:  # a silent node may come back with the snapshot
             mark_bad(repository, ref)
 
     def forget(self, repository: Repository, refs: Collection[SnapshotRef]) -> None:

@@ -90,15 +90,15 @@ class NearestFirstBackend(ForwardingBackend):
         super().__init__(url)
         self.where = where
         self._node = node
-        self._own = own
+        self._own_cache = own
         self._small = {name: b64decode(text) for name, text in where.small.items()}
         self._sizes = {name: size for name, (size, _) in where.objects.items()}
         self._sizes |= {name: len(data) for name, data in self._small.items()}
         self._holders = {name: nodes for name, (_, nodes) in where.objects.items()}
-        self._unread = list(where.listings)
+        self._unread_listings = list(where.listings)
         self._listing_lock = threading.Lock()
         self._peers = {name: CachePeer(where.job, *peer) for name, peer in where.peers.items()}
-        self._only: Sequence[str] = ()
+        self._only_source: Sequence[str] = ()
         """In a view from `replicas`, the only source to read from."""
         self._lock = threading.Lock()
         self.source_bytes = {"cache": 0, "peers": 0, "store": 0}
@@ -109,8 +109,8 @@ class NearestFirstBackend(ForwardingBackend):
         :raises CwError: a share's listing can't be read.
         """
         with self._listing_lock:
-            while self._unread:
-                listing = self._unread.pop()
+            while self._unread_listings:
+                listing = self._unread_listings.pop()
                 for name, size in json.loads(bytes(self.get_range(listing))).items():
                     self._sizes[name] = size
                     self._holders[name] = [*self._holders.get(name, ()), *self._holders[listing]]
@@ -122,7 +122,7 @@ class NearestFirstBackend(ForwardingBackend):
         """
         if not name.startswith(layout.PACKS):
             return
-        while True:  # each failure has removed one listing from `_unread`
+        while True:  # each failure has removed one listing from `_unread_listings`
             with suppress(CwError):
                 self.cached_objects()
                 return
@@ -160,7 +160,7 @@ class NearestFirstBackend(ForwardingBackend):
             return self._small[name][offset:][:length]
         error: CwError = ObjectMissingError(name=name, store="the caches")
         evidence = []
-        for source in self._only or self._sources(name):
+        for source in self._only_source or self._sources(name):
             try:
                 if source == _STORE and buffer:
                     kind = "store"
@@ -170,7 +170,7 @@ class NearestFirstBackend(ForwardingBackend):
                     data = super().get_range(name, offset, length)
                 else:
                     kind = "cache" if source == self._node else "peers"
-                    data = self._cached(source, name, offset, length, buffer)
+                    data = self._read_from_cache(source, name, offset, length, buffer)
             except OSError as failure:
                 evidence.append(f"the cache of {source}: {failure}")
             except CwError as failure:
@@ -185,7 +185,7 @@ class NearestFirstBackend(ForwardingBackend):
     def replicas(self, name: str) -> Iterator[Backend]:
         for source in self._sources(name):
             view = copy(self)
-            view._only = [source]
+            view._only_source = [source]
             yield view
 
     def _sources(self, name: str) -> Sequence[str]:
@@ -195,14 +195,14 @@ class NearestFirstBackend(ForwardingBackend):
         silent = [node for node in nodes if self._peers[node].failed]
         return [*(node for node in nodes if node not in silent), _STORE, *silent]
 
-    def _cached(
+    def _read_from_cache(
         self, node: str, name: str, offset: int, length: int | None, buffer: memoryview | None
     ) -> Bytes:
         size = self._sizes[name]
         length = max(0, size - offset) if length is None else length
         data = buffer or np.empty(length, np.uint8).data
-        if node == self._node and self._own:
-            with self._own.open(self.where.job, name) as file:
+        if node == self._node and self._own_cache:
+            with self._own_cache.open(self.where.job, name) as file:
                 file.seek(offset)
                 if file.readinto(data) != length:
                     raise OSError(f"{name} is truncated")

@@ -93,10 +93,10 @@ class GroupMember:
 
     def claim(self, ids: Sequence[bytes]) -> Sequence[Claim]:
         # The group is asked only about the chunks that this tree has not claimed before.
-        new_here = self._own_claims.add(b"".join(ids))
-        call = _Call(list(compress(ids, new_here)))
+        is_new_to_tree = self._own_claims.add(b"".join(ids))
+        call = _Call(list(compress(ids, is_new_to_tree)))
         if not call.ids:
-            return to_claims(new_here)
+            return to_claims(is_new_to_tree)
         self._calls.append(call)
         with self._asking:
             if call.new is None:  # otherwise another thread has asked for this call too
@@ -106,7 +106,7 @@ class GroupMember:
             return to_claims(call.new)
         # Put the group's answers in the places of the ids that it was asked about.
         answers = iter(call.new)
-        return to_claims(bytes(next(answers) if was_asked else 0 for was_asked in new_here))
+        return to_claims(bytes(next(answers) if was_asked else 0 for was_asked in is_new_to_tree))
 
     def _answer_calls(self) -> None:
         """Ask for all threads that wait, so that the round trips don't limit how fast chunks are stored."""

@@ -240,7 +240,7 @@ class FabricAnalysis:
         suspicions = _Suspicions()
         self._add_nics_without_carrier(suspicions)
         for symptom in symptoms:
-            self._examine(symptom, suspicions)
+            self._add_suspects(symptom, suspicions)
         doubts = suspicions.doubts
         suspected_links = suspicions.marks
         nothing_has_arrived = flows.sent.any() and (flows.hops < 0).all()
@@ -251,7 +251,7 @@ class FabricAnalysis:
                 )
             ]
         if "queue" in symptoms:
-            doubts += self._standing_queues(suspected_links)
+            doubts += self._suspect_standing_queues(suspected_links)
 
         # Find the links that are not suspected, but have had too few probes to count as clear.
         probes_of = link_totals(table.paths, flows.sent, link_count)
@@ -303,20 +303,20 @@ class FabricAnalysis:
                 suspicions.faults.append(FabricFault(link, "loss", 1.0, "the NIC is down, or has no carrier"))
                 suspicions.marks |= {number: True, len(self.flows.nics) + number: True}
 
-    def _examine(self, symptom: Symptom, suspicions: _Suspicions) -> None:
+    def _add_suspects(self, symptom: Symptom, suspicions: _Suspicions) -> None:
         """Add the links that show this symptom: those that lose probes, or those that delay them."""
         flows = self.flows
         table = self.table
         if symptom == "loss":
             probes = flows.sent
             bad = flows.lost
-            floor = _USUAL_LOSS
+            healthy_share = _USUAL_LOSS
         else:
             probes = flows.timed
             bad = flows.late
-            floor = _USUAL_LATE
-        suspects = list(find_suspects(table.paths, probes, bad, len(table.kinds), floor))
-        unproven = self._unproven(suspects, probes, bad, floor)
+            healthy_share = _USUAL_LATE
+        suspects = list(find_suspects(table.paths, probes, bad, len(table.kinds), healthy_share))
+        guessed_links = self._certain_only_by_guess(suspects, probes, bad, healthy_share)
 
         for suspect in suspects:
             numbers = suspect.links[:MAX_CANDIDATES]
@@ -325,7 +325,7 @@ class FabricAnalysis:
             fault = FabricFault(links[0], symptom, suspect.bad / suspect.probes, evidence)
             # With few routes known, a NIC may only seem to be what the bad flows have in common.
             premature = links[0].kind == "nic" and bool(table.partly_traced[numbers[0] % len(flows.nics)])
-            premature = premature or numbers[0] in unproven
+            premature = premature or numbers[0] in guessed_links
             certain = suspect.certain and not premature
             if premature:
                 evidence += "; routers have answered only some traces, so probe for longer"
@@ -346,13 +346,13 @@ class FabricAnalysis:
         # Flows whose route is not known can name no link, but do not clear any either.
         tried = int(probes[table.pathless].sum())
         failed = int(bad[table.pathless].sum())
-        if failed >= 3 + 3 * floor * tried:
+        if failed >= 3 + 3 * healthy_share * tried:
             what = "lost" if symptom == "loss" else "late"
             where = "on flows whose route is changing, or has a switch that does not answer traces"
             suspicions.doubts.append(InconclusiveFinding(f"{failed:,} probes {what} {where}"))
 
-    def _unproven(
-        self, suspects: list[SuspectLinks], probes: Integers, bad: Integers, floor: float
+    def _certain_only_by_guess(
+        self, suspects: list[SuspectLinks], probes: Integers, bad: Integers, healthy_share: float
     ) -> set[int]:
         """Return the suspected links at a leaf that only look certain because of a guess.
 
@@ -370,7 +370,9 @@ class FabricAnalysis:
         }
         if not links or not assumed.any():
             return set()
-        proven = find_suspects(table.paths, probes * ~assumed, bad * ~assumed, len(table.kinds), floor)
+        proven = find_suspects(
+            table.paths, probes * ~assumed, bad * ~assumed, len(table.kinds), healthy_share
+        )
         return links - {int(suspect.links[0]) for suspect in proven if suspect.certain}
 
     def _affected(self, link: FabricLink, suspect: SuspectLinks) -> dict[FabricLink, set[str]]:
@@ -416,7 +418,7 @@ class FabricAnalysis:
             )
         return "; ".join(parts)
 
-    def _standing_queues(self, suspected_links: dict[int, bool]) -> Iterator[InconclusiveFinding]:
+    def _suspect_standing_queues(self, suspected_links: dict[int, bool]) -> Iterator[InconclusiveFinding]:
         """Yield a doubt for each NIC whose round trips are slow, and add its two links to `suspected_links`.
 
         A queue of constant length on a NIC's link makes no probe later than the others. It shows only in

@@ -156,26 +156,26 @@ def _causes(
 def _suspects(
     paths: Sequence[NicPath], bad: set[NicPath]
 ) -> Iterator[tuple[LinkFaultKind, set[NicUnderTest]]]:
-    nics = {nic for path in paths for nic in path}
-    for nic in sorted(nics):
+    unblamed = {nic for path in paths for nic in path}
+    for nic in sorted(unblamed):
         if not nic.carrier:
-            nics.remove(nic)
+            unblamed.remove(nic)
             yield "nic", {nic}
-    paths = [path for path in paths if nics.issuperset(path)]
-    if len(nics) < 3:
+    paths = [path for path in paths if unblamed.issuperset(path)]
+    if len(unblamed) < 3:
         return  # either end may be at fault
     if bad.issuperset(paths):
-        yield "switch", nics
+        yield "switch", unblamed
         return
 
     # The largest group counts as the healthy network. Each other group of several NICs is cut off from it.
-    sides = _sides(nics, (path for path in paths if path not in bad and path[::-1] not in bad))
+    sides = _sides(unblamed, (path for path in paths if path not in bad and path[::-1] not in bad))
     for side in sides[:-1]:
         if len(side) > 1:
-            nics -= side
+            unblamed -= side
             yield "switch", side
     for nic in _mostly_failing(paths, bad):
-        if nic in nics:
+        if nic in unblamed:
             yield "nic", {nic}
 
 
@@ -196,10 +196,10 @@ def _sides(nics: set[NicUnderTest], good: Iterable[NicPath]) -> list[set[NicUnde
     """Split the NICs into groups whose members reach each other over paths that tested good, smallest group
     first.
     """
-    side_of = {nic: {nic} for nic in nics}
+    group_of = {nic: {nic} for nic in nics}
     for sender, receiver in good:
-        if side_of[sender] is not side_of[receiver]:
-            joined = side_of[sender] | side_of[receiver]
-            side_of.update(dict.fromkeys(joined, joined))
-    distinct_sides = [side_of[nic] for nic in sorted(nics) if nic == min(side_of[nic])]
-    return sorted(distinct_sides, key=len)
+        if group_of[sender] is not group_of[receiver]:
+            joined = group_of[sender] | group_of[receiver]
+            group_of.update(dict.fromkeys(joined, joined))
+    distinct_groups = [group_of[nic] for nic in sorted(nics) if nic == min(group_of[nic])]
+    return sorted(distinct_groups, key=len)

@@ -35,7 +35,7 @@ _LATE = 0.2
 """The fraction of their time that other ranks must spend waiting for a rank before it counts as slow. It must
 be above 0.14, which even equally fast ranks reach when they compete for busy CPUs.
 """
-_CLEAR = 3
+_STEADY_SIGNAL_TO_NOISE = 3
 """The signal-to-noise ratio at which a rank counts as steadily late. The signal is the fraction of time that
 other ranks wait for it; the noise is that fraction's median deviation between slices of the observed time.
 """
@@ -182,10 +182,10 @@ def _find_slow_ranks(communicators: Sequence[CommunicatorTimes]) -> Straggler:
             f"too few collectives: a result needs {SLICES} collectives, over at least {MIN_SECONDS} s"
         )
     uneven = sorted((split for split in splits if split.share >= _LATE), key=lambda split: -split.share)
-    return _name_late_ranks(uneven, everyone) if uneven else _clear_all_ranks(splits, everyone)
+    return _name_late_ranks(uneven, everyone) if uneven else _judge_even_splits(splits, everyone)
 
 
-def _clear_all_ranks(splits: Sequence[_RankSplit], everyone: set[RankId]) -> Straggler:
+def _judge_even_splits(splits: Sequence[_RankSplit], everyone: set[RankId]) -> Straggler:
     """No communicator has late ranks. Say that none is slow only if all were compared, and long enough."""
     if _compared_with(min(everyone), splits) != everyone:
         return unknown(
@@ -298,7 +298,7 @@ def _is_steady(slice_shares: Sequence[float]) -> bool:
     second_lowest = sorted(slice_shares)[1]
     usual = median(slice_shares)
     noise = median(abs(share - usual) for share in slice_shares)
-    return second_lowest >= _LATE / 2 and usual >= _CLEAR * noise
+    return second_lowest >= _LATE / 2 and usual >= _STEADY_SIGNAL_TO_NOISE * noise
 
 
 def _names(ranks: Sequence[RankId]) -> str:
