@@ -148,7 +148,8 @@ class Cluster:
         file = ClusterFile.load(path)
         witnesses = list(file.nodes)[:_DEFAULT_WITNESS_COUNT] if file.witnesses is None else file.witnesses
         identity = TlsIdentity(file.authority, file.certificate, file.key)
-        return cls(file.nodes, identity, {node: file.nodes[node] for node in witnesses}, file.zones)
+        witness_addresses = {node: file.nodes[node] for node in witnesses}
+        return cls(file.nodes, identity, witnesses=witness_addresses, zones=file.zones)
 
     def only(self, nodes: Iterable[str]) -> Cluster:
         """Return the cluster with only these nodes. Unknown names are ignored."""
@@ -280,7 +281,7 @@ class AgentClient:
 
     @property
     def channel(self) -> grpc.aio.Channel:
-        """The channel for new calls. Use it on the event loop."""
+        """The channel for new calls, which the first use opens. Use it on the event loop."""
         self._cancel_if_closed()
         credentials = self.credentials
         if credentials not in self._channels:
@@ -519,10 +520,13 @@ def relays_for(clients: Iterable[AgentClient]) -> RelayRoutes | None:
     """Return the routes through relays to these agents, or None if the agents are to be called directly."""
     callable_clients = [client for client in clients if not client.known_error]
     nodes = {client.node: client.address for client in callable_clients}
-    if len(nodes) <= DIRECT_NODES or callable_clients[0].identity is None:
+    if len(nodes) <= DIRECT_NODES:
+        return None
+    first_client = callable_clients[0]
+    if first_client.identity is None:
         return None
     from cw_snapshot.coordinator.protocol.relay.groups import RelayRoutes
 
     with dropping(CwError):  # the direct calls' own failure says more
-        return RelayRoutes(nodes, callable_clients[0].identity, callable_clients[0].who)
+        return RelayRoutes(nodes, first_client.identity, first_client.who)
     return None

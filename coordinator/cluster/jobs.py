@@ -243,7 +243,9 @@ def tree_states(job: ClusterJob, cluster: Cluster) -> dict[int, wire.JobFacts | 
     error of the tree's node. If the job was stopped, a tree on an unreachable node is reported as lost
     instead.
     """
-    with cluster.connect([node for node in job.nodes if node in cluster.nodes or not job.stopped]) as clients:
+    # A node that has left the cluster is an error, unless the job was stopped.
+    nodes_to_ask = [node for node in job.nodes if node in cluster.nodes or not job.stopped]
+    with cluster.connect(nodes_to_ask) as clients:
         calls = {
             tree: clients[node].job_call(job.id, tree)
             for tree, node in enumerate(job.nodes)
@@ -274,7 +276,9 @@ def current_tree_states(
             # Read the record again. If a migration has moved the job meanwhile, we asked the wrong nodes.
             previous = latest
             latest = current_record(jobs, job, cluster)
-            if latest.nodes == previous.nodes or latest.incarnation != job.incarnation:
+            asked_right_nodes = latest.nodes == previous.nodes
+            is_superseded = latest.incarnation != job.incarnation
+            if asked_right_nodes or is_superseded:
                 return job, trees_of_copy(jobs, job, trees, cluster)
     except MigrationUndecidedError as error:
         return job, dict.fromkeys(range(len(job.nodes)), error)
@@ -287,7 +291,8 @@ def is_stable(
     date: no restore of the job is under way or has finished since, and the nodes report the same states
     again. While the store is away, the nodes alone say so.
     """
-    if not jobs.outage(job.id) and jobs.is_changing(job.id):
+    store_answers = not jobs.outage(job.id)
+    if store_answers and jobs.is_changing(job.id):
         return False
     return current_tree_states(jobs, jobs.find(job.id) or job, cluster) == (job, trees)
 
@@ -539,17 +544,7 @@ def start(
                 should_run=True,
             )
 
-            # Set up the mirror, if the job has one: copies of the ranks' state on other nodes (`mirrors.py`).
-            # A failure stops the start only if the user has asked for the mirror, not if a policy has.
-            try:
-                mirrors.set_up(record, cluster, check_budget=request.needs_mirror)
-            except CwError as error:
-                mirrors.close(record, nodes, cluster, for_good=False)
-                if request.needs_mirror:
-                    raise
-                warn_once(f"the job starts without the mirror that its policy asks for: {error.message}")
-                request = replace(request, labels=with_mirror(request.labels, 0))
-                record = replace(record, labels=with_mirror(record.labels, 0))
+            request, record = _set_up_mirror(request, record, nodes, cluster)
             if request.user:
                 with callers_limits():
                     request = replace(request, inherited=inherited.of_process(os.getpid()))
@@ -581,7 +576,29 @@ def start(
                 with_witnesses_of(record, cluster).only(living),
                 request.lease,
             )
-            return _record_lease(jobs, record, request.lease) if request.lease else record
+            if request.lease:
+                record = _record_lease(jobs, record, request.lease)
+            return record
+
+
+def _set_up_mirror(
+    request: StartRequest, record: ClusterJob, nodes: Sequence[str], cluster: Cluster
+) -> tuple[StartRequest, ClusterJob]:
+    """Set up the mirror, if the job has one: copies of the ranks' state on other nodes (`mirrors.py`).
+
+    A failure is raised only if the user has asked for the mirror. If a policy has, the request and the record
+    are returned with the mirror turned off.
+    """
+    try:
+        mirrors.set_up(record, cluster, check_budget=request.needs_mirror)
+    except CwError as error:
+        mirrors.close(record, nodes, cluster, for_good=False)
+        if request.needs_mirror:
+            raise
+        warn_once(f"the job starts without the mirror that its policy asks for: {error.message}")
+        request = replace(request, labels=with_mirror(request.labels, 0))
+        record = replace(record, labels=with_mirror(record.labels, 0))
+    return request, record
 
 
 def _require_utf8(request: StartRequest, environment: Mapping[str, str], interface: str | None) -> None:

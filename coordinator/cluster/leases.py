@@ -209,7 +209,9 @@ def add_lease(
         if witnesses != job.witnesses:
             job = jobs.update(job, witnesses=witnesses)
         with quorum_of(job.id, with_witnesses_of(job, cluster)) as quorum:
-            lease = _lease_of_job(job, _read_quorum(quorum)) or acquire(quorum, job, term)
+            lease = _lease_of_job(job, _read_quorum(quorum))  # an earlier attempt may have acquired it
+            if lease is None:
+                lease = acquire(quorum, job, term)
             start_guards(quorum, lease, job, new=False)
         findings = [finding for finding in job.start_findings if finding.get("code") != NO_LEASE]
         jobs.update(job, lease=lease.term, start_findings=findings)
@@ -235,9 +237,12 @@ def send_missed_lease(job: ClusterJob, cluster: Cluster) -> list[str]:
         }
         if not lagging or _is_void(lease, replies):
             return []
-        ended_guards = {guard for node in lagging for guard in replies[node].book.guards_before(lease)}
-        if ended_guards and not _fence_earlier(quorum, lease, replies):
-            ended_guards = set()
+        earlier_guards = {guard for node in lagging for guard in replies[node].book.guards_before(lease)}
+        ended_guards: set[str] = set()
+        if earlier_guards:
+            are_proven_ended = _fence_earlier(quorum, lease, replies)
+            if are_proven_ended:
+                ended_guards = earlier_guards
         quorum.send(lagging, {"admit": lease_json(lease), "gone": sorted(ended_guards)})
         answers = quorum.wait_for_rest(_CATCH_UP_TIMEOUT)
     admitted = [node for node, reply in answers.items() if reply.book.renews(lease)]
@@ -311,10 +316,16 @@ def acquire(
     # The clock only helps to order leases whose witnesses differ. The random part keeps apart the serials
     # of two commands that run at once.
     serial = max(highest_serial + 1, runtime.time_ns()) + runtime.random().randrange(_SERIAL_JITTER)
-    seconds = term.total_seconds()
-    key = runtime.token_hex(_KEY_BYTES)
     lease = Lease(
-        job.id, serial, job.incarnation, job.started, len(job.nodes), seconds, witnesses, key, bool(restore)
+        job=job.id,
+        serial=serial,
+        incarnation=job.incarnation,
+        started=job.started,
+        trees=len(job.nodes),
+        term=term.total_seconds(),
+        witnesses=witnesses,
+        key=runtime.token_hex(_KEY_BYTES),
+        complete=bool(restore),
     )
     try:
         _admit(quorum, lease, ended_guards)
@@ -448,7 +459,9 @@ def _read_quorum(quorum: Quorum) -> _Replies:
     cluster file.
     """
     replies = quorum.ask(quorum.cluster.witnesses, {})
-    lease = _newest(replies) or _newest(quorum.wait_for_rest(_STRAGGLER_TIMEOUT / 4))
+    lease = _newest(replies)
+    if lease is None:  # a slower witness may know one
+        lease = _newest(quorum.wait_for_rest(_STRAGGLER_TIMEOUT / 4))
     if lease and lease.witnesses.keys() != quorum.cluster.witnesses.keys():
         return quorum.ask(lease.witnesses, {})
     return replies
@@ -500,14 +513,23 @@ def _status(lease: Lease, replies: _Replies) -> LeaseStatus:
             if holder.serial == lease.serial:
                 nodes[holder.tree] = holder.node
 
+    return LeaseStatus(
+        incarnation=lease.incarnation,
+        term=timedelta(seconds=lease.term),
+        left=left_by_tree,
+        silent_for=_seconds_since_renewal(lease, replies, trees),
+        silent_witnesses=[node for node in lease.witnesses if node not in replies],
+        started=lease.started,
+        nodes=nodes,
+        left_on=left_on,
+    )
+
+
+def _seconds_since_renewal(lease: Lease, replies: _Replies, trees: range) -> dict[int, float]:
+    """Return by tree how long ago any of these witnesses last saw it renew the lease."""
     silent_for: dict[int, float] = {}
     for reply in replies.values():
         for tree, silence in reply.book.by_tree(lease, reply.renewed).items():
             if tree in trees:
                 silent_for[tree] = min(silence, silent_for.get(tree, silence))
-
-    silent_witnesses = [node for node in lease.witnesses if node not in replies]
-    term = timedelta(seconds=lease.term)
-    return LeaseStatus(
-        lease.incarnation, term, left_by_tree, silent_for, silent_witnesses, lease.started, nodes, left_on
-    )
+    return silent_for

@@ -223,7 +223,9 @@ class NodeReplacement:
         with ExitStack() as held:
             failed = True
             try:
-                spares = self._choose(old, named, survey, held) if old else []
+                spares = []
+                if old:
+                    spares = self._choose_and_hold(old, named, survey, held)
                 uses_named_spares = named and spares
                 if uses_named_spares and not self._plan_only:
                     self._scheduler.claim(spares)
@@ -241,7 +243,8 @@ class NodeReplacement:
         :raises NoSpareError: another command holds one.
         """
         with ExitStack() as held:
-            unfit = self._hold(named, named if self._if_idle else (), held)
+            must_be_idle = named if self._if_idle else ()
+            unfit = self._try_to_hold(named, must_be_idle, held)
             if unfit:
                 raise self._too_few_named(old, unfit)
             self._members.warn_of_drained(named)
@@ -252,12 +255,12 @@ class NodeReplacement:
         for hold in self._holds:
             hold.check()
 
-    def _choose(
+    def _choose_and_hold(
         self, old: Sequence[str], named: Sequence[str], survey: NodeSurvey, held: ExitStack
     ) -> list[str]:
         """Choose spares until all of one choice can be held, and leave their holds in `held`."""
-        # `unfit` says why each node can't be used. Without named spares it also lists the free nodes, with
-        # "".
+        # `unfit` says why each node can't be used. For `_request_idle` it also lists the free nodes, best
+        # first, each with an empty reason.
         if named:
             checked = choice.checked_abilities(self._job.labels)
             unfit = gpu_nodes.lacking_verdict(checked, self._cluster, named, self._settings)
@@ -265,11 +268,11 @@ class NodeReplacement:
             candidates = spare_candidates(self._job, self._jobs, survey, self._cluster.nodes)
             unfit = for_gpus_of(self._job, candidates, self._cluster, self._settings)
         while True:
-            spares = self._pick_named(old, named, unfit) if named else self._pick_idle(len(old), unfit)
+            spares = self._pick_named(old, named, unfit) if named else self._request_idle(len(old), unfit)
             # A named node that was busy before is shared on purpose.
             must_be_idle = [node for node in spares if self._if_idle or node in survey.idle]
             with ExitStack() as attempt_holds:
-                refusals = self._hold(spares, must_be_idle, attempt_holds)
+                refusals = self._try_to_hold(spares, must_be_idle, attempt_holds)
                 if not refusals:
                     held.enter_context(attempt_holds.pop_all())
                     return spares
@@ -281,7 +284,7 @@ class NodeReplacement:
             raise self._too_few_named(old, unfit)
         return usable[: len(old)]
 
-    def _pick_idle(self, count: int, unfit: Mapping[str, str]) -> list[str]:
+    def _request_idle(self, count: int, unfit: Mapping[str, str]) -> list[str]:
         idle = [node for node, why in unfit.items() if not why]
         try:
             spares = self._scheduler.spares(count, idle=idle, plan_only=self._plan_only)
@@ -299,7 +302,9 @@ class NodeReplacement:
         needed = f"one spare is needed for each of {nodes_text(old)}"
         return NoSpareError(job=self._job.id, evidence=[needed, *reasons_by_node(unfit)])
 
-    def _hold(self, nodes: Sequence[str], must_be_idle: Sequence[str], holds: ExitStack) -> dict[str, str]:
+    def _try_to_hold(
+        self, nodes: Sequence[str], must_be_idle: Sequence[str], holds: ExitStack
+    ) -> dict[str, str]:
         """Hold the nodes, and check again those that must be idle. Return the reason for each that is taken.
 
         All commands hold in the same order and stop at the first refusal, so one of two rivals gets through.
@@ -311,18 +316,22 @@ class NodeReplacement:
         self._holds = []
         for node in sorted(nodes):
             try:
-                if not self._plan_only:
-                    self._holds.append(holds.enter_context(store.hold(spare_key(node), ours.encode())))
-                else:
+                if self._plan_only:
                     holder = store.holder(spare_key(node))
                     if holder and _SpareHolder.decode(holder).job != ours.job:
                         return {node: f"is about to get {holder}"}
+                else:
+                    hold = holds.enter_context(store.hold(spare_key(node), ours.encode()))
+                    self._holds.append(hold)
             except BusyError as error:
                 rival = _SpareHolder.decode(error.holder)
                 if rival.job == ours.job:
                     raise BusyError(job=ours.job, holder=rival.process) from error
                 return {node: f"is about to get {error.holder if rival.job else 'another job'}"}
+        return self._no_longer_idle(must_be_idle)
 
+    def _no_longer_idle(self, must_be_idle: Sequence[str]) -> dict[str, str]:
+        """Ask the records and the nodes again. Return the reason for each of these nodes that is not idle."""
         if not must_be_idle:
             return {}
         # The records first: a job whose command ends after this read is already running when we ask its node.
@@ -344,7 +353,9 @@ class NodeReplacement:
                     # A recovery on another machine may use our spare, and leaves no trace in our records.
                     self._scheduler.release(vacant_nodes(self._job.id, self._cluster.only(unused)))
 
-            vacated = [node for node in old if self._granted and node not in used]
+            if not self._granted:  # without a spare, we have moved the job off no node
+                return
+            vacated = [node for node in old if node not in used]
             if vacated and failed:
                 # If another command has moved the job, its old nodes are not ours to drain. These two calls
                 # raise if we have lost our hold on a spare or on the job.

@@ -181,7 +181,7 @@ class ClusterFileParser:
     warnings: list[str] = field(default_factory=list)
     tls_files: dict[str, Path] = field(default_factory=dict)
     """The valid paths of TLS files, by the key that names each."""
-    _listed: Counter[str] = field(default_factory=Counter)
+    _name_counts: Counter[str] = field(default_factory=Counter)
     """How many names the entries of each key have stood for so far."""
 
     def parse(self, data: bytes | None = None) -> ClusterFile:
@@ -191,27 +191,24 @@ class ClusterFileParser:
         """
         document = self._document(data)
         self._check_schema(document)
-        for key in document:
-            if key not in _KEYS:
-                # The key may be a mistyped `store`. Without its store, this machine would keep records that
-                # no other sees.
-                lacks_store = document.get("schema") == STORE_SCHEMA and "store" not in document
-                mistakes = self.errors if lacks_store else self.warnings
-                mistakes.append(self._unknown_key("", key, _KEYS))
+        self._check_keys(document)
 
-        authority, certificate, key_file = (self._tls_file(document, "", key) for key in _TLS_KEYS)
-        nodes = self._nodes(document.get("nodes"))
-        spares = witnesses = states = store = None
+        authority, certificate, key_file = (self._parse_tls_file(document, "", key) for key in _TLS_KEYS)
+        nodes = self._parse_nodes(document.get("nodes"))
+        spares = None
         if document.get("spares") is not None:
-            spares = self._names("spares", document["spares"], nodes, self.warnings)
+            spares = self._parse_names("spares", document["spares"], nodes, self.warnings)
+        witnesses = None
         if "witnesses" in document:
-            witnesses = self._names("witnesses", document["witnesses"], nodes, self.errors)
+            witnesses = self._parse_names("witnesses", document["witnesses"], nodes, self.errors)
+        states = None
         if "node_states" in document:
-            states = self._path("node_states", document["node_states"], self.warnings)
+            states = self._parse_path("node_states", document["node_states"], self.warnings)
+        store = None
         if "store" in document:
-            store = self._store(document["store"], (authority, certificate, key_file))
-        zones = self._zones(document.get("zones", {}), nodes)
-        switches = self._switches(document.get("switches", {}))
+            store = self._parse_store(document["store"], (authority, certificate, key_file))
+        zones = self._parse_zones(document.get("zones", {}), nodes)
+        switches = self._parse_switches(document.get("switches", {}))
         return ClusterFile(
             self.path,
             nodes,
@@ -228,7 +225,7 @@ class ClusterFileParser:
             switches=switches,
         )
 
-    def _switches(self, value: object) -> dict[str, str]:
+    def _parse_switches(self, value: object) -> dict[str, str]:
         if not isinstance(value, dict) or not all(
             isinstance(addresses, list) for addresses in value.values()
         ):
@@ -238,23 +235,24 @@ class ClusterFileParser:
         for name, addresses in value.items():
             for address in addresses:
                 try:
-                    first = switch_at.setdefault(str(ip_interface(str(address).strip()).ip), name)
+                    ip = str(ip_interface(str(address).strip()).ip)
                 except ValueError:
                     self.warnings.append(f"switches.{_word(name)}: {_shown(address)} is not an IP address")
                     continue
+                first = switch_at.setdefault(ip, name)
                 if first != name:
                     self.warnings.append(
                         f"switches.{_word(name)}: {address} is also an address of {_word(first)}"
                     )
         return switch_at
 
-    def _zones(self, value: object, nodes: Collection[str]) -> dict[str, str]:
+    def _parse_zones(self, value: object, nodes: Collection[str]) -> dict[str, str]:
         if not isinstance(value, dict) or not all(isinstance(zone, str) for zone in value.values()):
             self.warnings.append('zones: is not an object of texts; write {"NODE": "ZONE", …}')
             return {}
         zones: dict[str, str] = {}
         for entry, zone in value.items():
-            for node in self._names("zones", [entry], nodes, self.warnings):
+            for node in self._parse_names("zones", [entry], nodes, self.warnings):
                 if node in zones:
                     self.warnings.append(f"zones: {_word(node)} appears twice; the last one counts")
                 zones[node] = zone
@@ -285,6 +283,15 @@ class ClusterFileParser:
             mapping[key] = value
         return mapping
 
+    def _check_keys(self, document: Mapping[str, Any]) -> None:
+        # An unknown key may be a mistyped `store`. Without its store, this machine would keep records that
+        # no other sees.
+        lacks_store = document.get("schema") == STORE_SCHEMA and "store" not in document
+        mistakes = self.errors if lacks_store else self.warnings
+        for key in document:
+            if key not in _KEYS:
+                mistakes.append(self._unknown_key("", key, _KEYS))
+
     def _check_schema(self, document: Mapping[str, Any]) -> None:
         if "schema" not in document:
             schema = STORE_SCHEMA if "store" in document else SCHEMA
@@ -294,7 +301,7 @@ class ClusterFileParser:
         elif "store" in document and document["schema"] == SCHEMA:
             self.errors.append(f'store: needs "schema": "{STORE_SCHEMA}", which older commands refuse')
 
-    def _nodes(self, value: object) -> dict[str, str]:
+    def _parse_nodes(self, value: object) -> dict[str, str]:
         if not isinstance(value, dict):
             what = "is missing" if value is None else "is not an object"
             self.errors.append(f'nodes: {what}; write {{"NAME": "HOST:PORT", …}}')
@@ -308,13 +315,13 @@ class ClusterFileParser:
                 )
             elif not _NODE_NAME.fullmatch(node):
                 self.warnings.append(f"{place}: a name can't be empty, or have a space, slash or comma")
-            if self._is_address(place, address, self.warnings):
+            if self._check_address(place, address, self.warnings):
                 first = node_at.setdefault(address.lower(), node)
                 if first != node:
                     self.warnings.append(f"{place}: {_word(address)} is also the address of {_word(first)}")
         return value
 
-    def _is_address(self, place: str, value: object, bad_ports: list[str]) -> bool:
+    def _check_address(self, place: str, value: object, bad_ports: list[str]) -> bool:
         """Return whether a value is HOST:PORT, and record the mistake if not.
 
         :param bad_ports: the list, of errors or of warnings, that gets a port which is out of range.
@@ -328,22 +335,24 @@ class ClusterFileParser:
             bad_ports.append(f"{place}: the port {port} is not between 1 and 65535")
         return True
 
-    def _names(self, key: str, value: object, nodes: Collection[str], mistakes: list[str]) -> tuple[str, ...]:
+    def _parse_names(
+        self, key: str, value: object, nodes: Collection[str], mistakes: list[str]
+    ) -> tuple[str, ...]:
         """Return the known nodes in a list of names and ranges, and add what else it has to `mistakes`."""
         if not isinstance(value, list):
             mistakes.append(f"{key}: must be a list of names from `nodes`")
             return ()
         known_nodes: dict[str, None] = {}
         for entry in value:
-            if self._listed[key] > node_lists.MAX_HOSTS:
+            if self._name_counts[key] > node_lists.MAX_HOSTS:
                 break
             try:
                 names = names_in(entry, nodes)
             except ValueError as error:
                 mistakes.append(f"{key}: {_shown(entry)} is not a list of nodes: {error}")
                 continue
-            self._listed[key] += len(names)
-            if self._listed[key] > node_lists.MAX_HOSTS:
+            self._name_counts[key] += len(names)
+            if self._name_counts[key] > node_lists.MAX_HOSTS:
                 # First, since a message shows only the first mistakes.
                 mistakes.insert(0, f"{key}: {node_lists.TOO_MANY}; it is ignored from {_shown(entry)} on")
                 break
@@ -357,17 +366,17 @@ class ClusterFileParser:
                     known_nodes[name] = None
         return tuple(known_nodes)
 
-    def _tls_file(self, mapping: Mapping[str, Any], key_prefix: str, key: str) -> Path:
+    def _parse_tls_file(self, mapping: Mapping[str, Any], key_prefix: str, key: str) -> Path:
         if key not in mapping:
             self.errors.append(f"{key_prefix}{key}: is missing; write the path of a PEM file")
             return Path()
-        path = self._path(key_prefix + key, mapping[key], self.errors)
+        path = self._parse_path(key_prefix + key, mapping[key], self.errors)
         if not path:
             return Path()
         self.tls_files[key_prefix + key] = path
         return path
 
-    def _path(self, place: str, value: object, mistakes: list[str]) -> Path | None:
+    def _parse_path(self, place: str, value: object, mistakes: list[str]) -> Path | None:
         try:
             text = value if isinstance(value, str) else ""
             if not text or b"\0" in text.encode(errors="surrogateescape"):
@@ -377,7 +386,7 @@ class ClusterFileParser:
             mistakes.append(f"{place}: {error}")
             return None
 
-    def _store(
+    def _parse_store(
         self, value: object, default_tls_files: tuple[Path, Path, Path]
     ) -> EtcdConfig | KubernetesConfig | None:
         keys_by_kind = {
@@ -398,9 +407,13 @@ class ClusterFileParser:
         for key in fields:
             if key not in keys_by_kind[kind]:
                 self.errors.append(self._unknown_key(key_prefix, key, keys_by_kind[kind]))
-        return self._etcd(fields, default_tls_files) if kind == "etcd" else self._kubernetes(fields)
+        return (
+            self._parse_etcd(fields, default_tls_files) if kind == "etcd" else self._parse_kubernetes(fields)
+        )
 
-    def _etcd(self, fields: Mapping[str, Any], default_tls_files: tuple[Path, Path, Path]) -> EtcdConfig:
+    def _parse_etcd(
+        self, fields: Mapping[str, Any], default_tls_files: tuple[Path, Path, Path]
+    ) -> EtcdConfig:
         endpoints = fields.get("endpoints")
         if not isinstance(endpoints, list) or not endpoints:
             self.errors.append('store.etcd.endpoints: must list the members: ["HOST:PORT", …]')
@@ -412,7 +425,7 @@ class ClusterFileParser:
                 self.errors.append(f"store.etcd.endpoints: {_shown(endpoint)}: etcd must be served with TLS")
                 continue
             address = endpoint.removeprefix("https://").rstrip("/") if isinstance(endpoint, str) else endpoint
-            if self._is_address("store.etcd.endpoints", address, self.errors):
+            if self._check_address("store.etcd.endpoints", address, self.errors):
                 if address in members:
                     self.warnings.append(f"store.etcd.endpoints: {_word(address)} appears twice")
                 members[address] = None
@@ -423,12 +436,12 @@ class ClusterFileParser:
         if ("certificate" in fields) != ("key" in fields):
             self.errors.append("store.etcd: give both `certificate` and `key`, or neither")
         files = (
-            self._tls_file(fields, "store.etcd.", key) if key in fields else default
+            self._parse_tls_file(fields, "store.etcd.", key) if key in fields else default
             for key, default in zip(_TLS_KEYS, default_tls_files, strict=True)
         )
         return EtcdConfig(tuple(members), prefix, *files)
 
-    def _kubernetes(self, fields: Mapping[str, Any]) -> KubernetesConfig:
+    def _parse_kubernetes(self, fields: Mapping[str, Any]) -> KubernetesConfig:
         namespace = fields.get("namespace")
         if not isinstance(namespace, str) or not _NAMESPACE.fullmatch(namespace):
             what = "is missing" if namespace is None else f"{_shown(namespace)} is not a namespace's name"
@@ -438,14 +451,14 @@ class ClusterFileParser:
             self.errors.append(
                 "store.kubernetes: give `server`, `authority` and `token_file`; in a pod, give none of them"
             )
-        server = self._kubernetes_server(fields) if len(server_keys) == len(_SERVER_KEYS) else None
+        server = self._parse_kubernetes_server(fields) if len(server_keys) == len(_SERVER_KEYS) else None
         return KubernetesConfig(str(namespace), server)
 
-    def _kubernetes_server(self, fields: Mapping[str, Any]) -> KubernetesServer | None:
+    def _parse_kubernetes_server(self, fields: Mapping[str, Any]) -> KubernetesServer | None:
         key_prefix = "store.kubernetes."
         url = fields["server"]
-        authority = self._path(key_prefix + "authority", fields["authority"], self.errors)
-        token = self._path(key_prefix + "token_file", fields["token_file"], self.errors)
+        authority = self._parse_path(key_prefix + "authority", fields["authority"], self.errors)
+        token = self._parse_path(key_prefix + "token_file", fields["token_file"], self.errors)
         match = _SERVER.fullmatch(url.strip()) if isinstance(url, str) else None
         port = int(match["port"] or _HTTPS_PORT) if match else 0
         if not match or port not in _VALID_PORTS:

@@ -87,11 +87,12 @@ def _suggest_duration(text: str) -> str:
     clock = re.fullmatch(r"(\d{1,4}):(\d\d)(?::(\d\d))?", text)
     if clock:
         first, second, third = (int(part or 0) for part in clock.groups())
-        if clock[3]:
+        has_three_parts = clock[3] is not None
+        if has_three_parts:
             return f"; write {_in_one_unit(3600 * first + 60 * second + third)}"
-        minutes = _in_one_unit(3600 * first + 60 * second)
-        seconds = _in_one_unit(60 * first + second)
-        return f"; write {minutes} for hours and minutes, {seconds} for minutes and seconds"
+        as_hh_mm = _in_one_unit(3600 * first + 60 * second)
+        as_mm_ss = _in_one_unit(60 * first + second)
+        return f"; write {as_hh_mm} for hours and minutes, {as_mm_ss} for minutes and seconds"
     parts = re.findall(r"(\d{1,9})\s*(d|h|m|s)", text)
     if len(parts) > 1 and re.fullmatch(r"(\d{1,9}\s*[dhms]\s*)+", text):
         total_seconds = sum(int(count) * _UNIT_SECONDS[unit] for count, unit in parts)
@@ -363,15 +364,21 @@ class Settings:
         variables = {}
         for setting in fields(self):
             value = getattr(self, setting.name)
-            if isinstance(value, timedelta):
-                value = f"{value.total_seconds():f}"
-            if isinstance(value, tuple):
-                value = ",".join(value)
-                if setting.name == "gpu_features" and not value:
-                    value = "none"  # an empty text would mean `auto`
             if value is not None:
-                variables[_PREFIX + setting.name.upper()] = str(value)
+                variables[_PREFIX + setting.name.upper()] = _as_text(setting.name, value)
         return variables
+
+
+def _as_text(name: str, value: object) -> str:
+    """Return a setting's value in the form that its parser reads."""
+    if isinstance(value, timedelta):
+        return f"{value.total_seconds():f}"
+    if isinstance(value, tuple):
+        words = ",".join(value)
+        if name == "gpu_features" and not words:
+            return "none"  # an empty text would mean `auto`
+        return words
+    return str(value)
 
 
 def _absolute(text: Any) -> Path:
@@ -472,10 +479,8 @@ def with_container_strictness(settings: Settings, environment: Mapping[str, str]
     A container can't turn it off.
     """
     variable = f"{_PREFIX}STRICT_START"
-    container_is_strict = _parse_all({"strict_start": (environment.get(variable, ""), variable)})[
-        "strict_start"
-    ]
-    return replace(settings, strict_start=settings.strict_start or container_is_strict)
+    of_container = _parse_all({"strict_start": (environment.get(variable, ""), variable)})
+    return replace(settings, strict_start=settings.strict_start or of_container["strict_start"])
 
 
 def with_jobs_gpu_features(settings: Settings, environment: Mapping[str, str]) -> Settings:

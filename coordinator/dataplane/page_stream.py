@@ -241,17 +241,28 @@ class PageStreamSender(_StreamEnd):
             except OSError as error:
                 self.notes.append(f"no pages are sent from {other}: {_reason(error)}")
         self.port = self.ports[host]
-        self._compression = CompressionChooser()
+
+        # The connections.
         self._joined: dict[int, _Lane] = {}
+        """All connections so far, by their number in `_JOIN`."""
         self._lanes: list[_Lane] = []
+        """The connections that carry pages. Empty until all have joined."""
         self._free: queue.Queue[_Lane] = queue.Queue()
         self._control_lane: queue.Queue[_Lane] = queue.Queue()
         """Holds the one connection for control messages, while it is free."""
+
+        # Sending.
+        self._compression = CompressionChooser()
         self._threads = ThreadPoolExecutor(4 * MAX_LANES, "page link")
         self._lock = threading.Lock()
+        """Guards the joining of connections, and later the counts of what was sent."""
         self.batch_bytes = BATCH_BYTES
         self.wire_bytes = 0
         """Bytes sent to the migration's destination so far, after compression."""
+
+    @property
+    def _is_connected(self) -> bool:
+        return bool(self._lanes)
 
     def _listen(self, host: str) -> None:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -265,13 +276,14 @@ class PageStreamSender(_StreamEnd):
         with ThreadPoolExecutor(len(self._servers)) as threads:
             list(threads.map(lambda server: server.run(limit), self._servers))
         with self._lock:
-            if self._failure or not self._lanes:
+            if self._failure or not self._is_connected:
                 raise self.fail(TimeoutError("timed out"))
             for server in self._servers:
                 server.listener.close()
         self._set_lanes(self._lanes)
-        self._control_lane.put(self._joined[0])
-        threading.Thread(target=self._watch, args=[self._joined[0].link], daemon=True).start()
+        control = self._joined[0]
+        self._control_lane.put(control)
+        threading.Thread(target=self._watch, args=[control.link], daemon=True).start()
 
     def _shake_hands(self, caller: socket.socket) -> EncryptedConnection:
         return EncryptedConnection(caller, self._key, _HANDLING.size, HANDSHAKE, revision=_REVISION)
@@ -287,7 +299,7 @@ class PageStreamSender(_StreamEnd):
             number, count = place or (len(self._joined), _OLD_CONNECTIONS)
             self._joined[int(number)] = _Lane(caller, connection)
             all_have_joined = count > 1 and self._joined.keys() == set(range(int(count)))
-            if all_have_joined and not self._lanes:
+            if all_have_joined and not self._is_connected:
                 self._lanes = [self._joined[number] for number in range(1, int(count))]
                 for server in self._servers:
                     server.close()  # ends `accept`
@@ -348,6 +360,7 @@ class PageStreamSender(_StreamEnd):
         for lane in lanes:
             lane.acknowledged_bytes = 0
         started_at = time.monotonic()
+        # Send one batch for each lane in any case, and more while there is time.
         further_probes = repeat(_pack_probe, _PROBE_BATCHES * len(lanes))
         in_time = takewhile(lambda _: time.monotonic() - started_at < _PROBE_SECONDS, further_probes)
         self._send_all(chain([_pack_probe] * len(lanes), in_time), _PROBE, urgent=False)
@@ -394,10 +407,14 @@ class PageStreamSender(_StreamEnd):
                 if lane:
                     lanes.put(lane)
 
-        other_lanes_work = [] if urgent else [self._threads.submit(work) for _ in self._lanes[1:]]
-        work()
+        other_lanes_work = []
+        if not urgent:
+            other_lanes_work = [self._threads.submit(work) for _ in self._lanes[1:]]
+        work()  # this thread serves one lane itself
         for future in other_lanes_work:
-            if not future.cancel():
+            # No batch is left for a thread that has not begun.
+            was_cancelled = future.cancel()
+            if not was_cancelled:
                 future.result()
         if self._failure:
             raise self._failure
@@ -502,7 +519,14 @@ class PageStreamReceiver(_StreamEnd):
         :param cores: the number of cores of the source or the destination, whichever has fewer.
         :raises PageStreamError: the source can't be reached at any address, or has another key.
         """
-        paths = [PagePath(self._address, port, "", limit), *more]
+        paths = [PagePath(self._address, port, own="", limit=limit), *more]
+        reached = self._dial_each_path(paths, key, limit)
+        self._open_rest_and_serve(reached, key, limit, cores)
+
+    def _dial_each_path(
+        self, paths: Sequence[PagePath], key: bytes, limit: timedelta
+    ) -> dict[PagePath, _Dialled]:
+        """Open a first connection on each path, all at once. Return those that have succeeded."""
         with ThreadPoolExecutor(len(paths)) as threads:
             attempts = {path: threads.submit(self._dial, path, key, limit) for path in paths}
         reached = dict[PagePath, _Dialled]()
@@ -515,18 +539,24 @@ class PageStreamReceiver(_StreamEnd):
         if not reached:
             raise self.fail(errors[self._address], ", ".join(errors)) from errors[self._address]
         self.notes += [f"no pages come from {host}: {_reason(error)}" for host, error in errors.items()]
+        return reached
 
-        # Open the other connections on the usable paths in turn: the lanes, and one for control messages.
+    def _open_rest_and_serve(
+        self, reached: dict[PagePath, _Dialled], key: bytes, limit: timedelta, cores: int
+    ) -> None:
+        """Dial these paths in turn until all lanes and the control connection are open, and serve them."""
         opened = list(reached.values())
         usable = list(reached)
-        revision = opened[0].connection.peer_revision
-        count = 1 + len(usable) * lanes_for_each(len(usable), cores) if revision else _OLD_CONNECTIONS
+        source_expects_join = opened[0].connection.peer_revision > 0
+        count = (
+            1 + len(usable) * lanes_for_each(len(usable), cores) if source_expects_join else _OLD_CONNECTIONS
+        )
         try:
             while len(opened) < count:
                 path = usable[len(opened) % len(usable)]
                 opened.append(self._dial(path._replace(limit=limit), key, limit))
             for number, dialled in enumerate(opened):
-                if revision:
+                if source_expects_join:
                     dialled.connection.send(_JOIN, _PLACE.pack(number, count))
                 threading.Thread(target=self._serve, args=[dialled], daemon=True).start()
         except OSError as error:

@@ -194,7 +194,7 @@ class AllocationEndTimes:
         """For each Slurm job id: when to ask Slurm again, and the end time that it last gave. End times from
         our own job records are never cached, because any job can claim any Slurm job id.
         """
-        self._waited = 0.0
+        self._seconds_waited_in_window = 0.0
         self._window_start = 0.0
         """The start of the current one-minute window, in which the time spent waiting for squeue is summed.
         That sum is capped, so that many jobs do not multiply the delay of the caller's polling loop.
@@ -210,23 +210,33 @@ class AllocationEndTimes:
         if not _is_well_formed("SLURM_JOB_ID", job):
             return recorded_end
         now = self._clock()
-        if not 0 <= now - self._window_start < _MIN_REQUERY_SECONDS:
-            self._window_start = now
-            self._waited = 0.0
-            # Forget the jobs that nobody has asked about for long.
-            self._known = {
-                job_id: (due_at, end)
-                for job_id, (due_at, end) in self._known.items()
-                if due_at > now - _MAX_REQUERY_SECONDS
-            }
+        is_in_window = 0 <= now - self._window_start < _MIN_REQUERY_SECONDS
+        if not is_in_window:
+            self._begin_window(now)
 
         ask_again_at, end = self._known.get(job, (now, None))
-        if now >= ask_again_at and self._waited < _ANSWER_SECONDS:
-            end = self._ask(job) or end
-            self._waited += self._clock() - now
-            interval = _MIN_REQUERY_SECONDS if end is None else (end - now) * _REQUERY_FRACTION
-            interval = min(max(interval, _MIN_REQUERY_SECONDS), _MAX_REQUERY_SECONDS)
-            self._known[job] = (now + interval, end)
-        if end == math.inf:
+        if now >= ask_again_at and self._seconds_waited_in_window < _ANSWER_SECONDS:
+            end = self._ask(job) or end  # without an answer, the last one still counts
+            self._seconds_waited_in_window += self._clock() - now
+            self._known[job] = (now + _requery_seconds(end, now), end)
+        if end == math.inf:  # Slurm says that the job has no time limit
             return None
         return end or recorded_end
+
+    def _begin_window(self, now: float) -> None:
+        """Allow waiting for squeue again, and forget the jobs that nobody has asked about for long."""
+        self._window_start = now
+        self._seconds_waited_in_window = 0.0
+        self._known = {
+            job_id: (ask_again_at, end)
+            for job_id, (ask_again_at, end) in self._known.items()
+            if ask_again_at > now - _MAX_REQUERY_SECONDS
+        }
+
+
+def _requery_seconds(end: float | None, now: float) -> float:
+    """Return how long to wait before Slurm is asked again about an allocation with this end."""
+    if end is None:
+        return _MIN_REQUERY_SECONDS
+    interval = (end - now) * _REQUERY_FRACTION
+    return min(max(interval, _MIN_REQUERY_SECONDS), _MAX_REQUERY_SECONDS)

@@ -251,7 +251,8 @@ class Agent:
         """
         state_dir = self._settings.state_dir
         job = request.job
-        fence = self._raise_fence(job, request.epoch)
+        self._advance_fence(job, request.epoch)
+        fence = self._fences.newest(job)
         # The key None stands for the store of jobs that have no tree numbers, such as those of one container.
         stores = [(None, JobStore(state_dir)), *tree_stores(state_dir).items()] if job else []
         trees_here = [tree for tree, store in stores if store.knows(job) and store.find(job).runs]
@@ -273,12 +274,11 @@ class Agent:
             standbys=[json.dumps(asdict(standby)) for standby in self._standbys.waiting(request.job)],
         )
 
-    def _raise_fence(self, job: str, epoch: int) -> int:
-        """Raise a job's fence to `epoch`, unless that is 0, and return the fence."""
+    def _advance_fence(self, job: str, epoch: int) -> None:
+        """Move a job's fence up to `epoch`, unless that is 0."""
         if epoch:
             with dropping(OSError):  # a full disk must not keep a job from being stopped
                 self._fences.begin(check_name("job id", job), epoch)
-        return self._fences.newest(job)
 
     def _refuse_if_fenced(self, job: str, epoch: int, *, moves_fence: bool = True) -> None:
         """Raise OldEpochError if a newer command has taken the job over. Epoch 0 always passes.
@@ -287,7 +287,9 @@ class Agent:
         """
         if not epoch:
             return
-        fence = self._raise_fence(job, epoch if moves_fence else 0)
+        if moves_fence:
+            self._advance_fence(job, epoch)
+        fence = self._fences.newest(job)
         if fence > epoch:
             raise OldEpochError(epoch=epoch, job=job, seen=fence)
 
@@ -424,7 +426,8 @@ class Agent:
         with self._tables_lock:  # a restore begins here too, so its table can't appear after our check
             for job in old_addresses.jobs_with_tables():
                 # A job that is just being restored has a table before it has a record.
-                if not any(begin.job == job for begin in self._under_way) and not self._running_trees(job):
+                has_operation = any(begin.job == job for begin in self._under_way)
+                if not has_operation and not self._running_trees(job):
                     old_addresses.remove(old_addresses.table_name(job))
 
     def _sweep_addresses(self) -> None:
@@ -487,7 +490,8 @@ class Agent:
             return
         self._refuse_if_fenced(begin.job, begin.epoch, moves_fence=not begin.HasField("take"))
         epoch_key = f"{begin.job}/{begin.tree}"
-        if not self._epochs.begin(epoch_key, begin.epoch):
+        was_accepted = self._epochs.begin(epoch_key, begin.epoch)
+        if not was_accepted:
             newest_epoch = self._epochs.newest(epoch_key)
             raise OldEpochError(epoch=begin.epoch, job=begin.job, seen=newest_epoch)
 
@@ -550,19 +554,23 @@ class Agent:
             frames.end()
             worker.wait()
             frames.close()
-            self._under_way.remove(begin)
-            self._sweeper.note(begin.job)
-            is_migration = begin.HasField("move") and not service.is_plan(begin)
-            if is_migration and not voted_for_commit:
-                # A commit needs every node's vote, so the migration is aborted (ENDED). Record that here, so
-                # that others can learn it even if the node that decides the outcome dies.
-                with dropping(OSError, CwError):
-                    self.moves.settle(begin.operation, MigrationOutcome.ENDED)
-            self.moves.wake()
-            if not begin.HasField("take"):  # a restore or migration may have recreated an nftables table
-                self._exempt_agent_port()
+            self._finish_operation(begin, voted_for_commit=voted_for_commit)
         if voted_no:
-            forwarding.join()
+            forwarding.join()  # keeps the call open; `operate` says why
+
+    def _finish_operation(self, begin: wire.Begin, *, voted_for_commit: bool) -> None:
+        """Clean up after an operation whose worker has exited."""
+        self._under_way.remove(begin)
+        self._sweeper.note(begin.job)
+        is_migration = begin.HasField("move") and not service.is_plan(begin)
+        if is_migration and not voted_for_commit:
+            # A commit needs every node's vote, so the migration is aborted (ENDED). Record that here, so
+            # that others can learn it even if the node that decides the outcome dies.
+            with dropping(OSError, CwError):
+                self.moves.settle(begin.operation, MigrationOutcome.ENDED)
+        self.moves.wake()
+        if not begin.HasField("take"):  # a restore or migration may have recreated an nftables table
+            self._exempt_agent_port()
 
 
 def _user() -> int | None:

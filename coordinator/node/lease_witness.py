@@ -81,7 +81,7 @@ class LeaseWitness:
         self._warned: set[str] = set()
         for path in self._folder.glob("*.json"):
             try:
-                self._find(path.stem)
+                self._load(path.stem)
             except StateDamagedError as error:
                 _log.warning("warning: %s", error.message)
 
@@ -94,25 +94,29 @@ class LeaseWitness:
         """
         with self._lock:
             requests = [self._verify(datagram) for datagram in datagrams]
-            states: dict[str, LeaseState] = {}
-            for request in filter(None, requests):
-                state = states.get(request.job, self._jobs[request.job].state)
-                granting_state = state.grant(request.serial, request.guard, request.tree, request.node)
-                states[request.job] = granting_state or state  # a refusal changes nothing
-            for name, state in states.items():
-                try:
-                    self._save(name, self._jobs[name], state)
-                except (OSError, CwError) as error:  # the guards that are on disk still get their grants
-                    if name not in self._warned:
-                        self._warned.add(name)
-                        _log.warning(
-                            "warning: this witness grants no lease to newly started trees of job %s: %s",
-                            name,
-                            error,
-                        )
+            self._record_new_guards([request for request in requests if request])
             grants = [self._grant(request) if request else None for request in requests]
             self._sweep()
             return grants
+
+    def _record_new_guards(self, requests: Sequence[Renewal]) -> None:
+        """Save the guards that may renew and are not on disk yet, with one write for each job."""
+        states: dict[str, LeaseState] = {}
+        for request in requests:
+            state = states.get(request.job, self._jobs[request.job].state)
+            granting_state = state.grant(request.serial, request.guard, request.tree, request.node)
+            states[request.job] = granting_state or state  # a refusal changes nothing
+        for name, state in states.items():
+            try:
+                self._save(name, self._jobs[name], state)
+            except (OSError, CwError) as error:  # the guards that are on disk still get their grants
+                if name not in self._warned:
+                    self._warned.add(name)
+                    _log.warning(
+                        "warning: this witness grants no lease to newly started trees of job %s: %s",
+                        name,
+                        error,
+                    )
 
     def _verify(self, datagram: bytes) -> Renewal | None:
         request = lease_renewals.verify_renewal(datagram, lease_renewals.ASK, self._key)
@@ -121,8 +125,10 @@ class LeaseWitness:
     def _grant(self, request: Renewal) -> bytes | None:
         """Return the grant of a request, if the state that is on disk allows it without a change."""
         job = self._jobs[request.job]
-        # `grant` returns the very same state only if the guard is on record already, and may renew.
-        if job.state.grant(request.serial, request.guard, request.tree, request.node) is not job.state:
+        granting_state = job.state.grant(request.serial, request.guard, request.tree, request.node)
+        if granting_state is None:  # the guard may not renew
+            return None
+        if granting_state is not job.state:  # the guard is not on disk
             return None
         if request.sent <= job.sent.get(request.guard, 0):  # a replay is no sign of life
             return None
@@ -141,7 +147,7 @@ class LeaseWitness:
         name = check_name("job id", question["job"])
         with self._lock:
             self._sweep()
-            job = self._find(name)
+            job = self._load(name)
             state = job.state
             if "admit" in question:
                 lease = Lease(**question["admit"])
@@ -184,7 +190,7 @@ class LeaseWitness:
     def _path(self, name: str) -> Path:
         return self._folder / f"{name}.json"
 
-    def _find(self, name: str) -> _WitnessedJob:
+    def _load(self, name: str) -> _WitnessedJob:
         """Return this witness's state of a job's leases, from its file if it is not loaded yet.
 
         :raises StateDamagedError: the file can't be read. A witness that has forgotten its grants must not
@@ -220,6 +226,8 @@ class LeaseWitness:
         self._swept_at = lease_renewals.now()
         for name, job in list(self._jobs.items()):
             with dropping(OSError):
+                # The file's modification time records the job's last activity, also across the agent's
+                # restarts.
                 activity_times = (*job.granted.values(), *job.admitted.values())
                 if any(time > previous_sweep for time in activity_times):
                     os.utime(self._path(name))

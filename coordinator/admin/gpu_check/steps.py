@@ -82,6 +82,7 @@ class DriverSteps:
         self._job = runner.job
         self._nccl_library = runner.nccl
         self._no_nccl = runner.no_nccl
+        """The reason to skip the steps that need NCCL; empty if they can run."""
 
     def groups(self) -> dict[str, Callable[[], None]]:
         return {
@@ -98,22 +99,26 @@ class DriverSteps:
             "nodes": self._nodes,
             "migrate": self._migrate,
             "bandwidth": self._bandwidth,
-            AFTER: partial(self._do, "nothing is left", self._clean),
+            AFTER: partial(self._do, "nothing is left", self._wait_until_nothing_is_left),
         }
 
     def _nccl(self) -> None:
         command = self._job("--nccl", self._nccl_library)
         alone = partial(self._runner.parts, Training("nccl1", command), down=True)
         self._do("NCCL, one rank: down, held and up", alone, self._no_nccl)
-        self._runner.with_nccl("NCCL, two ranks on one GPU", Training("nccl2", command, 2), self._no_nccl)
+        self._runner.with_nccl(
+            "NCCL, two ranks on one GPU", Training("nccl2", command, ranks=2), self._no_nccl
+        )
 
     def _one_gpu(self) -> None:
         large = Training("held", [*JOB, "--mib", str(self._runner.mib)])
         small = Training("taken", self._job())
-        self._do("copies without us", self._copies)
+        self._do("copies without us", self._measure_copies)
         self._do("undisturbed training", partial(self._jobs.run, large))
         self._do("held and brought back", partial(self._runner.parts, large))
-        self._do("two ranks held together", partial(self._runner.parts, Training("ranks", self._job(), 2)))
+        self._do(
+            "two ranks held together", partial(self._runner.parts, Training("ranks", self._job(), ranks=2))
+        )
         self._runner.snapshot("", small, "")
 
     def _storage(self) -> None:
@@ -130,16 +135,17 @@ class DriverSteps:
         self._do("custom storage: both pauses", partial(self._compare_storage_pauses, training), skip_reason)
         self._do("custom storage: kill and restore", partial(self._jobs.restore, training), skip_reason)
 
-        spread = replace(self._on_all_gpus("all-arenas", []), take_options=option)
-        if not skip_reason:
-            skip_reason = self._no_nccl if spread.ranks > 1 else "needs two GPUs"
+        spread = replace(self._on_all_gpus("all-arenas", nodes=[]), take_options=option)
+        spread_skip_reason = skip_reason or self._why_not_on_all_gpus(spread)
         self._do(
             "custom storage, all GPUs: both pauses",
             partial(self._compare_storage_pauses, spread),
-            skip_reason,
+            spread_skip_reason,
         )
         self._do(
-            "custom storage, all GPUs: kill and restore", partial(self._jobs.restore, spread), skip_reason
+            "custom storage, all GPUs: kill and restore",
+            partial(self._jobs.restore, spread),
+            spread_skip_reason,
         )
 
     def _compare_storage_pauses(self, training: Training, facts: Facts) -> None:
@@ -201,19 +207,22 @@ class DriverSteps:
             raise StepFailedError(process.stderr[-2000:])
 
     def _on_all_gpus(self, name: str, nodes: Sequence[str]) -> Training:
-        return Training(
-            name, self._job("--nccl", self._nccl_library, "--spread"), self._runner.gpu_count, nodes
-        )
+        command = self._job("--nccl", self._nccl_library, "--spread")
+        return Training(name, command, ranks=self._runner.gpu_count, nodes=nodes)
+
+    def _why_not_on_all_gpus(self, training: Training) -> str:
+        """Return the reason to skip a training with a rank on each GPU of this machine; "" if it can run."""
+        return self._no_nccl if training.ranks > 1 else "needs two GPUs"
 
     def _all_gpus(self) -> None:
-        training = self._on_all_gpus("gpus", [])
-        self._runner.with_nccl(
-            "NCCL, all GPUs", training, self._no_nccl if training.ranks > 1 else "needs two GPUs"
-        )
+        training = self._on_all_gpus("gpus", nodes=[])
+        self._runner.with_nccl("NCCL, all GPUs", training, self._why_not_on_all_gpus(training))
 
     def _same_step(self) -> None:
         command = self._job("--nccl", self._nccl_library, "--lose-peer")
-        training = Training("rescue", ["env", f"CWSNAP_SAME_STEP_WAIT_S={_RESCUE_SECONDS}", *command], 2)
+        training = Training(
+            "rescue", ["env", f"CWSNAP_SAME_STEP_WAIT_S={_RESCUE_SECONDS}", *command], ranks=2
+        )
         self._do(
             "same step: NCCL's error is held, then told",
             partial(self._check_error_is_delayed, training),
@@ -321,6 +330,13 @@ class DriverSteps:
         self._runner.mib = min(_LARGEST_JOB_BYTES, free_host_bytes // 4, *gpu_limits) >> 20
         facts["mib"] = self._runner.mib
 
+        self._record_hardware(facts)
+        models = [f"{count} x {name}" for name, count in Counter(gpu.name for gpu in gpus).items()]
+        facts["result"] = f"{', '.join(models)}, driver {facts.get('driver_version') or 'unknown'}"
+        self._require_working_takes(facts)
+
+    def _record_hardware(self, facts: Facts) -> None:
+        """Record the links, the processor, and the versions of the driver, NCCL, the kernel and criu."""
         smi_output = printed("nvidia-smi", f"--query-gpu={_SMI_FIELDS}", "--format=csv,noheader,nounits")
         first_gpu_row = smi_output.split("\n")[0].split(",")
         facts |= dict(zip(_SMI_FIELDS.split(","), map(str.strip, first_gpu_row), strict=False))
@@ -341,9 +357,9 @@ class DriverSteps:
             "criu": find_criu().version_text,
             "load": os.getloadavg()[0],
         }
-        models = [f"{count} x {name}" for name, count in Counter(gpu.name for gpu in gpus).items()]
-        facts["result"] = f"{', '.join(models)}, driver {facts.get('driver_version') or 'unknown'}"
 
+    def _require_working_takes(self, facts: Facts) -> None:
+        """Fail the step if `doctor` or the driver rules out every take."""
         self._jobs.make_repository()
         findings = self._jobs.command("doctor", may_fail=True)["findings"]
         facts["doctor"] = [finding for finding in findings if finding["severity"] != "ok"]
@@ -355,7 +371,7 @@ class DriverSteps:
         if why:
             raise StepFailedError(f"the driver can't checkpoint processes: {why}; {fix}")
 
-    def _copies(self, facts: Facts) -> None:
+    def _measure_copies(self, facts: Facts) -> None:
         self._jobs.stop()
         process = subprocess.run(
             self._job("--copies"), capture_output=True, text=True, errors="replace", check=False
@@ -364,7 +380,7 @@ class DriverSteps:
             raise StepFailedError(process.stderr[-2000:])
         facts |= json.loads(process.stdout)
 
-    def _clean(self, facts: Facts) -> None:
+    def _wait_until_nothing_is_left(self, facts: Facts) -> None:
         """Wait until no job, folder or GPU memory of the check is left. The step's limit ends the wait."""
         self._jobs.stop()
         while True:

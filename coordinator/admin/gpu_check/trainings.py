@@ -82,7 +82,7 @@ class Trainings:
         self._job_id = ""
         self._snapshot = ""
         self._is_reusable = False
-        """Whether the job was seen to go on after the last thing that a step did to it."""
+        """Whether the next step may use the job: it was seen to go on after the last thing done to it."""
         self._argv_prefix: Sequence[str] = ()
         (folder / "config.yaml").write_text("{}\n")
         inherited = {
@@ -106,11 +106,12 @@ class Trainings:
         """
         on_nodes = self._current and self._current.nodes
         environment = self._environment | ({"CW_SNAPSHOT_CLUSTER": str(self._cluster)} if on_nodes else {})
-        argv = [*self._argv_prefix, *CLI_ARGV, *str(words[0]).split(), "--json", *words[1:]]
+        subcommand, *arguments = words
+        argv = [*self._argv_prefix, *CLI_ARGV, *str(subcommand).split(), "--json", *arguments]
         process = subprocess.run(
             argv, env=environment, cwd="/", capture_output=True, text=True, errors="replace", check=False
         )
-        if words[0] != "logs":
+        if subcommand != "logs":  # `output` saves the job's log
             with (self.evidence / "commands.log").open("a") as log:
                 print(
                     "#",
@@ -120,7 +121,7 @@ class Trainings:
                 )
         if process.returncode and not may_fail:
             error_class = _CommandRefusedError if process.returncode == ExitCode.REFUSED else StepFailedError
-            raise error_class(f"{words[0]}: {process.stderr.split('cw-snapshot: ', 1)[-1].strip()}")
+            raise error_class(f"{subcommand}: {process.stderr.split('cw-snapshot: ', 1)[-1].strip()}")
         document: Facts = json.loads(process.stdout or "{}")
         return document
 
@@ -145,18 +146,22 @@ class Trainings:
         """
         if training is not self._current or not self._is_reusable:
             self.stop()
-            self._current = training
-            self._snapshot = ""
-            self._job_id = f"gpu-check-{training.name}-{secrets.token_hex(3)}"
-            self._is_reusable = False
-            ranks = [] if training.starts_ranks else ["--nproc-per-node", str(training.ranks)]
-            placement = [*ranks, *_nodes_option(training.nodes)]
-            self.command(
-                "run", "--job-id", self._job_id, *training.run_options, *placement, "--", *training.command
-            )
-            self.goes_on(1)
-        # The caller is about to disturb the job. It is healthy again once `goes_on` has passed.
+            self._start(training)
+        # The caller is about to disturb the job. It is reusable again once `goes_on` has passed.
         self._is_reusable = False
+
+    def _start(self, training: Training) -> None:
+        """Start a new job, and wait until each rank has made a training step."""
+        self._current = training
+        self._snapshot = ""
+        self._job_id = f"gpu-check-{training.name}-{secrets.token_hex(3)}"
+        self._is_reusable = False
+        ranks = [] if training.starts_ranks else ["--nproc-per-node", str(training.ranks)]
+        placement = [*ranks, *_nodes_option(training.nodes)]
+        self.command(
+            "run", "--job-id", self._job_id, *training.run_options, *placement, "--", *training.command
+        )
+        self.goes_on(1)
 
     def tree(self) -> tree.Tree:
         return tree.find(self._records.running(self._job_id).root_pid)
@@ -180,7 +185,7 @@ class Trainings:
         assert training
         ranks = [str(rank) for rank in range(training.ranks * max(1, len(training.nodes)))]
         steps_so_far = Counter(rank for rank, _, _ in _STEP_LINE.findall(self.output()))
-        target_steps = steps_so_far + Counter(ranks * more)
+        target_steps = steps_so_far + Counter(dict.fromkeys(ranks, more))
         while True:
             has_ended = not training.nodes and self._records.find(self._job_id).state is not JobState.RUNNING
             text = self.output()
@@ -204,7 +209,8 @@ class Trainings:
 
     def run(self, training: Training, facts: Facts) -> None:
         self.use(training)
-        facts["ranks"] = len({rank for rank, _, _ in self.goes_on()})
+        step_lines = self.goes_on()
+        facts["ranks"] = len({rank for rank, _, _ in step_lines})
         facts["nccl"] = sorted(set(re.findall(r"NCCL version \S+|Using network \S+", self.output())))
 
     def make_repository(self) -> None:
@@ -234,7 +240,8 @@ class Trainings:
             report = self.command(*words)
         except _CommandRefusedError as error:
             # Preflight's rules are unproven on real GPUs. A forced take shows whether the refusal was right.
-            facts["first_try"] = refusal = str(error)
+            refusal = str(error)
+            facts["first_try"] = refusal
             if self.refusals() & _NEVER_FORCED:
                 raise
             report = self.command(*words, "--force")

@@ -126,24 +126,26 @@ class _Transfer:
         self._settings = settings
         self._importing = importing
         self._plan_only = plan_only
-        self._store = open_store(settings)
-        self._directory = DirectoryStore(settings.state_dir)
-        if not self._store.shared:
+        self._shared_store = open_store(settings)
+        self._local_store = DirectoryStore(settings.state_dir)
+        if not self._shared_store.shared:
             raise NoClusterStoreError(path=settings.cluster)
         self._cluster = Cluster.load(settings.cluster)
-        self._shared = ClusterJobStore(settings.state_dir, lambda: self._store)
-        self._local = ClusterJobStore(settings.state_dir)
-        self._source = self._local if importing else self._shared
-        self._target = self._shared if importing else self._local
-        self._source_store: ClusterStore = self._directory if importing else self._store
-        self._target_store: ClusterStore = self._store if importing else self._directory
+
+        # Each side has a store of documents, and the job records in that store.
+        self._shared_jobs = ClusterJobStore(settings.state_dir, lambda: self._shared_store)
+        self._local_jobs = ClusterJobStore(settings.state_dir)
+        self._source_jobs = self._local_jobs if importing else self._shared_jobs
+        self._target_jobs = self._shared_jobs if importing else self._local_jobs
+        self._source_store: ClusterStore = self._local_store if importing else self._shared_store
+        self._target_store: ClusterStore = self._shared_store if importing else self._local_store
 
     def run(self) -> Iterator[TransferResult]:
         # If the store is unreachable, reads are silently answered from cached copies. `outage` returns the
         # store's error if that happened to the last read, so read once first.
-        self._shared.listed()
-        names_in_source = set(self._source.names())
-        error = self._shared.outage()
+        self._shared_jobs.listed()
+        names_in_source = set(self._source_jobs.names())
+        error = self._shared_jobs.outage()
         if error:
             raise error
 
@@ -157,6 +159,11 @@ class _Transfer:
         # The policy's state for the repository as a whole is stored like a job's, under this name.
         yield from self._transfer_policy_state(REPOSITORY)
 
+        yield from self._transfer_drains()
+        yield from _isolated("probes", ALWAYS_ON, self._transfer_probes)
+        yield from _isolated("recoveries", "history", self._transfer_recoveries)
+
+    def _transfer_drains(self) -> Iterator[TransferResult]:
         membership = Membership.of(self._settings)
         local_states = {node: membership.marks.state(node) for node in self._cluster.nodes}
         node_states = local_states if self._importing else membership.states(local_states)
@@ -165,8 +172,6 @@ class _Transfer:
                 yield from _isolated(
                     "drain", node, partial(self._transfer_drain, membership, node, state.reason)
                 )
-        yield from _isolated("probes", ALWAYS_ON, self._transfer_probes)
-        yield from _isolated("recoveries", "history", self._transfer_recoveries)
 
     @cached_property
     def _running_by_node(self) -> dict[str, set[str]]:
@@ -181,7 +186,7 @@ class _Transfer:
     @cached_property
     def _active_in_source(self) -> set[str]:
         """The source's jobs that are not known to have ended."""
-        return {job.id for job in self._source.active()}
+        return {job.id for job in self._source_jobs.active()}
 
     def _transfer_job(self, job: str, *, in_source: bool) -> Iterator[TransferResult]:
         decision = self._decide(job)
@@ -192,12 +197,7 @@ class _Transfer:
 
         with ExitStack() as locks:
             if not self._plan_only:
-                stores_to_lock = [self._local] if in_source else []
-                if self._importing and decision.action != KEPT:
-                    stores_to_lock.append(self._shared)
-                for records in stores_to_lock:
-                    locks.enter_context(records.restart_lock(job))
-                    locks.enter_context(records.lock(job))
+                self._lock_job(job, decision, locks, in_source=in_source)
                 if decision.action != KEPT:
                     # Another command may have changed the job before we had its locks.
                     decision = self._decide(job)
@@ -210,11 +210,20 @@ class _Transfer:
                 self._carry_out(job, decision)
         yield TransferResult("job", job, decision.action, decision.detail)
 
+    def _lock_job(self, job: str, decision: _Decision, locks: ExitStack, *, in_source: bool) -> None:
+        """Lock the job on each side whose record may change, and leave the locks in `locks`."""
+        stores_to_lock = [self._local_jobs] if in_source else []
+        if self._importing and decision.action != KEPT:
+            stores_to_lock.append(self._shared_jobs)
+        for records in stores_to_lock:
+            locks.enter_context(records.restart_lock(job))
+            locks.enter_context(records.lock(job))
+
     def _decide(self, job: str) -> _Decision | None:
         """Compare a job's records with the nodes. Return None if it has no record and no running tree."""
-        stored = _read(self._shared, job)
-        local = _read(self._local, job)
-        error = self._shared.outage(job)
+        stored = _read(self._shared_jobs, job)
+        local = _read(self._local_jobs, job)
+        error = self._shared_jobs.outage(job)
         if error:
             raise error
         records = [record for record in (stored, local) if record]
@@ -224,18 +233,25 @@ class _Transfer:
         if not (records or runs_on):
             return None
 
-        best = self._best_record(stored, local, survey)
-        action = COPIED
-        if best is None and self._importing:
-            best = self._rebuild(job, records, survey)
-            action = REBUILT
-        elif best is None:
-            best = stored  # an export copies even an outdated record: the store had no better one
+        best, action = self._choose_record(job, stored, local, survey)
         if best is None:
             raise NoFittingRecordError(job=job, nodes=nodes_text(runs_on) or "other nodes")
-        if best == (stored if self._importing else local):
+        target_record = stored if self._importing else local
+        if best == target_record:
             action = KEPT
-        return _Decision(best, action, _detail(best, runs_on, survey.awake), bool(runs_on))
+        return _Decision(best, action, _detail(best, runs_on, survey.awake), runs=bool(runs_on))
+
+    def _choose_record(
+        self, job: str, stored: RecordedJob | None, local: RecordedJob | None, survey: NodeSurvey
+    ) -> tuple[RecordedJob | None, str]:
+        """Return the record that the target should have, and whether it is `COPIED` or `REBUILT`."""
+        fitting = self._best_record(stored, local, survey)
+        if fitting is not None:
+            return fitting, COPIED
+        if self._importing:
+            outdated = [record for record in (stored, local) if record]
+            return self._rebuild(job, outdated, survey), REBUILT
+        return stored, COPIED  # an export copies even an outdated record: the store had no better one
 
     def _best_record(
         self, stored: RecordedJob | None, local: RecordedJob | None, survey: NodeSurvey
@@ -278,9 +294,10 @@ class _Transfer:
             ]
 
         if commits:
-            rebuilt = reconstruct_job(commits[0], survey.seen)
+            newest_commit = commits[0]
+            rebuilt = reconstruct_job(newest_commit, survey.seen)
             lease = leases.lease_status(job, self._cluster)
-            snapshot_job_started = summary_of(commits[0])["cluster_job"]["started"]
+            snapshot_job_started = summary_of(newest_commit)["cluster_job"]["started"]
             is_lease_of_this_run = (
                 lease and lease.incarnation == rebuilt.incarnation and lease.started >= snapshot_job_started
             )
@@ -297,7 +314,7 @@ class _Transfer:
         """Return whether the store's record is still the one that an import has rebuilt. The record of the
         machine that started the job is better: it also has the redirections of migrations.
         """
-        mark = self._store.get(f"{REBUILT_MARKS}/{job.id}.json")
+        mark = self._shared_store.get(f"{REBUILT_MARKS}/{job.id}.json")
         return mark is not None and mark.document == _mark(job)
 
     def _carry_out(self, job: str, decision: _Decision) -> None:
@@ -305,17 +322,17 @@ class _Transfer:
         if decision.action != KEPT:
             if self._importing:
                 mark = _mark(decision.record.job) if decision.action == REBUILT else None
-                self._store.update(f"{REBUILT_MARKS}/{job}.json", lambda _: mark)
-            self._target.save(decision.record.job)
+                self._shared_store.update(f"{REBUILT_MARKS}/{job}.json", lambda _: mark)
+            self._target_jobs.save(decision.record.job)
             if decision.record.migration:
-                self._target.save_migration(decision.record.migration)
+                self._target_jobs.save_migration(decision.record.migration)
             else:
-                self._target.close_migration(job)
+                self._target_jobs.close_migration(job)
             if not decision.runs and job not in self._active_in_source:
-                self._target.mark_inactive(decision.record.job)
+                self._target_jobs.mark_inactive(decision.record.job)
         if self._importing:
             for suffix in ("json", "move"):
-                _set_aside(self._directory.path(f"cluster-jobs/{job}.{suffix}"))
+                _set_aside(self._local_store.path(f"cluster-jobs/{job}.{suffix}"))
 
     def _transfer_drain(self, membership: Membership, node: str, reason: str) -> Iterator[TransferResult]:
         file = membership.marks.folder / f"{node}.drain"
@@ -341,7 +358,7 @@ class _Transfer:
                 ALWAYS_ON_KEY, source_entry.document, target_entry.version if target_entry else None
             )
         if self._importing and not self._plan_only:
-            _set_aside(self._directory.path(ALWAYS_ON_KEY))
+            _set_aside(self._local_store.path(ALWAYS_ON_KEY))
         yield TransferResult("probes", ALWAYS_ON, KEPT if keeps_target else COPIED)
 
     def _transfer_recoveries(self) -> Iterator[TransferResult]:

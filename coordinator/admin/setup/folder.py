@@ -216,15 +216,7 @@ class SetupFolder:
         :param nodes: ADDRESS:PORT by name; "" leaves a node's agent.env as it is.
         :param etcd: the members' IP addresses by name.
         """
-        signer = self.authority(CURRENT)
-        expires_at = signer.certificate.not_valid_after_utc
-        if expires_at < datetime.now(UTC):
-            error = CertificateError(
-                path=self._authority_file(CURRENT), why=f"it has expired on {expires_at:%Y-%m-%d}"
-            )
-            error.fix = "replace the authority with `cw-snapshot cluster rotate`."
-            raise error
-
+        signer = self._unexpired_signer()
         if not (self.path / "ca.pem").exists():
             self.publish_authorities()
         trusted = read_pem(self.path / "ca.pem")
@@ -237,9 +229,8 @@ class SetupFolder:
 
         for name, address in etcd.items():
             hosts = (address, name, "localhost", "127.0.0.1")
-            certify(
-                self._prepare_host_folder("etcd", name, trusted) / "etcd", partial(signer.etcd_member, *hosts)
-            )
+            folder = self._prepare_host_folder("etcd", name, trusted)
+            certify(folder / "etcd", partial(signer.etcd_member, *hosts))
         if etcd:
             certify(self.path / "etcd-root", partial(signer.client, "root"))
             # The settings of each member list all members, so the older ones' change too.
@@ -248,18 +239,31 @@ class SetupFolder:
                 _set_variables(self.path / "etcd" / name / "etcd.env", _etcd_settings(name, members))
         return certify(self.path / "coordinator", signer.coordinator)
 
+    def _unexpired_signer(self) -> CertificateAuthority:
+        """Return the current authority, or raise `CertificateError` if it has expired."""
+        signer = self.authority(CURRENT)
+        expires_at = signer.certificate.not_valid_after_utc
+        if expires_at < datetime.now(UTC):
+            error = CertificateError(
+                path=self._authority_file(CURRENT), why=f"it has expired on {expires_at:%Y-%m-%d}"
+            )
+            error.fix = "replace the authority with `cw-snapshot cluster rotate`."
+            raise error
+        return signer
+
     def _certify(
         self, signer: CertificateAuthority, valid: timedelta, stem: Path, issue: Callable[..., KeyPair]
     ) -> datetime:
         """Write STEM.pem, and return its expiry. A renewal keeps STEM.key. Under a new authority the key is
         new too, since the old one may have leaked.
         """
-        certificate = stem.with_suffix(".pem")
+        certificate_file = stem.with_suffix(".pem")
         key_file = stem.with_suffix(".key")
         key = None
         if os.path.lexists(key_file):
-            old_certificate = _certificate(certificate)
-            if old_certificate and is_signed_by(old_certificate, signer.certificate):
+            old_certificate = _certificate(certificate_file)
+            is_renewal = old_certificate and is_signed_by(old_certificate, signer.certificate)
+            if is_renewal:
                 try:
                     key = load_key(read_pem(key_file))
                 except ValueError as error:
@@ -270,10 +274,10 @@ class SetupFolder:
                 self._archive_key(key_file)
 
         pair = issue(key=key, valid=valid)
-        if key is None:
-            pair.write(certificate, key_file)
+        if key is None:  # `issue` has made a new one
+            pair.write(certificate_file, key_file)
         else:
-            write_private(certificate, pair.certificate_pem)
+            write_private(certificate_file, pair.certificate_pem)
         return pair.certificate.not_valid_after_utc
 
     @cached_property

@@ -98,7 +98,7 @@ def find_outages(
         for job, answers in jobs:
             silent_nodes.update(job.nodes[tree] for tree in answers.keys() - _facts_by_tree(answers))
         probe_results = _probe_all(silent_nodes & cluster.nodes.keys(), listing, cluster)
-        nodes = _overviews(listing, cluster, {}, probe_results)
+        nodes = _overviews(listing, cluster, jobs={}, failed=probe_results)
     else:  # a job may have moved since this machine has last read its record
         nodes = ask_nodes(listing, cluster)
     answers_by_job = {record.id: answers for record, answers in jobs}
@@ -123,7 +123,8 @@ def ask_nodes(listing: NodeListing, cluster: Cluster) -> dict[str, NodeOverview]
     if listening:
         answers |= describe_nodes("", cluster.only(listening), listening)
     jobs = {name: answer.running_jobs for name, answer in answers.items() if not isinstance(answer, CwError)}
-    return _overviews(listing, cluster, jobs, {name: probed[name] for name in answers.keys() - jobs.keys()})
+    failed = {name: probed[name] for name in answers.keys() - jobs.keys()}
+    return _overviews(listing, cluster, jobs, failed)
 
 
 def _probe_all(
@@ -170,6 +171,7 @@ def _job_or_error(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOve
 
 
 def _ask_about_job(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOverview]) -> JobAnswers:
+    """Ask the job's nodes about its trees, except for the nodes that are already known to be silent."""
     nodes_to_ask = {
         tree: node for tree, node in enumerate(job.nodes) if node not in nodes or nodes[node].answers
     }

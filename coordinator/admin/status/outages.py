@@ -155,6 +155,8 @@ def assess_outage(
     :param runner: whether a policy runner is active. If not, what one has saved may be out of date.
     """
     recorded_outage = job.outage if job.state != "running" else None
+    # A saved outage still says when the job went down. What it waits for is true only while a runner is
+    # active.
     policy_outage = recorded_outage if runner else None
     lost = _lost_nodes(job.loss, nodes, policy_outage.nodes if policy_outage else ())
     if not (lost and job.should_run):
@@ -170,7 +172,8 @@ def assess_outage(
     if policy_outage and policy_outage.code != RECOVERING:
         return _with_policy_obstacle(report, policy_outage, unproven)
     # With a lease, a recovery gets its proof by waiting.
-    return _with_recovery(report, job, policy_outage, [] if job.lease else unproven, runner=runner)
+    to_declare_dead = [] if job.lease else unproven
+    return _with_recovery(report, job, policy_outage, to_declare_dead, runner=runner)
 
 
 def _lost_nodes(loss: JobLoss, nodes: Mapping[str, NodeOverview], lost_by_policy: Sequence[str]) -> list[str]:
@@ -180,7 +183,7 @@ def _lost_nodes(loss: JobLoss, nodes: Mapping[str, NodeOverview], lost_by_policy
         nodes that answer, and whose tree has vanished.
     :param lost_by_policy: the nodes that a runner has found lost. A runner also knows of failed GPUs.
     """
-    silent = [nodes[name] for name in loss.suspects if name in nodes and not nodes[name].answers]
+    silent = _silent_among(loss.suspects, nodes)
     # An agent that has lost its records answers, and knows nothing of the tree.
     has_forgotten = any(
         name in nodes and nodes[name].answers for name in set(lost_by_policy) & set(loss.suspects)
@@ -190,15 +193,20 @@ def _lost_nodes(loss: JobLoss, nodes: Mapping[str, NodeOverview], lost_by_policy
     is_down = loss.has_stalled or has_forgotten or has_node_gone
     if not is_down:
         return []
-    return list(dict.fromkeys([*(node.name for node in silent), *loss.lost_trees, *lost_by_policy]))
+    return list(dict.fromkeys([*(nodes[name].name for name in silent), *loss.lost_trees, *lost_by_policy]))
+
+
+def _silent_among(names: Sequence[str], nodes: Mapping[str, NodeOverview]) -> list[str]:
+    """Return those of these nodes that are in the cluster, and whose agents don't answer."""
+    return [name for name in names if name in nodes and not nodes[name].answers]
 
 
 def doubt_of(job: JobOverview, nodes: Mapping[str, NodeOverview], now: float) -> str:
     """Return what is known of a job that is not down, although some of its agents don't answer."""
-    silent = [name for name in job.loss.suspects if name in nodes and not nodes[name].answers]
+    silent = _silent_among(job.loss.suspects, nodes)
     if not silent:
         return ""
-    cause = _cause(silent, nodes, "do not answer")
+    cause = _cause(silent, nodes, rest="do not answer")
     if job.loss.last_renewal is None:
         return cause
     return f"{cause}; its lease was renewed {now - job.loss.last_renewal:.0f} s ago"
@@ -211,8 +219,7 @@ def _unproven(lost: Sequence[str], nodes: Mapping[str, NodeOverview]) -> list[st
     """
     silent = {
         name: SilentNode(marked_off=nodes[name].condition is NodeCondition.OFF)
-        for name in lost
-        if name in nodes and not nodes[name].answers
+        for name in _silent_among(lost, nodes)
     }
     proofs = proofs_of(JobKind.PROCESSES, silent)
     return [name for name in silent if name not in proofs]
@@ -267,6 +274,8 @@ def _with_recovery(
 
 
 def _cause(lost: Sequence[str], nodes: Mapping[str, NodeOverview], rest: str = "are lost") -> str:
+    """Say what is wrong with the first few nodes. `rest` is what is said of the others together."""
+
     def describe(name: str) -> str:
         node = nodes.get(name)
         return "has lost its part of the job" if node is None or node.answers else node.condition.value

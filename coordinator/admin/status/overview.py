@@ -150,6 +150,8 @@ class _OverviewReader:
     def __init__(self, settings: Settings, limit: timedelta) -> None:
         self._settings = settings
         self._limit = limit
+
+        # The jobs.
         self._jobs: dict[str, JobOverview] = {}
         self._jobs_to_survey: list[ClusterJob] = []
         """The jobs whose state the nodes must be asked for."""
@@ -160,29 +162,36 @@ class _OverviewReader:
         """By snapshot id: when its take began, in seconds since 1970. The time in the snapshot's commit is
         later, because that is written after the upload.
         """
-        self._read_errors: list[str] = []
-        """A message for each thing that could not be read."""
-        self._redactor = Redactor()
-        self._prune_failure = ""
-        self._store_health: StoreHealth | None = None
-        """The health of the cluster's store; None without a shared store."""
+        self._slurm_jobs: dict[str, str] = {}
+        """By our job's id, the Slurm job that its label names."""
+
+        # The policy runners.
         self._has_local_runner = runner_is_active(settings.state_dir)
         """Whether a policy runner serves this machine's own jobs."""
         self._has_leader = self._has_local_runner
         """Whether the cluster has a leading runner. Without a shared store, that is the local runner."""
         self._leaders_jobs: set[str] = set()
         """The jobs that the leading runner is responsible for."""
-        self._nodes: dict[str, NodeOverview] = {}
-        self._warnings: list[str] = []
-        self._series: dict[str, list[TimelineEvent]] = {}
-        self._probing = False
-        self._slurm: SlurmFacts | None = None
+
+        # What the records say of the cluster as a whole (stage 1).
+        self._store_health: StoreHealth | None = None
+        """None without a shared store."""
         self._in_kubernetes = False
-        self._pods: FleetView | None = None
-        self._slurm_jobs: dict[str, str] = {}
-        """By our job's id, the Slurm job that its label names."""
-        self._network: NetworkVerdict | None = None
+        self._probing = False
+        self._prune_failure = ""
         self._recoveries: list[PastRecovery] = []
+
+        # The answers to the `ask_*` methods (stage 2).
+        self._nodes: dict[str, NodeOverview] = {}
+        self._slurm: SlurmFacts | None = None
+        self._pods: FleetView | None = None
+        self._series: dict[str, list[TimelineEvent]] = {}
+        self._network: NetworkVerdict | None = None
+
+        # The messages of all stages.
+        self._read_errors: list[str] = []
+        self._warnings: list[str] = []
+        self._redactor = Redactor()
 
     def with_records(self) -> _OverviewReader:
         """Return a reader that has read the records of jobs, operations and policies. A shared store is read
@@ -196,7 +205,7 @@ class _OverviewReader:
             )
             if readers:
                 return readers[0]
-            self._store_health = StoreHealth(False, failure)
+            self._store_health = StoreHealth(usable=False, summary=failure)
         except CwError as error:
             self._read_errors.append(f"cluster: {remote_status.describe_error(error)}")
 
@@ -226,7 +235,8 @@ class _OverviewReader:
                 self._has_leader = bool(leaders_documents and current_leader(cluster_store))
 
         self._read_operations()
-        names = {*job_records.index.jobs(), *job_records.index.recent(), *filter(None, self._jobs)}
+        jobs_with_operations = filter(None, self._jobs)  # an operation may name no job
+        names = {*job_records.index.jobs(), *job_records.index.recent(), *jobs_with_operations}
         active = set[str]()
         if on_nodes:
             with self._noting_errors("jobs on nodes"):
@@ -382,36 +392,9 @@ class _OverviewReader:
         job.state = "unknown"
         record: ClusterJob | JobRecord | None = job_records.on_nodes(job.id)
         if isinstance(record, ClusterJob):
-            job.nodes = [*dict.fromkeys(map(str, record.nodes))]
-            job.loss = JobLoss(suspects=job.nodes)  # until its nodes have answered
-            job.lease = float(record.lease)
-            if is_recovered_by_us(record):
-                self._leaders_jobs.add(job.id)
-            job.should_run = active and should_run(record)
-            if not (record.stopped or record.stop_asked):
-                self._healable.add(job.id)
-            migration = job_records.cluster.open_migration(job.id)
-            if record.stopped:
-                job.state = "ended"
-            elif migration is None or migration.verdict:  # a migration with a verdict is committed or aborted
-                self._jobs_to_survey.append(record)
-            elif any(op.runs and op.id == migration.operation for op in job.operations):
-                job.state = "moving"
-            else:
-                self._read_errors.append(
-                    f"job {job.id}: a migration is unfinished; run `cw-snapshot settle {job.id}`"
-                )
+            self._read_state_on_nodes(job_records, job, record, active=active)
         else:
-            view = job_records.find(job.id)
-            record = view.record
-            failed = view.exit_code and not view.signal
-            job.state = "failed" if failed else view.state.value
-            if view.runs:
-                job.state = "running"
-                findings = running_findings.of_tree(view.record)
-                job.running_findings = running_findings.since_start(findings, record.start_findings)
-            with dropping(OSError):
-                job.last_seen = Path(record.status if failed else record.log).lstat().st_mtime
+            record = self._read_local_state(job_records, job)
 
         job.started = _timestamp(record.started)
         job.incarnation = int(record.incarnation)
@@ -423,6 +406,45 @@ class _OverviewReader:
             self._redactor.environment(f"{name}={text}" for name, text in record.labels.items())
         )
         job.findings = start_findings.from_record(record.start_findings)
+
+    def _read_state_on_nodes(
+        self, job_records: JobRecords, job: JobOverview, record: ClusterJob, *, active: bool
+    ) -> None:
+        """Set the state of a job on nodes if its records tell it, or else list the job for `ask_nodes`."""
+        job.nodes = [*dict.fromkeys(map(str, record.nodes))]
+        job.loss = JobLoss(suspects=job.nodes)  # until its nodes have answered
+        job.lease = float(record.lease)
+        if is_recovered_by_us(record):
+            self._leaders_jobs.add(job.id)
+        job.should_run = active and should_run(record)
+        if not (record.stopped or record.stop_asked):
+            self._healable.add(job.id)
+
+        migration = job_records.cluster.open_migration(job.id)
+        if record.stopped:
+            job.state = "ended"
+        elif migration is None or migration.verdict:  # a migration with a verdict is committed or aborted
+            self._jobs_to_survey.append(record)
+        elif any(op.runs and op.id == migration.operation for op in job.operations):
+            job.state = "moving"
+        else:
+            self._read_errors.append(
+                f"job {job.id}: a migration is unfinished; run `cw-snapshot settle {job.id}`"
+            )
+
+    def _read_local_state(self, job_records: JobRecords, job: JobOverview) -> JobRecord:
+        """Set the state of a job on this machine, and return its record."""
+        view = job_records.find(job.id)
+        record = view.record
+        failed = view.exit_code and not view.signal
+        job.state = "failed" if failed else view.state.value
+        if view.runs:
+            job.state = "running"
+            findings = running_findings.of_tree(view.record)
+            job.running_findings = running_findings.since_start(findings, record.start_findings)
+        with dropping(OSError):
+            job.last_seen = Path(record.status if failed else record.log).lstat().st_mtime
+        return record
 
     def _read_operations(self) -> None:
         """Add each operation to its job's timeline: those that the store lists, and this machine's."""
@@ -448,7 +470,10 @@ class _OverviewReader:
 
     def _add_operation(self, record: Mapping[str, Any]) -> None:
         event = TimelineEvent(
-            record["id"], str(record["kind"]), _timestamp(record["begun"]), record["standing"]
+            id=record["id"],
+            kind=str(record["kind"]),
+            at=_timestamp(record["begun"]),
+            outcome=record["standing"],
         )
         if record["pause_seconds"]:
             event.pause = float(record["pause_seconds"])

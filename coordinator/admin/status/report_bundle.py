@@ -132,10 +132,10 @@ class _ReportBuilder:
         self._redactor = Redactor()
         self._members: dict[str, Any] = {}
         self._bundle = ReportBundle(
-            folder.name,
-            str(self._record.get("kind", "unknown")),
-            str(self._record.get("job", "unknown")),
-            status_of(self._record),
+            operation=folder.name,
+            kind=str(self._record.get("kind", "unknown")),
+            job=str(self._record.get("job", "unknown")),
+            standing=status_of(self._record),
         )
 
     def make(self) -> ReportBundle:
@@ -143,24 +143,25 @@ class _ReportBuilder:
         redactor = self._redactor
         redactor.learn(os.environ)
         # Start with the members that reveal which values are secret.
-        self._add("tree.json", self._tree)
+        self._add("tree.json", self._describe_processes)
         self._add("job.json", self._job)
         self._add(RECORD, self._operation)
         self._add(PROGRESS, lambda: read_progress(self._folder) or None)
-        self._add("take-of-the-snapshot.json", self._take)
+        self._add("take-of-the-snapshot.json", self._record_of_take)
         self._add("settings.json", lambda: {"now": self._settings.to_json(), "variables": _variables()})
         self._add(
             "versions.json", lambda: {"cw_snapshot": version("cw-snapshot"), **machine_facts.versions()}
         )
         self._add("machine.json", machine_facts.machine)
         self._add("doctor.json", _doctor)
-        self._logs(self._folder, "logs")
+        self._add_logs(self._folder, "logs", only_log_suffix=False)
         if bundle.standing in ("running", "died"):
-            self._logs(work_folder_of(bundle.operation) / "images", "work")
-            self._add("work/guard", lambda: self._log(work_folder_of(bundle.operation) / "guard"))
+            # The work folder also has criu's images, which hold the job's data and must stay out.
+            self._add_logs(work_folder_of(bundle.operation) / "images", "work", only_log_suffix=True)
+            self._add("work/guard", lambda: self._read_log(work_folder_of(bundle.operation) / "guard"))
         # These two add their files themselves. `_add` only records a failure.
-        self._add("this-machine", self._own_logs)
-        self._add("nodes", self._logs_of_nodes)
+        self._add("this-machine", self._add_own_logs)
+        self._add("nodes", self._add_logs_of_nodes)
 
         # A secret that a later file has revealed may also stand in an earlier one.
         members = {name: redactor.hide_known_secrets(content) for name, content in self._members.items()}
@@ -174,8 +175,8 @@ class _ReportBuilder:
         return bundle
 
     def _add(self, name: str, make: Callable[[], Any]) -> None:
-        """Add a file to the report, or record why it is missing. The rest of the report is useful
-        either way.
+        """Add the file whose content `make` returns, unless that is None. If `make` fails, record why the
+        file is missing: the rest of the report is still useful.
         """
         try:
             content = make()
@@ -189,26 +190,26 @@ class _ReportBuilder:
             if content is not None:
                 self._members[name] = self._redactor.document(content)
 
-    def _logs(self, folder: Path, prefix: str) -> None:
+    def _add_logs(self, folder: Path, prefix: str, *, only_log_suffix: bool) -> None:
         """Add the logs in a folder to the report, with `prefix` before their names."""
         if not folder.is_dir():
             return
         for path in sorted(folder.iterdir()):
             if path.name in (RECORD, PROGRESS):  # they are added as documents
                 continue
-            # The work folder also has criu's images, which hold the job's data and must stay out.
-            if prefix != "logs" and path.suffix != ".log":
+            if only_log_suffix and path.suffix != ".log":
                 continue
-            self._add(f"{prefix}/{path.name}", partial(self._log, path))
+            self._add(f"{prefix}/{path.name}", partial(self._read_log, path))
 
     def _logs_question(self, machines: int) -> LogsQuestion:
         names = [self._bundle.operation, self._bundle.job]
         return {"naming": names, "bytes": _ALL_NODES_BYTES // machines}
 
-    def _own_logs(self) -> None:
-        self._add_excerpts("this-machine", log_excerpts.answer("", self._settings, self._logs_question(1)))
+    def _add_own_logs(self) -> None:
+        question = self._logs_question(machines=1)
+        self._add_excerpts("this-machine", log_excerpts.answer("", self._settings, question))
 
-    def _logs_of_nodes(self) -> None:
+    def _add_logs_of_nodes(self) -> None:
         """Ask all nodes, not only the operation's: a witness or a cache may have failed it too."""
         if self._settings.cluster is None:
             return
@@ -231,7 +232,7 @@ class _ReportBuilder:
             if text:
                 self._members[f"{prefix}/{name}"] = self._redactor.text(text)
 
-    def _log(self, path: Path) -> str:
+    def _read_log(self, path: Path) -> str:
         return head_and_tail(path, self._log_most)
 
     def _operation(self) -> Any:
@@ -241,17 +242,17 @@ class _ReportBuilder:
     def _job(self) -> Any:
         return to_json(JobStore(self._settings.state_dir).find(self._record["job"]))
 
-    def _snapshot(self) -> str:
+    def _snapshot_id(self) -> str:
         """Return the id of the snapshot that the operation made or restored, or "" if there is none."""
         return str(self._record.get("result", {}).get("snapshot") or self._record.get("snapshot") or "")
 
-    def _tree(self) -> Any:
+    def _describe_processes(self) -> Any:
         """Describe the job's processes from the operation's snapshot, or else from the running job."""
-        if self._snapshot() and self._settings.repository:
+        if self._snapshot_id() and self._settings.repository:
             repository = open_repository(self._settings)
-            commit = repository.read_commit(repository.find(self._snapshot()))
+            commit = repository.read_commit(repository.find(self._snapshot_id()))
             documents = tree_documents(repository, commit, None)
-            return {"of": f"the snapshot {self._snapshot()}", "trees": documents}
+            return {"of": f"the snapshot {self._snapshot_id()}", "trees": documents}
         root = (
             self._record.get("root")
             or JobStore(self._settings.state_dir).running(self._record["job"]).root_pid
@@ -259,13 +260,13 @@ class _ReportBuilder:
         members = trees.find(root).members
         return {"of": "the job as it is now", "processes": [_process(member) for member in members]}
 
-    def _take(self) -> Any:
+    def _record_of_take(self) -> Any:
         """For a restore, return the record of the take that made its snapshot, which may explain a
         failure.
         """
         if self._bundle.kind != "restore":
             return None
-        return operation_of_snapshot(self._settings.state_dir, self._snapshot())
+        return operation_of_snapshot(self._settings.state_dir, self._snapshot_id())
 
 
 def _process(member: trees.TreeProcess) -> dict[str, Any]:

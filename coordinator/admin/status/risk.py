@@ -161,8 +161,11 @@ def assess_risk(job: JobOverview, now: float, *, runner: bool, schedule_note: st
     if job.state == "unknown":
         risks.append("can't tell whether the job runs" + (f": {job.doubt}" if job.doubt else ""))
     for finding in job.findings:
-        reasons = risks if refusals([finding]) else doubts
-        reasons.append(f"found at the job's start: {finding.what}")
+        reason = f"found at the job's start: {finding.what}"
+        if refusals([finding]):
+            risks.append(reason)
+        else:
+            doubts.append(reason)
     for finding in job.running_findings:
         if refusals([finding]):
             risks.append(f"the job can't be taken: {finding.what}")
@@ -170,9 +173,10 @@ def assess_risk(job: JobOverview, now: float, *, runner: bool, schedule_note: st
             doubts.append(finding.what)
 
     unsaved_seconds, level, problem = _unsaved_work(job, now, runner=runner)
-    if problem:
-        reasons = risks if level is RiskLevel.RISK else doubts
-        reasons.append(problem)
+    if level is RiskLevel.RISK:
+        risks.append(problem)
+    elif level is RiskLevel.WATCH:
+        doubts.append(problem)
     risks += _failures(job)
     doubts += [obstacle.headline for obstacle in job.obstacles]
     if not job.stats.schedule:
@@ -215,14 +219,19 @@ def _failures(job: JobOverview) -> list[str]:
     if job.snapshots and job.snapshots[-1].failed:
         failures.append(f"its newest snapshot is {job.snapshots[-1].outcome}")
     failing = set(job.stats.failing)
+    if _has_last_take_failed(job):  # a take by hand is not in the policy's statistics
+        failing.add("take")
+    return failures + [f"the last {task} failed" for task in sorted(failing)]
+
+
+def _has_last_take_failed(job: JobOverview) -> bool:
+    """Return whether the last take in the job's timeline has failed, and no snapshot has been made since."""
     takes = [operation for operation in job.operations if operation.kind == "take"]
     ended_takes = [take for take in takes if not take.runs and take.outcome != "busy"]
-    # A take by hand is not in the policy's statistics. It counts unless a snapshot has been made since.
-    if ended_takes and ended_takes[-1].failed:
-        last_saved = int(saved_at(job) or job.started or 0)
-        if ended_takes[-1].at >= last_saved:
-            failing.add("take")
-    return failures + [f"the last {task} failed" for task in sorted(failing)]
+    if not ended_takes:
+        return False
+    last_take = ended_takes[-1]
+    return last_take.failed and last_take.at >= int(saved_at(job) or job.started or 0)
 
 
 def saved_at(job: JobOverview) -> float | None:

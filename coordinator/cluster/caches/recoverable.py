@@ -147,6 +147,21 @@ def _is_kept_current(snapshot: PinnedSnapshot, members: Collection[str]) -> bool
     return PARTNER in snapshot.flags and len(snapshot.nodes) == 1
 
 
+def _survey_caches(
+    cluster: Cluster, alive: Sequence[str], job: str, listing: Future[_StoreListing]
+) -> CacheInventory:
+    """Ask the nodes what they cache. Wait for slow nodes only if nothing else can offer a snapshot."""
+    inventory = CacheInventory(cluster, alive, job, SHORT_TIMEOUT)
+    if not inventory.errors:
+        return inventory
+    if any(map(inventory.is_complete, inventory.pinned.values())):
+        return inventory
+    store_error = listing.exception()  # waits for the listing to end
+    if store_error:
+        return CacheInventory(cluster, alive, job, CALL_TIMEOUT)
+    return inventory
+
+
 class _SnapshotSearch:
     """Searches the store and the nodes' caches in parallel for the snapshots from which a job can be
     recovered. If the store does not answer, it opens the repository with the cached copy of its config and
@@ -175,16 +190,12 @@ class _SnapshotSearch:
         self._store_asked_at = runtime.monotonic()
         pending_listing = runtime.in_background(partial(_list_store, self._url, job))
 
-        inventory = CacheInventory(cluster, alive, job, SHORT_TIMEOUT)
-        needs_silent_caches = inventory.errors and not any(
-            map(inventory.is_complete, inventory.pinned.values())
-        )
-        if needs_silent_caches and pending_listing.exception():  # `exception` waits for the listing to end
-            # The store has failed too, so only a slow agent's cache can help. Ask again, and wait longer.
-            inventory = CacheInventory(cluster, alive, job, CALL_TIMEOUT)
+        inventory = _survey_caches(cluster, alive, job, pending_listing)
         self._inventory = inventory
         self.whole: dict[str, CacheLocations] = {}
         """Where the objects of each snapshot that can be restored from the caches are, by snapshot id."""
+
+        # What `RecoverySources` reports.
         self.outdated = False
         self.notes = [f"the cached snapshot of {take} is damaged" for take in sorted(inventory.damaged)]
         cache_errors = {node: error for node, error in inventory.errors.items() if not is_too_old(error)}
@@ -194,6 +205,7 @@ class _SnapshotSearch:
         self.complete = not cache_errors
         self.unusable: set[str] = set()
 
+        # Wait for the store. What the caches can restore decides for how long.
         pinned = [snapshot for _, snapshot in sorted(inventory.pinned.items())]
         restorable = [
             snapshot
@@ -203,16 +215,17 @@ class _SnapshotSearch:
         if not any(_is_kept_current(snapshot, members) for snapshot in restorable):
             # These caches may be stale, so only the store can tell whether there is a newer snapshot.
             self._patience = max(patience, _NEWER_SNAPSHOT_TIMEOUT)
-        self._listing = self._wait_for_store(
-            pending_listing, restorable, newer=all(SUPERSEDED in snapshot.flags for snapshot in restorable)
-        )
+        all_are_superseded = all(SUPERSEDED in snapshot.flags for snapshot in restorable)
+        self._listing = self._wait_for_store(pending_listing, restorable, newer=all_are_superseded)
         """None if the store has failed or is late. `restorable` is not empty then."""
+
+        # Open the repository without another request to the store.
         self._config_and_keys = self._listing.small if self._listing else restorable[-1].pin.small
         self._pinned = [
             snapshot for snapshot in pinned if is_same_repository(snapshot.pin.small, self._config_and_keys)
         ]
         offline = NearestFirstBackend(
-            self._url, CacheLocations(job, {}, {}, self._config_and_keys, whole=True)
+            self._url, CacheLocations(job, peers={}, objects={}, small=self._config_and_keys, whole=True)
         )
         self.opened = Repository.open(offline, configured_keys(settings))
 
@@ -244,7 +257,8 @@ class _SnapshotSearch:
         durable = listing.snapshots if listing else flagged_durable
         faults = dict.fromkeys(listing.bad if listing else (), "it is marked as bad")
         # A snapshot that a cache flags as durable, but the store does not list, has been deleted.
-        commits = self._cached_commits(durable, flagged_durable - durable, faults)
+        deleted = flagged_durable - durable
+        commits = self._cached_commits(durable, deleted, faults)
         if listing:
             self._add_stored_commits(listing, commits, faults)
         visible = list(filter(is_visible, commits.values()))
@@ -290,8 +304,8 @@ class _SnapshotSearch:
         return commits
 
     def _record_locations(self, pinned: PinnedSnapshot, commit: Commit, *, in_store: bool) -> str:
-        """Return why a cached snapshot can't be restored, or "" if it can. If its restore needs no index from
-        the store, also record the locations of its objects in `whole`.
+        """Record in `whole` where a cached snapshot's objects are, if its restore needs no index from the
+        store. Return why the snapshot can't be restored, or "" if it can.
         """
         pin = pinned.pin
         lost_trees = [commit.nodes[tree] for tree in pinned.lost_trees]

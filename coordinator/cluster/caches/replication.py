@@ -75,6 +75,7 @@ class Replication:
         self._job = op.job
         self.entry = op.id
         self._nodes = list(dict.fromkeys(nodes))
+        """The nodes that are to cache the snapshot: the job's, and the partner of a one-node job."""
         self._failed_caches: dict[str, str] = {}
         """The nodes whose caches have failed, each with its reason. They keep nothing of this take, so that
         a full one has room for the next.
@@ -89,7 +90,8 @@ class Replication:
         inventory = CacheInventory(
             cluster, nodes_to_ask, op.job, SHORT_TIMEOUT if partner_candidates else CALL_TIMEOUT
         )
-        self._nodes_with_cache = list(inventory.limits)
+        self._nodes_with_cache = list(inventory.limits)  # only a node with a cache reports a size limit
+
         older = [
             pinned
             for pinned in inventory.pinned.values()
@@ -103,12 +105,14 @@ class Replication:
         the snapshots without a clock.
         """
 
-        self._nodes += [node for node in partner_candidates if node in inventory.limits][:1]
+        partners_with_cache = [node for node in partner_candidates if node in self._nodes_with_cache]
+        self._nodes += partners_with_cache[:1]
         self._partner_of = holders_of(self._nodes, cluster.zones)
         self._agents_know_shares = inventory.older_agents.isdisjoint(self._nodes)
         self.why_not = _summary(self._obstacles(inventory))
         """Why the snapshot won't be cached; empty if it will."""
-        if not self.why_not and len(self._nodes) == 1:
+        lacks_partner = len(self._nodes) == 1
+        if lacks_partner and not self.why_not:
             self.why_not = f"no other node offers a cache (asked: {', '.join(partner_candidates) or 'none'})"
 
     def _neighbours(self) -> list[str]:
@@ -159,7 +163,13 @@ class Replication:
     def _replicate(self, pending: Commit, index: ChunkIndex, results: Sequence[PagesResult]) -> None:
         sealed = b64encode(encode_commit(pending, self._repository.cipher)).decode()
         small = {**self._config_and_keys, pending.ref.name: sealed}
-        pin = CachePin(self._job, pending.snapshot, repository_name(self._settings) or "", {}, small)
+        pin = CachePin(
+            self._job,
+            pending.snapshot,
+            repository=repository_name(self._settings) or "",
+            objects={},
+            small=small,
+        )
         entry = EntryOnNodes(self._cluster, self._job, self.entry, repository_url(self._settings))
         by_shares = self._agents_know_shares and all("share" in result for result in results)
         inventory = CacheInventory(self._cluster, self._nodes, self._job, CALL_TIMEOUT, names=not by_shares)
@@ -190,7 +200,7 @@ class Replication:
         """
 
         def fetch_into_caches(shares_by_node: Mapping[str, Sequence[HeldShare]]) -> None:
-            no_locations = CacheLocations(self._job, {}, {})
+            no_locations = CacheLocations(self._job, peers={}, objects={})
             entry.fill(
                 {
                     node: no_locations.with_shares(node_shares, inventory.peers)
@@ -198,6 +208,7 @@ class Replication:
                 }
             )
 
+        # `tree.peers` names other trees by their `locations`.
         node_of = {tree.locations: tree.node for tree in pending.nodes}
         first_copies: dict[str, list[HeldShare]] = defaultdict(list)
         for tree, share in zip(pending.nodes, shares, strict=True):

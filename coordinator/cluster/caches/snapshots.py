@@ -134,7 +134,7 @@ class CachedSnapshots:
         try:
             return repository.find(token, by_job=False)
         except SnapshotNotFoundError:
-            cached_commits = self.recoverable(repository, ())
+            cached_commits = self.recoverable(repository, durable=())
             matches = [commit.ref for commit in cached_commits if _is_named_by(commit, token)]
             if not matches:
                 raise
@@ -142,14 +142,17 @@ class CachedSnapshots:
             raise SnapshotAmbiguousError(
                 token=token, count=len(matches), evidence=[ref.snapshot for ref in matches]
             )
-        if any(pinned.busy and pinned.pin.ref == matches[0] for pinned in self._pinned):
-            raise BusyError(job=matches[0].job, evidence=[f"{matches[0].snapshot} is being uploaded"])
-        return matches[0]
+        (match,) = matches
+        if any(pinned.busy and pinned.pin.ref == match for pinned in self._pinned):
+            raise BusyError(job=match.job, evidence=[f"{match.snapshot} is being uploaded"])
+        return match
 
     def delete(self, repository: Repository, ref: SnapshotRef) -> None:
         """Delete a snapshot from the repository and the caches, whether it is durable or only recoverable."""
         from cw_snapshot.storage.catalog.bad_marks import mark_bad
 
+        # A take flags its pins as durable only after its commit. So without the flag, the store must be
+        # asked.
         may_be_only_cached = any(
             pinned.pin.ref == ref and DURABLE not in pinned.flags for pinned in self._pinned
         )

@@ -124,7 +124,8 @@ class JobAssessment:
         if self.unproven:
             return JobVerdict.NEEDS_PROOF
         has_lost_something = self.lost or self.suspects
-        if has_lost_something or self.order is not None:
+        is_rollback_ordered = self.order is not None
+        if has_lost_something or is_rollback_ordered:
             return JobVerdict.LOST
         return JobVerdict.WHOLE
 
@@ -180,19 +181,12 @@ def _assess_by_record(survey: JobSurvey, job: ClusterJob) -> JobAssessment:
     survivors = {number: tree for number, tree in current.items() if tree.runs}
     ended = [tree for tree in current.values() if tree.state == "ended"]
     assessment = JobAssessment(job.incarnation, survivors, ended)
-    is_recorded_as_stopped = job.stopped or job.stop_asked
-    is_stopped_by_take = job.stopping and _stop_has_happened(assessment)
-    if is_recorded_as_stopped or is_stopped_by_take:
+    if _was_stopped(job, assessment):
         return replace(assessment, is_over=True, is_stopped=True)
     if _has_finished(job, current):
         return replace(assessment, is_over=True)
 
-    lost = _gone_or_broken(job, current, survey.broken)
-    if not lost and assessment.exit_codes:
-        # `leaving` has the nodes that an unfinished restart or recovery was moving the job off. That command
-        # has killed the trees, so their exit codes are no failure of the job.
-        lost = [number for number, node in enumerate(job.nodes) if node in job.leaving]
-    lost = lost or list(survey.refusing)
+    lost = _lost_trees(survey, job, current, has_failed_trees=bool(assessment.exit_codes))
     # Without the silent node, nobody learns the migration's outcome, and the job stays paused.
     is_stuck_in_migration = survey.migration_undecided and survey.silent
     if lost or is_stuck_in_migration:
@@ -200,13 +194,41 @@ def _assess_by_record(survey: JobSurvey, job: ClusterJob) -> JobAssessment:
     return replace(assessment, is_over=bool(assessment.exit_codes) or not survivors)
 
 
-def _stop_has_happened(state: JobAssessment) -> bool:
-    """Return whether a `take --stop` that was about to kill the trees has done so.
+def _was_stopped(job: ClusterJob, assessment: JobAssessment) -> bool:
+    """Return whether `stop` or `take --stop` has ended the job on purpose."""
+    if job.stopped:  # `stop` has finished
+        return True
+    if job.stop_asked:  # `stop` has begun, or `take --stop` has finished
+        return True
+    if job.stopping:  # `take --stop` was about to kill the trees
+        return _take_has_killed_trees(assessment)
+    return False
 
-    The nodes resume the job if that command dies first. A tree that runs shows that, and so does one that has
-    ended in another way. Without any evidence the stop counts: preempted nodes vanish right after it.
-    """
-    return state.has_killed_tree or not (state.survivors or state.ended)
+
+def _take_has_killed_trees(assessment: JobAssessment) -> bool:
+    """Return whether a `take --stop` that was about to kill the trees has done so."""
+    if assessment.has_killed_tree:
+        return True
+    # If that command dies first, the nodes resume the job. Its trees then run, or end in another way.
+    was_resumed = assessment.survivors or assessment.ended
+    # Without any evidence the kill counts: preempted nodes vanish right after it.
+    return not was_resumed
+
+
+def _lost_trees(
+    survey: JobSurvey, job: ClusterJob, current: Mapping[int, TreeRecord], *, has_failed_trees: bool
+) -> list[int]:
+    """Return the numbers of a recorded job's lost trees, by the first rule that finds any."""
+    gone_or_broken = _gone_or_broken(job, current, survey.broken)
+    if gone_or_broken:
+        return gone_or_broken
+    if has_failed_trees:
+        # `leaving` has the nodes that an unfinished restart or recovery was moving the job off. That command
+        # has killed the trees, so their exit codes are no failure of the job.
+        being_moved = [number for number, node in enumerate(job.nodes) if node in job.leaving]
+        if being_moved:
+            return being_moved
+    return list(survey.refusing)
 
 
 def _has_finished(job: ClusterJob, current: Mapping[int, TreeRecord]) -> bool:
@@ -251,12 +273,16 @@ def _assess_by_containers(survey: JobSurvey) -> JobAssessment:
             lost.append(number)
 
     missing = [number for number in range(survey.size) if number not in current]
-    may_be_starting = not (survey.silent or survey.hosts_known or order is not None)
-    if not may_be_starting:
+    is_rollback_ordered = order is not None
+    # Without any of these signs, a tree that no node reports may just not have started yet.
+    missing_means_lost = survey.silent or survey.hosts_known or is_rollback_ordered
+    if missing_means_lost:
         lost += missing
     # If all trees are accounted for, no silent node has one.
     suspects = list(survey.silent) if missing else []
-    return JobAssessment(incarnation, survivors, ended, bool(ended), sorted(lost), suspects, order=order)
+    return JobAssessment(
+        incarnation, survivors, ended, is_over=bool(ended), lost=sorted(lost), suspects=suspects, order=order
+    )
 
 
 def _newest_containers(trees: Sequence[TreeRecord]) -> tuple[int, dict[int, TreeRecord]]:
@@ -286,13 +312,16 @@ def _merged(orders: Sequence[RollbackOrder | None]) -> RollbackOrder | None:
     real_orders = [order for order in orders if order is not None]
     if not real_orders:
         return None
+    wants_files_set_aside = any(order.get("sets_aside") for order in real_orders)  # `--files set-aside`
+    # Each is a text, or "" for none. One reason is enough, and `max` prefers any text to "".
+    reasons_against_replay = [order.get("no_replay", "") for order in real_orders]
     return {
         "dead": sorted({node for order in real_orders for node in order.get("dead", ())}),
         "broken": sorted({node for order in real_orders for node in order.get("broken", ())}),
         "spares": next((order["spares"] for order in reversed(real_orders) if "spares" in order), []),
         "files": next((order["files"] for order in reversed(real_orders) if "files" in order), ""),
-        "sets_aside": any(order.get("sets_aside") for order in real_orders),
-        "no_replay": max(order.get("no_replay", "") for order in real_orders),
+        "sets_aside": wants_files_set_aside,
+        "no_replay": max(reasons_against_replay),
     }
 
 
@@ -315,9 +344,11 @@ def _may_fence(survey: JobSurvey, assessment: JobAssessment) -> bool:
     # and the job would wait for the lease's whole term.
     if any(survey.silent[node].renews for node in unproven):
         return False
-    # Containers restore as soon as their survivors have ended, so nobody could wait for a lease after that.
-    still_leased = any(lease_left[tree] for tree, node in enumerate(nodes) if node in unproven)
-    if survey.kind is JobKind.CONTAINERS and still_leased:
+    # A fenced tree runs on until its lease has run out, so the restore would have to wait for that.
+    # Containers can't wait: they restore as soon as their survivors have ended.
+    may_still_run = {tree for tree, node in enumerate(nodes) if node in unproven and lease_left[tree]}
+    if survey.kind is JobKind.CONTAINERS and may_still_run:
         return False
-    certainly_lost = any(lease_left[tree] == 0 or nodes[tree] not in unproven for tree in assessment.lost)
-    return certainly_lost or survey.paused_past_lease
+    # For every other lost tree, the lease has run out, or its node answers or is proven dead.
+    certainly_lost = set(assessment.lost) - may_still_run
+    return bool(certainly_lost) or survey.paused_past_lease

@@ -1,4 +1,8 @@
-"""Reading a repository from the nearest source: this node's cache, those of its peers, the store."""
+"""Reading a repository from the nearest source: this node's cache, those of its peers, the store.
+
+A tree's *share* is the repository objects that it needs. The share's packs are named in one of those objects,
+its *listing*. Listings are read only when a pack is first asked for.
+"""
 
 from __future__ import annotations
 
@@ -108,13 +112,17 @@ class NearestFirstBackend(ForwardingBackend):
 
         :raises CwError: a share's listing can't be read.
         """
+        self._read_listings()
+        return self._sizes
+
+    def _read_listings(self) -> None:
+        """Learn the sizes and holders of the packs in all unread listings. Each listing is tried once."""
         with self._listing_lock:
             while self._unread_listings:
                 listing = self._unread_listings.pop()
                 for name, size in json.loads(bytes(self.get_range(listing))).items():
                     self._sizes[name] = size
                     self._holders[name] = [*self._holders.get(name, ()), *self._holders[listing]]
-        return self._sizes
 
     def _read_listings_for(self, name: str) -> None:
         """Read the listings if `name` is that of a pack, or the start of one. The packs of a listing that
@@ -122,9 +130,9 @@ class NearestFirstBackend(ForwardingBackend):
         """
         if not name.startswith(layout.PACKS):
             return
-        while True:  # each failure has removed one listing from `_unread_listings`
+        while True:  # after a listing has failed, go on with the rest
             with suppress(CwError):
-                self.cached_objects()
+                self._read_listings()
                 return
 
     def head(self, name: str) -> int | None:

@@ -35,8 +35,8 @@ class _Call:
     """One thread's claims, waiting for their answer."""
 
     ids: Sequence[bytes]
-    new: bytes | None = None
-    """The answer: for each id, 1 if this tree is to store the chunk, else 0."""
+    answer: bytes | None = None
+    """For each id, 1 if this tree is to store the chunk, else 0. None until the group has been asked."""
 
 
 class GroupMember:
@@ -59,7 +59,8 @@ class GroupMember:
         self.sample = ChunkSample()
         self.trouble = ""
         """Why this tree stores chunks that others of its group may store too; empty if it does not."""
-        if tree == request.trees[0] and len(request.trees) > 1:
+        leads_group = tree == request.trees[0] and len(request.trees) > 1
+        if leads_group:
             try:
                 self._server = ClaimServer(request.host, request.key)
             except OSError as error:
@@ -99,13 +100,13 @@ class GroupMember:
             return to_claims(is_new_to_tree)
         self._calls.append(call)
         with self._asking:
-            if call.new is None:  # otherwise another thread has asked for this call too
+            if call.answer is None:  # otherwise another thread has asked for this call too
                 self._answer_calls()
-        assert call.new is not None
-        if len(call.new) == len(ids):
-            return to_claims(call.new)
+        assert call.answer is not None
+        if len(call.answer) == len(ids):
+            return to_claims(call.answer)
         # Put the group's answers in the places of the ids that it was asked about.
-        answers = iter(call.new)
+        answers = iter(call.answer)
         return to_claims(bytes(next(answers) if was_asked else 0 for was_asked in is_new_to_tree))
 
     def _answer_calls(self) -> None:
@@ -116,7 +117,7 @@ class GroupMember:
         frames = (b"".join(ids[start : start + MAX_IDS]) for start in range(0, len(ids), MAX_IDS))
         answers = b"".join(self._ask(frame) for frame in frames)
         for call in calls:
-            call.new = answers[: len(call.ids)]
+            call.answer = answers[: len(call.ids)]
             answers = answers[len(call.ids) :]
 
     def _ask(self, ids: bytes) -> bytes:

@@ -140,11 +140,11 @@ class NetworkAuditor:
     ) -> None:
         assert settings.cluster
         self._settings = settings
-        self._choice = choice
+        self._nic_choice = choice
         self._dscp = dscp
         self._tell = tell
         self._cluster = Cluster.load(settings.cluster)
-        self._file = ClusterFile.load(settings.cluster)
+        self._cluster_file = ClusterFile.load(settings.cluster)
         self._seconds = seconds
         self._began = began
         self._unit_seconds = min(seconds / _UNITS, CALL_TIMEOUT.total_seconds())
@@ -163,7 +163,7 @@ class NetworkAuditor:
             fewest_rounds = 2 * (len(nodes) - 1 + len(nodes) % 2)
             require_time(self._seconds, len(nodes), fewest_rounds)
             # The first call gets twice the time, since it includes the TLS handshake.
-            networks, live_clients = self._survey(clients, 2 * patience)
+            networks, live_clients = self._compare_nics(clients, 2 * patience)
 
             self._tell(f"checking {len(nodes)} nodes; the audit takes at most {self._seconds:g} s")
             cluster_check = in_daemon_thread(lambda: self._check_cluster(patience))
@@ -173,7 +173,9 @@ class NetworkAuditor:
             if networks:
                 self._test_network(live_clients, networks)
 
-        audit.findings["cluster"] += judge.cluster(self._result(cluster_check, "cluster") or [])
+        cluster_findings = self._result(cluster_check, "cluster")
+        audit.findings["cluster"] += judge.cluster(cluster_findings or [])
+        # A step that has run leaves a finding even if all is well.
         for part in PARTS:
             if not audit.findings[part]:
                 audit.findings[part] = [judge.not_checked("too few nodes are left to test the network")]
@@ -206,7 +208,7 @@ class NetworkAuditor:
             findings.append(judge.not_checked("only root checks the agents", "use sudo"))
         return findings
 
-    def _survey(
+    def _compare_nics(
         self, clients: Mapping[str, AgentClient], patience: timedelta
     ) -> tuple[Networks, dict[str, AgentClient]]:
         """Compare the chosen NICs. Return their networks, and the agents that can take part."""
@@ -215,7 +217,7 @@ class NetworkAuditor:
         nic_facts = answered(answers)
         for node, answer in nic_facts.items():
             for nic in answer["nics"]:
-                if matches_ifname(self._choice, nic["name"]):
+                if matches_ifname(self._nic_choice, nic["name"]):
                     audit.nics[NicUnderTest(node, nic["name"], nic["address"])] = nic
 
         networks = routed_networks(list(audit.nics))
@@ -229,29 +231,32 @@ class NetworkAuditor:
 
     def _test_network(self, clients: Mapping[str, AgentClient], networks: Networks) -> None:
         audit = self._audit
-        seconds = _PROBE_UNITS * self._unit_seconds
-        run = ProbeRun(secrets.token_hex(8), clients, self._file)
+        idle_seconds = _PROBE_UNITS * self._unit_seconds
+        probes = ProbeRun(secrets.token_hex(8), clients, self._cluster_file)
         nodes = list(dict.fromkeys(nic.node for nic in chain.from_iterable(networks.values())))
         try:
-            starting = in_daemon_thread(lambda: run.start(self._choice, self._dscp, self._seconds_left()))
-            started = self._result(starting, "idle", "loaded")
-            if started:
-                self._tell(f"{started}, for {seconds:.0f} s")
-                time.sleep(min(seconds, self._seconds_left()))
-                audit.idle = self._result(in_daemon_thread(lambda: run.verdict(required=clients)), "idle")
+            starting = in_daemon_thread(
+                lambda: probes.start(self._nic_choice, self._dscp, self._seconds_left())
+            )
+            start_message = self._result(starting, "idle", "loaded")
+            are_probing = bool(start_message)
+            if are_probing:
+                self._tell(f"{start_message}, for {idle_seconds:.0f} s")
+                time.sleep(min(idle_seconds, self._seconds_left()))
+                audit.idle = self._result(in_daemon_thread(lambda: probes.verdict(required=clients)), "idle")
             if audit.idle:
                 is_whole_cluster = set(audit.nodes) == set(self._cluster.nodes)
                 audit.findings["idle"] += judge.idle(audit.idle, whole_cluster=is_whole_cluster)
-                run.left_out |= audit.idle.silent
-            nodes = [node for node in nodes if node not in run.left_out]
+                probes.left_out |= audit.idle.silent
+            nodes = [node for node in nodes if node not in probes.left_out]
             if len(nodes) > 1:
-                self._test_under_load(nodes, run if started else None)
+                self._test_under_load(nodes, probes if are_probing else None)
         finally:
             # Probers that miss this stop by themselves.
-            wait([in_daemon_thread(run.stop)], min(self._unit_seconds, self._seconds_left()))
+            wait([in_daemon_thread(probes.stop)], min(self._unit_seconds, self._seconds_left()))
 
-    def _test_under_load(self, nodes: Sequence[str], run: ProbeRun | None) -> None:
-        """Test the bandwidth, and judge the probes of that time. `run` is None if no probes have started."""
+    def _test_under_load(self, nodes: Sequence[str], probes: ProbeRun | None) -> None:
+        """Test the bandwidth, and judge the probes of that time. `probes` is None if none have started."""
 
         def measure() -> LinkTestReport:
             seconds = round(max(0, self._seconds_left() - _CLOSING_UNITS * self._unit_seconds), 1)
@@ -260,7 +265,7 @@ class NetworkAuditor:
             return run_link_test(
                 self._cluster,
                 nodes,
-                self._choice,
+                self._nic_choice,
                 seconds,
                 _SLOW_FACTOR,
                 self._tell,
@@ -269,14 +274,14 @@ class NetworkAuditor:
             )
 
         audit = self._audit
-        dependent_parts = ["bandwidth", "loaded"] if run else ["bandwidth"]
+        dependent_parts = ["bandwidth", "loaded"] if probes else ["bandwidth"]
         audit.bandwidth = self._result(in_daemon_thread(measure), *dependent_parts)
         if audit.bandwidth:
             audit.findings["bandwidth"] += judge.bandwidth(audit.bandwidth)
-        if audit.bandwidth and run:
+        if audit.bandwidth and probes:
             # Agents can look back only `HISTORY_SECONDS`. After a longer test, judge the whole run (None).
-            seconds = audit.bandwidth.seconds if audit.bandwidth.seconds < HISTORY_SECONDS else None
-            verdict = in_daemon_thread(lambda: run.verdict(seconds, nodes, _UNDER_LOAD))
+            look_back_seconds = audit.bandwidth.seconds if audit.bandwidth.seconds < HISTORY_SECONDS else None
+            verdict = in_daemon_thread(lambda: probes.verdict(look_back_seconds, nodes, _UNDER_LOAD))
             audit.loaded = self._result(verdict, "loaded")
             if audit.loaded:
                 audit.findings["loaded"] += judge.loaded(audit.loaded)

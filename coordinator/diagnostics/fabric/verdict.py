@@ -257,9 +257,8 @@ class FabricAnalysis:
         probes_of = link_totals(table.paths, flows.sent, link_count)
         lost = link_totals(table.paths, flows.lost, link_count)
         seen = probes_of >= LEAST_PROBES
-        unseen = np.setdiff1d(
-            np.flatnonzero(~seen & (table.kinds != LinkKind.GROUP)), np.array([*suspected_links], np.int64)
-        )
+        lacks_probes = ~seen & (table.kinds != LinkKind.GROUP)
+        unseen = np.setdiff1d(np.flatnonzero(lacks_probes), np.array([*suspected_links], np.int64))
         unseen_nic_links = unseen[unseen < 2 * len(flows.nics)].tolist()
         node_of_unseen_link = {
             number: flows.nics[number % len(flows.nics)].node for number in unseen_nic_links
@@ -271,7 +270,7 @@ class FabricAnalysis:
         )
         unknown = [self._link(number) for number in unseen[:MAX_UNKNOWN].tolist()]
         unknown += [
-            FabricLink(UNSEEN, self.switches[address], "switches", address)
+            FabricLink(source=UNSEEN, target=self.switches[address], kind="switches", port=address)
             for address in table.unused[: MAX_UNKNOWN - len(unknown)]
         ]
 
@@ -300,8 +299,10 @@ class FabricAnalysis:
         for number, nic in enumerate(self.flows.nics):
             if not nic.carrier:
                 link = self._link(number, self.look_up)
-                suspicions.faults.append(FabricFault(link, "loss", 1.0, "the NIC is down, or has no carrier"))
-                suspicions.marks |= {number: True, len(self.flows.nics) + number: True}
+                evidence = "the NIC is down, or has no carrier"
+                suspicions.faults.append(FabricFault(link, "loss", share=1.0, evidence=evidence))
+                receiving_link = len(self.flows.nics) + number
+                suspicions.marks |= {number: True, receiving_link: True}
 
     def _add_suspects(self, symptom: Symptom, suspicions: _Suspicions) -> None:
         """Add the links that show this symptom: those that lose probes, or those that delay them."""
@@ -319,29 +320,7 @@ class FabricAnalysis:
         guessed_links = self._certain_only_by_guess(suspects, probes, bad, healthy_share)
 
         for suspect in suspects:
-            numbers = suspect.links[:MAX_CANDIDATES]
-            links = [self._link(number, self.look_up) for number in numbers]
-            evidence = self._evidence(symptom, suspect)
-            fault = FabricFault(links[0], symptom, suspect.bad / suspect.probes, evidence)
-            # With few routes known, a NIC may only seem to be what the bad flows have in common.
-            premature = links[0].kind == "nic" and bool(table.partly_traced[numbers[0] % len(flows.nics)])
-            premature = premature or numbers[0] in guessed_links
-            certain = suspect.certain and not premature
-            if premature:
-                evidence += "; routers have answered only some traces, so probe for longer"
-            if certain:
-                suspicions.faults.append(fault)
-            else:
-                suspicions.doubts.append(InconclusiveFinding(evidence, links))
-                if suspect.strong and (table.kinds[suspect.links] == LinkKind.SWITCHES).all():
-                    suspicions.unnamed.append(
-                        replace(
-                            fault, evidence=f"{evidence}; the fault may be on another link between switches"
-                        )
-                    )
-            suspicions.affected |= self._affected(links[0], suspect)
-            suspicions.marks |= {number: suspicions.marks.get(number) or certain for number in numbers}
-            suspicions.flows += flows.ids[suspect.flows].tolist()
+            self._add_suspect(symptom, suspect, guessed_links, suspicions)
 
         # Flows whose route is not known can name no link, but do not clear any either.
         tried = int(probes[table.pathless].sum())
@@ -350,6 +329,37 @@ class FabricAnalysis:
             what = "lost" if symptom == "loss" else "late"
             where = "on flows whose route is changing, or has a switch that does not answer traces"
             suspicions.doubts.append(InconclusiveFinding(f"{failed:,} probes {what} {where}"))
+
+    def _add_suspect(
+        self, symptom: Symptom, suspect: SuspectLinks, guessed_links: set[int], suspicions: _Suspicions
+    ) -> None:
+        """Add a fault for the suspect's first link if that is certain, or else a doubt with its links."""
+        flows = self.flows
+        table = self.table
+        numbers = suspect.links[:MAX_CANDIDATES]
+        links = [self._link(number, self.look_up) for number in numbers]
+        evidence = self._evidence(symptom, suspect)
+        fault = FabricFault(links[0], symptom, suspect.bad / suspect.probes, evidence)
+
+        # With few routes known, a NIC may only seem to be what the bad flows have in common.
+        is_partly_traced_nic = links[0].kind == "nic" and bool(
+            table.partly_traced[numbers[0] % len(flows.nics)]
+        )
+        needs_more_traces = is_partly_traced_nic or numbers[0] in guessed_links
+        certain = suspect.certain and not needs_more_traces
+        if needs_more_traces:
+            evidence += "; routers have answered only some traces, so probe for longer"
+
+        if certain:
+            suspicions.faults.append(fault)
+        else:
+            suspicions.doubts.append(InconclusiveFinding(evidence, links))
+            if suspect.strong and (table.kinds[suspect.links] == LinkKind.SWITCHES).all():
+                caveat = "the fault may be on another link between switches"
+                suspicions.unnamed.append(replace(fault, evidence=f"{evidence}; {caveat}"))
+        suspicions.affected |= self._affected(links[0], suspect)
+        suspicions.marks |= {number: suspicions.marks.get(number) or certain for number in numbers}
+        suspicions.flows += flows.ids[suspect.flows].tolist()
 
     def _certain_only_by_guess(
         self, suspects: list[SuspectLinks], probes: Integers, bad: Integers, healthy_share: float
@@ -485,13 +495,12 @@ class FabricAnalysis:
         if is_drawn.sum() > MAX_DRAWN:
             is_drawn &= np.isin(ends, ends[list(suspected_links)]).any(axis=1)
         # Suspects come first, so that the limit drops other links.
-        numbers = sorted(np.flatnonzero(is_drawn).tolist(), key=lambda number: number not in suspected_links)[
-            :MAX_DRAWN
-        ]
-        for number in numbers:
+        numbers = sorted(np.flatnonzero(is_drawn).tolist(), key=lambda number: number not in suspected_links)
+        for number in numbers[:MAX_DRAWN]:
             link = self._link(number)
             heights = (int(tiers[number, 0]), int(tiers[number, 1]))
             if number in suspected_links:
-                yield DrawnLink(link, heights, "faulty" if suspected_links[number] else "candidate")
+                is_certain = suspected_links[number]
+                yield DrawnLink(link, heights, "faulty" if is_certain else "candidate")
             else:
                 yield DrawnLink(link, heights, "clear" if seen[number] else "unknown")

@@ -139,15 +139,20 @@ def least_seconds(count: int) -> int:
     return math.ceil(count * _SHORTEST_ROUND / _FIRST_PASS + _OPENING + _CLOSING)
 
 
+def _require_time(count: int, seconds: float) -> None:
+    """Refuse a link test whose `count` rounds would each be too short to measure anything."""
+    needed = least_seconds(count)
+    if seconds < needed:
+        raise LinkTestTooShortError(rounds=count, seconds=seconds, needed=needed)
+
+
 def round_seconds(count: int, seconds: float) -> float:
     """Return the seconds that each round of a link test gets, if `count` rounds must fit into `seconds`. A
     round measures several pairs of NICs at once.
 
     :raises LinkTestTooShortError: a round would be too short to measure anything.
     """
-    needed = least_seconds(count)
-    if seconds < needed:
-        raise LinkTestTooShortError(rounds=count, seconds=seconds, needed=needed)
+    _require_time(count, seconds)
     return min(_LONGEST_ROUND, (seconds - _OPENING - _CLOSING) * _FIRST_PASS / count)
 
 
@@ -173,15 +178,11 @@ def run_link_test(
     began = time.monotonic()
     # Refuse at once if the time is too short even for one NIC on each node (see `max_rounds`).
     fewest_rounds = 2 * (len(nodes) - 1 + len(nodes) % 2)
-    round_seconds(fewest_rounds, seconds)
+    _require_time(fewest_rounds, seconds)
 
     with cluster.connect(nodes) as clients:
         test = _LinkTest(clients, began + seconds - _CLOSING)
-        answers = test.ask(topics.NICS, {node: LinkTestQuestion(key=test.key) for node in nodes})
-        all_nics = []
-        for node in nodes:
-            all_nics += [NicUnderTest(node, **nic) for nic in answers[node]["nics"]]
-        nics = [nic for nic in all_nics if matches_ifname(choice, nic.name)]
+        nics = [nic for nic in test.list_nics(nodes) if matches_ifname(choice, nic.name)]
         networks = group(nics)
         tested = {nic for members in networks.values() for nic in members}
         missing = list(missing_nics(networks, nodes))
@@ -197,10 +198,15 @@ def run_link_test(
         tell(f"testing {len(tested)} NICs in {len(plan)} rounds, for at most {seconds:g} s")
         try:
             test.listen(sorted(tested), round_length)
-            if not all(test.measure(paths, round_length) for paths in plan):
-                raise LinkTestTimeoutError(seconds=seconds)
+            for paths in plan:
+                was_in_time = test.measure(paths, round_length)
+                if not was_in_time:
+                    raise LinkTestTimeoutError(seconds=seconds)
             for paths in cycle(plan):
-                if time.monotonic() - began >= at_least or not test.measure(paths, round_length):
+                if time.monotonic() - began >= at_least:
+                    break
+                was_in_time = test.measure(paths, round_length)
+                if not was_in_time:
                     break
             _repeat_bad_paths(test, networks, plan, round_length, factor)
         finally:
@@ -251,6 +257,13 @@ class _LinkTest:
 
         return answers_of(ask_all({node: partial(ask_node, node) for node in questions}))
 
+    def list_nics(self, nodes: Sequence[str]) -> list[NicUnderTest]:
+        answers = self.ask(topics.NICS, {node: LinkTestQuestion(key=self.key) for node in nodes})
+        nics = []
+        for node in nodes:
+            nics += [NicUnderTest(node, **nic) for nic in answers[node]["nics"]]
+        return nics
+
     def listen(self, nics: Sequence[NicUnderTest], round_length: float) -> None:
         """Open a port on each NIC. If a NIC can't have one, its paths will count as dead."""
         addresses: dict[str, dict[str, str]] = defaultdict(dict)
@@ -281,7 +294,7 @@ class _LinkTest:
         for sender, receiver in paths:
             why = self._unusable.get(sender) or self._unusable.get(receiver)
             if why:
-                round_results[sender, receiver] = PathResult(0, why)
+                round_results[sender, receiver] = PathResult(rate=0, error=why)
             else:
                 by_node[receiver.node].append((sender, receiver))
 

@@ -59,7 +59,7 @@ class PathComparison:
         self.paths: dict[str, list[NicPath]] = {name: [] for name in networks}
         for sender, receiver in results:
             self.paths[network_of[sender]].append((sender, receiver))
-        self.usual = {name: self._usual(paths) for name, paths in self.paths.items()}
+        self.usual = {name: self._usual_rate(paths) for name, paths in self.paths.items()}
 
         # A network that is slow as a whole shows only beside another one of the same nominal speed.
         speed = {name: median_high(nic.speed for nic in nics) for name, nics in networks.items()}
@@ -74,7 +74,7 @@ class PathComparison:
             if not measurement.rate or measurement.rate * factor < self._expected[network_of[sender]]
         }
 
-    def _usual(self, paths: Sequence[NicPath]) -> float:
+    def _usual_rate(self, paths: Sequence[NicPath]) -> float:
         """Return the rate that counts as normal for these NIC-to-NIC paths: the one that the fastest sixth of
         them reach. Even if half of the NICs are slow, that many paths join two good ones.
         """
@@ -108,22 +108,22 @@ class PathComparison:
         else:
             what, _ = Counter(self.results[path].error for path in paths).most_common(1)[0]
 
-        if len(paths) == 1:
-            sender, receiver = paths[0]
-            where = f"from {sender} to {receiver}"
-        elif kind == "pair":
-            where = "both ways"
-        elif kind == "switch":
-            is_whole_network = {nic for path in paths for nic in path} == set(nics)
-            where = (
-                "between all of them"
-                if is_whole_network
-                else "between these NICs and the rest of the network"
-            )
-        else:
-            ways = sorted({"sending" if sender in nics else "receiving" for sender, _ in paths}, reverse=True)
-            where = f"{' and '.join(ways)}, on {len(paths)} paths"
-        return LinkFault(kind, "slow" if rate else "dead", network, list(map(str, nics)), f"{what} ({where})")
+        evidence = f"{what} ({_describe_paths(kind, nics, paths)})"
+        return LinkFault(kind, "slow" if rate else "dead", network, list(map(str, nics)), evidence)
+
+
+def _describe_paths(kind: LinkFaultKind, nics: Sequence[NicUnderTest], paths: Sequence[NicPath]) -> str:
+    """Say on which paths a fault of these NICs shows."""
+    if len(paths) == 1:
+        sender, receiver = paths[0]
+        return f"from {sender} to {receiver}"
+    if kind == "pair":
+        return "both ways"
+    if kind == "switch":
+        is_whole_network = {nic for path in paths for nic in path} == set(nics)
+        return "between all of them" if is_whole_network else "between these NICs and the rest of the network"
+    ways = sorted({"sending" if sender in nics else "receiving" for sender, _ in paths}, reverse=True)
+    return f"{' and '.join(ways)}, on {len(paths)} paths"
 
 
 def _causes(
@@ -156,6 +156,7 @@ def _causes(
 def _suspects(
     paths: Sequence[NicPath], bad: set[NicPath]
 ) -> Iterator[tuple[LinkFaultKind, set[NicUnderTest]]]:
+    """Yield the NICs without a carrier, then the groups behind a faulty switch, then other failing NICs."""
     unblamed = {nic for path in paths for nic in path}
     for nic in sorted(unblamed):
         if not nic.carrier:
@@ -169,11 +170,12 @@ def _suspects(
         return
 
     # The largest group counts as the healthy network. Each other group of several NICs is cut off from it.
-    sides = _sides(unblamed, (path for path in paths if path not in bad and path[::-1] not in bad))
-    for side in sides[:-1]:
-        if len(side) > 1:
-            unblamed -= side
-            yield "switch", side
+    good_both_ways = (path for path in paths if path not in bad and path[::-1] not in bad)
+    *smaller_groups, _largest = _connected_groups(unblamed, good_both_ways)
+    for group in smaller_groups:
+        if len(group) > 1:
+            unblamed -= group
+            yield "switch", group
     for nic in _mostly_failing(paths, bad):
         if nic in unblamed:
             yield "nic", {nic}
@@ -192,7 +194,7 @@ def _mostly_failing(paths: Sequence[NicPath], bad: set[NicPath]) -> Iterator[Nic
             yield nic
 
 
-def _sides(nics: set[NicUnderTest], good: Iterable[NicPath]) -> list[set[NicUnderTest]]:
+def _connected_groups(nics: set[NicUnderTest], good: Iterable[NicPath]) -> list[set[NicUnderTest]]:
     """Split the NICs into groups whose members reach each other over paths that tested good, smallest group
     first.
     """

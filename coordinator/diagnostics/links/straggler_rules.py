@@ -158,7 +158,8 @@ def find_straggler(communicators: Sequence[CommunicatorTimes], lanes: Sequence[L
     communicators = [communicator for communicator in communicators if communicator.size > 1]
     timed = [communicator for communicator in communicators if communicator.timed]
     rank_verdict = _find_slow_ranks(timed)
-    if rank_verdict.node is not None:
+    blames_rank_or_node = rank_verdict.node is not None
+    if blames_rank_or_node:
         return rank_verdict
     if len(timed) < len(communicators):
         # Ranks that wait for a late one in an untimed communicator look equal in all others.
@@ -275,10 +276,7 @@ def _split(communicator: CommunicatorTimes, numbers: Sequence[int]) -> _RankSpli
     # The longest slice may hold a snapshot's pause, which finds some ranks inside a collective and some not.
     longest = lengths.index(max(lengths))
     total = {rank: sum(times) - times[longest] for rank, times in inside.items()}
-    order = sorted(total, key=lambda rank: total[rank])
-    gap, cut = max((total[order[index]] - total[order[index - 1]], index) for index in range(1, len(order)))
-    late = order[:cut]
-    waiting = order[cut:]
+    late, waiting, gap = _cut_at_widest_gap(total)
 
     slice_shares = []
     for index, length in enumerate(lengths):
@@ -286,11 +284,25 @@ def _split(communicator: CommunicatorTimes, numbers: Sequence[int]) -> _RankSpli
         late_inside = max(inside[rank][index] for rank in late)
         slice_shares.append((waiting_inside - late_inside) / length)
 
-    share = gap / sum(sorted(lengths)[:-1])
+    seconds_without_longest = sum(sorted(lengths)[:-1])
     totals_with_longest = sorted(sum(times) for times in inside.values())
-    with_longest = max(more - less for less, more in pairwise(totals_with_longest)) / seconds
-    steady = _is_steady(slice_shares)
-    return _RankSplit(late, waiting, share, with_longest, steady, numbers[-1] - numbers[0], seconds)
+    gap_with_longest = max(more - less for less, more in pairwise(totals_with_longest))
+    return _RankSplit(
+        late,
+        waiting,
+        share=gap / seconds_without_longest,
+        with_longest=gap_with_longest / seconds,
+        steady=_is_steady(slice_shares),
+        collectives=numbers[-1] - numbers[0],
+        seconds=seconds,
+    )
+
+
+def _cut_at_widest_gap(inside: Mapping[RankId, float]) -> tuple[list[RankId], list[RankId], float]:
+    """Given each rank's seconds inside collectives, return the late ranks, the waiting ranks, and the gap."""
+    order = sorted(inside, key=lambda rank: inside[rank])
+    gap, cut = max((inside[order[index]] - inside[order[index - 1]], index) for index in range(1, len(order)))
+    return order[:cut], order[cut:], gap
 
 
 def _is_steady(slice_shares: Sequence[float]) -> bool:
