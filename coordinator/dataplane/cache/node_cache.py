@@ -186,10 +186,10 @@ class CacheEntry:
         return self.folder / _file_name(name, _OBJECT)
 
     def files(self) -> Iterator[tuple[str, os.stat_result]]:
-        with suppress(FileNotFoundError), os.scandir(self.folder) as entries:
-            for entry in entries:
+        with suppress(FileNotFoundError), os.scandir(self.folder) as files:
+            for file in files:
                 with suppress(FileNotFoundError):
-                    yield entry.name, entry.stat()
+                    yield file.name, file.stat()
 
     def objects(self) -> dict[str, int]:
         """Return the size in bytes of each repository object (pack, index or manifest) in this take's cache

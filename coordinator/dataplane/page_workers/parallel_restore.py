@@ -187,16 +187,16 @@ class ParallelRestore:
             for part in divide(self._reader, self._ref, list(large), workers)
         ]
 
-    def _run(self, task: RestoreTask, count: Callable[..., None], monitor: PipelineMonitor) -> None:
+    def _run(self, task: RestoreTask, note_progress: Callable[..., None], monitor: PipelineMonitor) -> None:
         """Run a task in a waiting worker, or in this process if there is none."""
         descriptors: set[int] = set()
         for destinations in task.destinations.values():
             descriptors.update(destination.fd for destination in destinations)
         worker = self._next_worker()
         if worker is None:
-            task.write(self._repository, count)
+            task.write(self._repository, note_progress)
             return
         with worker:
-            sources = worker.run(task, count, monitor.check, descriptors)
+            sources = worker.run(task, note_progress, monitor.check, descriptors)
         with self._lock:
             self.source_bytes.update(sources)

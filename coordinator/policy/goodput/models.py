@@ -273,15 +273,15 @@ def _linear(fleet: Fleet, strategy: _Strategy) -> LossEstimate | None:
     paused, redone = lost_fractions(
         strategy.interval, strategy.pause, fleet.mtbf / share if share else math.inf
     )
-    saves = strategy.interval < fleet.work
-    redone += share * strategy.lag / fleet.mtbf if saves else 0
+    has_saves = strategy.interval < fleet.work
+    redone += share * strategy.lag / fleet.mtbf if has_saves else 0
     restarts = (1 - strategy.moved) / fleet.mtbf
-    load = fleet.spare_refill / fleet.mtbf
+    spares_in_demand = fleet.spare_refill / fleet.mtbf
     no_spare_chance = 1.0
     for count in range(1, fleet.spares + 1):  # Erlang's loss formula
-        no_spare_chance = load * no_spare_chance / (count + load * no_spare_chance)
+        no_spare_chance = spares_in_demand * no_spare_chance / (count + spares_in_demand * no_spare_chance)
     shares = {
-        "pauses": paused if saves else 0,
+        "pauses": paused if has_saves else 0,
         "redone": redone + restarts * strategy.replayed * fleet.last_steps,
         "restarts": restarts * strategy.restart,
         "moves": strategy.moved * fleet.migration_pause / fleet.mtbf,

@@ -52,12 +52,12 @@ def _reason(
     listed: ListedRun, record: PodRunRecord | None, takes: PodJobTakes | None, agents: Set[str], now: float
 ) -> UnprotectedReason | None:
     """Return why a run is not protected, or None if it is."""
-    is_taken_without_run = record is None and takes is not None
-    if is_taken_without_run and not listed.reason:
+    is_taken_without_record = record is None and takes is not None
+    if is_taken_without_record and not listed.reason:
         return UnprotectedReason("not-adopted", "the record of its run was deleted")
     known_reason = listed.reason or (record.reason if record else None)
     # A pod that starts cw-standby itself has a reason against it, but is taken all the same.
-    if known_reason and not is_taken_without_run:
+    if known_reason and not is_taken_without_record:
         return known_reason
     without_agent = set(listed.nodes) - agents
     if without_agent:

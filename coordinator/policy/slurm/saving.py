@@ -74,17 +74,17 @@ class JobSaver:
             return
 
         async with room:
-            stopped = await asyncio.gather(*(self._save(step.id) for step in record.running))
-        if not (all(stopped) or self.leads()):
+            stop_results = await asyncio.gather(*(self._save(step.id) for step in record.running))
+        if not (all(stop_results) or self.leads()):
             return  # a former leader's takes are refused; the next leader saves the job
         # A job that has not reached its saved step yet has nothing new to lose.
-        is_saved = all(stopped) and bool(record.unfinished)
+        is_saved = all(stop_results) and bool(record.unfinished)
         unprotected_steps = self.chosen.steps.keys() - record.protected_numbers
         has_steps_in_grace_time = job.preempted and unprotected_steps
         if is_saved and has_steps_in_grace_time:
             return  # a requeue would end that time; the next poll of the queue comes back here
         # A partly saved job is requeued too, or the tasks of its stopped steps would wait for ever.
-        requeues = is_saved or (any(stopped) and not _needs_grace_time(self.chosen))
+        requeues = is_saved or (any(stop_results) and not _needs_grace_time(self.chosen))
 
         def conclude(stored: SlurmJobRecord) -> None:
             stored.save = "saved" if requeues else "failed"
@@ -96,7 +96,7 @@ class JobSaver:
         if requeues:
             await asyncio.to_thread(slurm_queue.requeue, job)
             self.log(f"Slurm job {job.name}: {'saved' if is_saved else 'partly saved'} and requeued")
-        elif stopped:
+        elif stop_results:
             self.log(f"Slurm job {job.name}: not saved; it gets Slurm's signals")
 
     async def _change(self, edit: Callable[[SlurmJobRecord], None]) -> SlurmJobRecord:
