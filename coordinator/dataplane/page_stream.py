@@ -17,6 +17,13 @@ write pages yet stops reading, and the rest waits in the source's processes.
 
 That may take minutes, so the source's lanes have no time limit. The destination's keepalives notice a dead
 path within 15 s, and it then closes all connections.
+
+The source calls `accept` while the destination calls `connect`. Then it calls `probe` once, and `send` for
+each series of batches. The ends may be of different releases, so each learns the other's `peer_revision`:
+
+    0    There are always `_OLD_CONNECTIONS` connections, numbered as they arrive.
+    1    The destination chooses how many. On each, it gets `_FULL_PACKETS` and answers with a `_JOIN`.
+    2    As 1, and a batch may have up to `LARGEST_BATCH` bytes.
 """
 
 from __future__ import annotations
@@ -54,15 +61,13 @@ MAX_LANES = 48
 _OLD_CONNECTIONS = 7
 """The number of connections between two ends of which one has revision 0."""
 _REVISION = 2
-"""The revision of the protocol. Since 1, the destination chooses the number of connections, and sends a
-`_JOIN` on each. Since 2, it accepts batches of LARGEST_BATCH.
-"""
+"""This release's revision of the protocol."""
 LARGEST_BATCH = 32 << 20
 """The most bytes in a batch on a fast link. Each batch takes the GIL for about the same time, whatever its
 size, and that must not limit the rate.
 """
 _RAW, _ZSTD, _PROBE, _ACK, _JOIN = range(5)
-"""The kinds of frames."""
+"""The kinds of frames: a batch, a compressed batch, test data, an acknowledgement, a connection's number."""
 _HANDLING = struct.Struct("<d")
 """The body of a migration destination's acknowledgement of a batch of pages: the seconds that it spent on the
 batch.
@@ -289,9 +294,11 @@ class PageStreamSender(_StreamEnd):
         return EncryptedConnection(caller, self._key, _HANDLING.size, HANDSHAKE, revision=_REVISION)
 
     def _join(self, caller: socket.socket, connection: EncryptedConnection) -> None:
+        """Register an authenticated connection. Once all have arrived, set `_lanes` and stop listening."""
         self._sockets.append(caller)
         place = None
-        if connection.peer_revision:
+        peer_sends_join = connection.peer_revision >= 1
+        if peer_sends_join:
             connection.send(_PROBE, _FULL_PACKETS)
             place = _receive(connection, _JOIN, _PLACE)
         with self._lock:
@@ -380,6 +387,7 @@ class PageStreamSender(_StreamEnd):
     def _send_all(self, batches: Iterable[BatchPacker], kind: int, *, urgent: bool) -> None:
         """Send batches over all lanes, with a thread for each, and return when all are acknowledged.
 
+        :param batches: functions that each write one batch into a lane's buffer, and return its size.
         :param urgent: use the connection for control messages instead.
         """
         waiting = iter(batches)

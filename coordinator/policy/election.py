@@ -5,10 +5,16 @@ Without a cluster's store there is nothing to elect: the runner of a state direc
 The leader is the runner that has the hold `HOLD` in the cluster store. Each new leader writes a random token,
 its term, into the document `KEY`. A leader checks its term before each save, which fences a former leader.
 
-The leader's load on the cluster store: the healer lists the ids of the active jobs every 2 s, and reads a
-record every 15 s, or when its nodes report a change. The main loop reads each record every 5 to 15 s, and
-`migrate.every` once more. A save is three requests. After one failed call, the runner's other calls fail at
-once, until the election reaches the cluster store again.
+`Election.documents` tells the rest of the runner its role:
+
+    a LocalPolicyState     there is no cluster store
+    a SharedPolicyState    this runner leads, or led when the cluster store became unreachable ("away")
+    None                   this runner does not lead
+
+The leader's load on the cluster store: `healing/healer.py` lists the ids of the active jobs every 2 s, and
+reads a job's record every 15 s, or when its nodes report a change. The main loop reads each record every
+5 to 15 s, and each health check reads it once more. Saving a job's state takes three requests. After one
+failed call, the runner's other calls fail at once, until the election reaches the cluster store again.
 """
 
 from __future__ import annotations
@@ -61,7 +67,7 @@ class ElectionStatus:
     leader: str = ""
     """The machine and pid of the leader; empty if none is known."""
     away: bool = False
-    """Whether the store can't be used. The last leader then keeps taking."""
+    """Whether the cluster store can't be used. The last leader then keeps taking snapshots."""
     differs: bool = False
     """Whether the leader has another policy file or repository than this runner."""
 
@@ -214,6 +220,7 @@ class Election:
     def _note_away(self, error: Exception) -> None:
         """Note that the cluster store can't be used, and warn once."""
         if self.documents is self._local:
+            # The cluster has failed to open, so this runner can't assume that it is the only one.
             self.documents = None
         elif self.documents is None and self._store:
             # If this runner led before its restart, it goes on taking snapshots in that term.

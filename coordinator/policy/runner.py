@@ -3,6 +3,14 @@ when they are due.
 
 Every few seconds it polls the jobs and the policy file, starts due work as asyncio tasks, and sleeps. It
 saves its state before and after each piece of work, so a new runner can take over however this one exits.
+
+A poll matches the running jobs to their policies (`_update_timetables`), and fills one `Timetable` for each
+kind of task. `_start_due` starts what is due in those. A prune is planned under the mock job id `REPOSITORY`.
+
+With a cluster store, the runners elect a leader (see `election.py`). Each runner serves its own machine's
+jobs, and saves their state in the state directory. The leader also prunes, and serves the `shared` jobs,
+whose state is in the cluster store. `documents` stands for either place. Only the leader's documents in the
+cluster store have a `term`, the token of its leadership.
 """
 
 from __future__ import annotations
@@ -125,8 +133,10 @@ class RunnerDeps:
     now: Callable[[], Instant] = Instant.now
     poll_interval: timedelta = POLL_INTERVAL
     healer: Healer | None = None
+    """Recovers and migrates jobs, in loops of its own."""
     election: Election | None = None
     fleets: Sequence[SlurmFleet | KubernetesFleet] = ()
+    """The loops that protect a scheduler's jobs which know nothing of cw-snapshot."""
     background_cpu: Callable[[], float] = float
     """Returns the CPU seconds so far of threads that do no part of a poll, and so must not delay the next."""
 
@@ -175,7 +185,7 @@ class PolicyRunner:
     _polling: bool = False
     _next_poll: float = 0.0
     """When the runner next lists the running jobs and checks the policy file for changes, by
-    `time.monotonic`.
+    `time.monotonic`; 0 until the first poll has ended.
     """
     _reload: bool = False
     _poll_requested: bool = False
@@ -195,6 +205,7 @@ class PolicyRunner:
     _taking_since: dict[str, float] = field(default_factory=dict)
     """By job id, when its take in progress began, on the monotonic clock."""
     _selectors_saved: tuple[PolicyStateStorage, PolicyDocument] | None = None
+    """Where and for which policy file the runner has last saved which jobs start with `--same-step`."""
     _takes_are_late: bool = False
     """Whether takes are starting late because too many are due at once."""
     _problems: list[str] = field(default_factory=list)
@@ -527,7 +538,7 @@ class PolicyRunner:
 
     def _longest_take(self, now: Instant) -> timedelta:
         """Return the full hours for which the oldest take in progress has run. A prune waits that much
-        longer, so that it does not mark what the take has stored so far.
+        longer, so that it does not mark for deletion what the take has stored so far.
         """
         seconds = now.ticks - min(self._taking_since.values(), default=now.ticks)
         return timedelta(hours=timedelta(seconds=seconds) // timedelta(hours=1))

@@ -2,6 +2,9 @@
 
 Every command is a separate process (:mod:`subprocesses`). Nothing here raises: failures are logged, counted
 in the job's statistics and returned as an outcome.
+
+A take runs the `before` hooks, the command, the `after` hooks, and then retention. When a task begins to
+fail, the webhook gets the event `error`, and `stats.told` notes that. Its next success sends `recovered`.
 """
 
 from __future__ import annotations
@@ -117,7 +120,7 @@ class CommandTaskExecutor(TaskExecutor):
         self._log = log
         self._warned: dict[str, set[str]] = {}
         self._takes_in_saves: dict[str, int] = {}
-        """How many takes in a row have caught each job in a save."""
+        """How many takes in a row have caught each job in the middle of saving its own files."""
 
     async def execute(
         self, task: PolicyTask, job: str, rules: JobRules, why: RunReason, stats: JobStats
@@ -147,7 +150,9 @@ class CommandTaskExecutor(TaskExecutor):
         return await subprocesses.run([*CLI_ARGV, *words], environment, rules.timeout)
 
     def _environment_for(self, rules: JobRules) -> dict[str, str]:
-        """Return the environment of a command that must not work for a former leader."""
+        """Return the environment of a command that must not work for a former leader of the runners. The
+        command checks `TERM`, the token of this runner's leadership, against the cluster store.
+        """
         return {**self._environment, TERM: rules.term} if rules.term else self._environment
 
     async def run_hook(self, hook: HookCommand, rules: JobRules, given: Mapping[str, Any]) -> CommandResult:

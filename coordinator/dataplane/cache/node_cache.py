@@ -1,5 +1,8 @@
 """A node's cache, with one folder (an *entry*) for each take. Entries of a job share objects by hard links.
 
+An entry, JOB/NAME/, holds repository objects with `_` for each `/` in their names, and the `FLAGS`. It is
+*pinned* once it has the file `PIN`, which says that this node's part of the snapshot is complete.
+
 The agent and its workers use it at the same time; flock(2) on the folders keeps them apart. Nothing is
 synced, because every reader verifies what it gets.
 
@@ -47,8 +50,8 @@ _TOTAL = ".total"
 """The name of the file with the cache's running total: bytes, as 8 bytes in little-endian order.
 
 Space is added before it is used, so the total is never too low, whoever is killed. Without the file the cache
-is counted anew. It is deleted whenever an entry is opened or removed, which also takes in what older releases
-have written.
+is counted anew. It is deleted whenever an entry is opened or removed. The next count then also includes the
+files of older releases, which keep no total.
 """
 _TOTAL_BYTES = 8
 _OBJECT = re.compile(r"(packs/[0-9a-f]{2}|index|locations|metadata|manifests|listings)/[0-9a-f]{64}")
@@ -100,9 +103,7 @@ class NodeCache:
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Hold the cache's lock, which is needed to add a take's folder, mark it complete or remove it, and
-        to reserve space.
-        """
+        """Hold the cache's lock, which is needed to add, pin or remove an entry, and to reserve space."""
         # The cache holds the memory of jobs, so no other user may redirect or write its folder.
         refuse_foreign_links(self.folder)
         writers = other_writers(make_private_dir(self.folder).lstat())
@@ -119,7 +120,7 @@ class NodeCache:
         return [CacheEntry(self, folder) for folder in sorted(self.folder.glob(f"{pattern}/*/"))]
 
     def open(self, job: str, name: str) -> BufferedReader:
-        """Open a cached repository object, such as a pack, from whichever of a job's cached takes has it.
+        """Open a cached repository object, such as a pack, from whichever of a job's entries has it.
 
         :raises FileNotFoundError: none has the object.
         """
@@ -139,7 +140,7 @@ class NodeCache:
         return sum(sizes_by_inode.values())
 
     def reserve(self, size: int) -> None:
-        """Add `size` bytes to the running total, evicting cached takes if they don't fit. The caller holds
+        """Add `size` bytes to the running total, evicting entries if they don't fit. The caller holds
         the cache's lock, and creates a file of that size before it releases the lock.
         """
         total = b""
@@ -156,9 +157,9 @@ class NodeCache:
         (self.folder / _TOTAL).unlink(missing_ok=True)
 
     def _make_room(self, size: int) -> int:
-        """Evict cached takes until `size` more bytes fit, and return the bytes in use.
+        """Evict entries until `size` more bytes fit, and return the bytes in use.
 
-        Those that were never marked complete go first, then those that a newer durable snapshot has replaced
+        Those that are not pinned go first, then those that a newer durable snapshot has replaced
         or whose job has left this node. Others are never evicted.
         """
         evictable = [
@@ -192,15 +193,13 @@ class CacheEntry:
                     yield file.name, file.stat()
 
     def objects(self) -> dict[str, int]:
-        """Return the size in bytes of each repository object (pack, index or manifest) in this take's cache
-        folder, by object name.
-        """
+        """Return the size in bytes of each repository object in this entry, by object name."""
         sizes = {name.replace("_", "/"): status.st_size for name, status in self.files()}
         return {name: size for name, size in sizes.items() if _OBJECT.fullmatch(name)}
 
     @contextmanager
     def in_use(self) -> Iterator[None]:
-        """Create this take's cache folder if necessary, and protect it from removal within this context."""
+        """Create this entry if necessary, and protect it from removal within this context."""
         with ExitStack() as held:
             with self._cache.locked():
                 self._cache.forget_total()
@@ -210,17 +209,13 @@ class CacheEntry:
 
     @property
     def busy(self) -> bool:
-        """Return whether some process is using this take's cache folder, within :meth:`in_use`. The caller
-        holds the cache's lock.
-        """
+        """Return whether some process is within :meth:`in_use`. The caller holds the cache's lock."""
         with suppress(BlockingIOError), flocked(self.folder, fcntl.LOCK_EX | fcntl.LOCK_NB):
             return False
         return True
 
     def put(self, name: str, data: Bytes) -> None:
-        """Add a repository object, such as a pack, to this take's cache folder. Call it within
-        :meth:`in_use`.
-        """
+        """Add a repository object, such as a pack, to this entry. Call it within :meth:`in_use`."""
         target = self.path(name)
         temporary = self.folder / f".{secrets.token_hex(8)}"
         try:
@@ -236,9 +231,7 @@ class CacheEntry:
             temporary.unlink(missing_ok=True)
 
     def link_existing(self, name: str, size: int) -> bool:
-        """Hard-link a repository object into this take's cache folder from that of another take of the same
-        job. Return whether this folder has it now.
-        """
+        """Hard-link an object from another entry of the same job. Return whether this entry has it now."""
         for entry in [self, *self._cache.entries(self.job)]:
             with suppress(FileNotFoundError, FileExistsError):
                 if entry.path(name).stat().st_size == size:
@@ -278,9 +271,7 @@ class CacheEntry:
         (self.folder / flag).touch(0o600)
 
     def remove(self) -> None:
-        """Delete this take's cache folder. If a process is using it, delete only the pin file that marks it
-        complete. The caller holds the cache's lock.
-        """
+        """Delete this entry, or only unpin it if a process is using it. The caller holds the cache's lock."""
         (self.folder / PIN).unlink(missing_ok=True)
         self._cache.forget_total()
         if not self.busy:

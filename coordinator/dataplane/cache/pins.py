@@ -1,8 +1,11 @@
 """The pin file, which marks a snapshot as complete in a node's cache. It holds the metadata with which a
 recovery restores that snapshot while the store is unreachable.
 
-A snapshot is cached "by shares" (see `shares.py`): each node's pin names only what it holds. With older
-releases it is cached "by index": each pin names all objects of the snapshot.
+There are two formats:
+
+- "By shares", the present one. A share is one tree's part of the snapshot (see `shares.py`). Each node's pin
+  names only the shares that the node holds. `shares` and `trees` are set, and `objects` is empty.
+- "By index", for older releases. Each pin names all `objects` of the snapshot, and `trees` is 0.
 """
 
 from __future__ import annotations

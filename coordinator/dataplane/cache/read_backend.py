@@ -1,7 +1,8 @@
 """Reading a repository from the nearest source: this node's cache, those of its peers, the store.
 
-A tree's *share* is the repository objects that it needs. The share's packs are named in one of those objects,
-its *listing*. Listings are read only when a pack is first asked for.
+The store is the repository's own directory or bucket. `CacheLocations` says which nodes cache which object.
+It need not name each pack: a tree's part of a snapshot, its *share*, has a *listing*, a cached object
+with the names and sizes of its packs. The listings are read when a pack is first asked for.
 """
 
 from __future__ import annotations
@@ -110,6 +111,8 @@ class NearestFirstBackend(ForwardingBackend):
     def cached_objects(self) -> Mapping[str, int]:
         """Return the size in bytes of each object that the caches should have, by name.
 
+        This reads the unread listings, and adds their packs to `_sizes` and `_holders`.
+
         :raises CwError: a share's listing can't be read.
         """
         self._read_listings()
@@ -139,7 +142,8 @@ class NearestFirstBackend(ForwardingBackend):
         self._read_listings_for(name)
         if name in self._sizes:
             return self._sizes[name]
-        # Readers can do without these two, and must not wait for a store that the caches stand in for.
+        # Objects under LOCATIONS and METADATA are only shortcuts, which a reader can do without. Report them
+        # as missing, so that a restore from the caches does not wait for a store that may be unreachable.
         if name.startswith(layout.LOCATIONS) and self.where.whole:
             return None
         if name.startswith(layout.METADATA) and self.where.objects:
@@ -191,6 +195,7 @@ class NearestFirstBackend(ForwardingBackend):
         raise error
 
     def replicas(self, name: str) -> Iterator[Backend]:
+        """Yield a backend for each source of the object, so that a reader can get past a damaged copy."""
         for source in self._sources(name):
             view = copy(self)
             view._only_source = [source]
@@ -216,8 +221,8 @@ class NearestFirstBackend(ForwardingBackend):
                     raise OSError(f"{name} is truncated")
         else:
             self._peers[node].read(name, offset, data)
-        # Other objects are named by their digest. Packs are left to their readers, which verify each chunk
-        # and try `replicas` if one is damaged.
+        # Any object but a pack is checked against the digest in its name. Packs are left to their readers,
+        # which verify each chunk and try `replicas` if one is damaged.
         can_verify = length == size and not name.startswith(layout.PACKS)
         if can_verify and layout.content_digest(data) != layout.digest_of(name):
             raise OSError(f"{name} is damaged")

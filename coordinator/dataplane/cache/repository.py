@@ -1,4 +1,11 @@
-"""The repository that a recovery restores from: it can also tell each node which caches hold its tree."""
+"""The repository that a recovery restores from: it can also tell each node which caches hold its tree.
+
+A pin file describes a snapshot in a node's cache (see `pins.py`). In the present format it names *shares*,
+each of which is one tree's part of the snapshot. In the older format it names all objects of the snapshot.
+
+`CacheLocations` say which nodes cache which objects. They are `whole` if they cover all that a restore needs.
+Otherwise the node also searches the chunk index in the store, the repository's own directory or bucket.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +43,7 @@ class CachedRepository(Repository):
         self._others = others
         self._peers = backend.where.peers
         self._shares = {name: share for share in shares for name in share.objects}
+        """Each share, under the name of each of its objects."""
 
     def cache_locations(self, snapshot: str, tree: ManifestRef, *, knows_shares: bool) -> CacheLocations:
         """Return where the node that restores one tree finds its objects.

@@ -1,5 +1,8 @@
 """A tree's *share* of a cached snapshot: its manifest, its locations, and the packs that those list.
 
+A tree's *locations* are a repository object that says in which packs its chunks are. A node has *pinned* a
+share once the pin file in its cache names it (see `pins.py`).
+
 The names of the packs are in a *listing*, an object that only caches hold. So the coordinator handles a few
 names for each tree, however large the tree is, and the agents need no key to the repository.
 """
@@ -60,7 +63,11 @@ def is_complete(entry: CacheEntry, share: Share, present: Mapping[str, int]) -> 
 
 
 def names_for_restore(ref: ManifestRef) -> list[str]:
-    """Return one object's name for each share that holds chunks of this tree: its own, and its group's."""
+    """Return one object's name for each share that holds chunks of this tree.
+
+    Those are its own share, and the shares of `ref.peers`: trees that deduplicate as a group store chunks for
+    each other.
+    """
     return [layout.manifest_name(ref.digest), *map(layout.locations_name, ref.peers)]
 
 

@@ -44,6 +44,8 @@ class WriteBehindBackend(ForwardingBackend):
     An index or manifest is uploaded only after all packs that were written before it. After a write to the
     cache has failed, packs go straight to the store.
 
+    :param url: the address of the store, which is the repository's own directory or bucket.
+    :param entry: this take's folder in the node's cache.
     :param uploads: the most uploads at once. A thread is started only while all others are busy.
     :param first_uploads: the number of uploads at once to start with, which then adapts to the link's speed.
         With 0 it is always `uploads`.
@@ -72,6 +74,7 @@ class WriteBehindBackend(ForwardingBackend):
         self._uploads: dict[Future[None], int] = {}
         """The size in bytes of each queued upload."""
         self._failures: list[Exception] = []
+        """The errors of uploads. After the first, no queued upload begins."""
         self.troubles: list[str] = []
         """The errors that kept objects out of the cache."""
         self._try_cache(lambda: self._held.enter_context(entry.in_use()))
@@ -120,8 +123,8 @@ class WriteBehindBackend(ForwardingBackend):
         raise CacheDamagedError(path=self.entry.path(name))
 
     def share(self, ref: ManifestRef, packs: Mapping[str, int]) -> Share:
-        """List the packs of the finished tree `ref` in the cache, and return its share. That is empty if the
-        cache has failed.
+        """List the packs of the finished tree `ref` in the cache. Return the tree's share, which names its
+        part of the cached snapshot (see `shares.py`). That is empty if the cache has failed.
         """
         share: Share = {}
         self._try_cache(lambda: share.update(write_share(self.entry, ref, packs)))

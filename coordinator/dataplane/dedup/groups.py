@@ -1,8 +1,9 @@
 """Divide a job's trees into the groups within which a take stores each new chunk only once.
 
-Trees that hold replicas should meet in a group. They are recognized by a sample of the chunks that each
-claimed in the last take: the smallest ids. Since ids are hashes, two samples overlap about as much as the
-trees' chunks do (MinHash).
+Before a tree stores a chunk, it claims the chunk's id in its group, and only the first claim wins. So trees
+that hold the same data (replicas) should meet in a group. They are recognized by a sample of the chunks that
+each claimed in the last take: the smallest ids. Since ids are hashes, two samples overlap about as much as
+the trees' chunks do (MinHash).
 """
 
 from __future__ import annotations

@@ -3,11 +3,11 @@
 Before a tree stores a chunk, it claims the chunk's id from the group's first tree. Only the tree whose claim
 comes first stores the chunk.
 
-`Begin` names the group's trees, the host of the first, and a key. The other trees connect to a free TCP port
-of the first tree's worker during preflight, with the encrypted connection of migrations.
+The coordinator's `GroupRequest` names the group's trees, the host of the first, and an encryption key. During
+preflight, the other trees connect to a free TCP port of the first tree's worker.
 
 The first tree keeps 40 to 48 bytes for each chunk id. A tree that gets no connection within 3 s, or no answer
-within 30 s, stores its chunks without asking and reports `claims-link`.
+within 30 s, stores its chunks without asking. The take reports that as `claims-link`.
 """
 
 from __future__ import annotations
@@ -93,6 +93,7 @@ class GroupMember:
             self.trouble = f"no connection to {self._request.host} port {port}: {error.strerror or error}"
 
     def claim(self, ids: Sequence[bytes]) -> Sequence[Claim]:
+        """Return for each chunk id whether this tree is to store the chunk. Thread-safe."""
         # The group is asked only about the chunks that this tree has not claimed before.
         is_new_to_tree = self._own_claims.add(b"".join(ids))
         call = _Call(list(compress(ids, is_new_to_tree)))

@@ -1,10 +1,14 @@
 """Restoring a tree's pages with page workers for its large streams.
 
-Each worker gets a manifest of only its pages, their packs' entries, and the descriptors to write to. The
-workers start before those exist, so that their imports are done when the pages can be written.
+A stream is a named part of a tree's data, such as one process's memory, and its sink is where it is restored
+to. A page worker is a child process: one Python process can't use more than a few cores.
 
-They start during PLAN. Keys and credentials come with the task, in PAGES. Meanwhile the parent writes the
-small streams, which alone are prefetched. A drill uses no workers.
+1. In the restore's phase PLAN, `start_workers` starts the workers, so that their imports are done in time.
+2. In the phase PAGES, `restore_pages` sends each worker its task: a manifest of only its pages, their packs'
+   index entries, the descriptors to write to, and the keys and credentials.
+3. Meanwhile this process writes the small streams, which alone are prefetched.
+
+A drill uses no workers.
 """
 
 from __future__ import annotations

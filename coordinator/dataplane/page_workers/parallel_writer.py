@@ -1,8 +1,15 @@
 """A tree's writer that has page workers store its large streams.
 
-The parent answers the workers' claims from the tree's `ChunkBroker`, so ranks and nodes deduplicate as if
-there were one process. The parent also writes the index and the manifest, and uploads packs from the node's
-cache before any index that names them.
+A stream is a named part of a tree's data, such as one process's memory. A page worker is a child process that
+stores one stream; `store_task.py` has its side, and its messages. `expect` chooses the streams for workers,
+and `add_stream` runs a worker and answers it until it is done.
+
+Before a worker stores a chunk, it claims it: it asks whether the chunk is new. This process answers from the
+tree's `ChunkBroker`, so ranks and nodes deduplicate as if there were one process. It also writes the index
+and the manifest, and uploads packs from the node's cache before any index that names them.
+
+The takes of a machine divide one memory budget, so the base class keeps calling `resize` with this take's
+part. Each process gets an equal `_share` of that, which a worker learns in the answer to its next report.
 """
 
 from __future__ import annotations

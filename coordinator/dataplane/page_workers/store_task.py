@@ -1,7 +1,10 @@
 """What a page worker does in a take: it stores one stream, with a store client of its own.
 
-Its parent decides which chunks it stores. The parent gets the index entries of each pack, and in the end how
-the stream was cut into chunks.
+A page worker is a child process of a tree's writer, its parent (`parallel_writer.py`). A stream is a named
+part of the tree's data, such as one process's memory. The named tuples here are the messages between the two.
+
+The worker "claims" each chunk, and the parent answers whether to store it. The parent gets the index entries
+of each pack, and in the end how the stream was cut into chunks.
 """
 
 from __future__ import annotations
@@ -168,6 +171,7 @@ class StoreTask:
 
 
 def _renew_share(parent: ParentLink, writer: StreamWriter, before: WorkerShare | None) -> WorkerShare:
+    """Report to the parent, and apply the memory and priority that it grants, if those have changed."""
     share: WorkerShare = parent.ask(StoreStatus(writer.stats, writer.buffer_bytes))
     if share != before:
         writer.resize(share.memory)

@@ -1,5 +1,8 @@
 """Resolves the policy file for each job: which policy selects it, and that policy's rules with the defaults.
 Pure.
+
+A field's value comes from the policy, or else from the file's `defaults`, or else is built in. A policy that
+sets a field to null skips `defaults`. docs/reference/policy-file.md explains the fields.
 """
 
 from __future__ import annotations
@@ -82,7 +85,9 @@ class RunningJob:
     in_container: bool = False
     """Whether the job runs in containers."""
     unskippable_step: bool = False
-    """Since its last take, a job with --same-step has made a step that a recovery could not skip."""
+    """Whether a job with --same-step has made a step since its last take that a recovery could not skip.
+    Such a recovery replays the training steps since the snapshot, and skips their computation.
+    """
     no_replay: str = ""
     """Why a job with --same-step could skip no step, once it has begun to train."""
     refusals: tuple[str, ...] = ()
@@ -102,10 +107,14 @@ class JobRules:
     trigger `before_time_limit`.
     """
     on_notice: bool
+    """Whether the policy has the trigger `on_signal`."""
     grace: timedelta
     stop: bool
+    """Whether a scheduled take ends the job."""
     stop_on_notice: bool
+    """Whether a take before a preemption or time limit ends the job."""
     queue: bool
+    """Whether a take that falls due during the previous one follows it, instead of being skipped."""
     timeout: timedelta
     max_pause: timedelta | None
     carry_size: int | None
@@ -129,11 +138,14 @@ class JobRules:
     migrate: MigrateConfig | None = None
     same_step: bool = False
     mirror: int = 0
+    """The memory budget of `--mirror`, which copies each rank's state to another node; 0 for no mirror."""
     spares: tuple[str, ...] = ()
     free_after: timedelta = FREE_AFTER
     """The grace period of the runner's prunes; the same for all policies of a file."""
     term: str = ""
-    """For a job that the runner serves as a cluster's leader, its term. The job's commands check it."""
+    """The token of this runner's leadership (see `election.py`), if it serves the job as a cluster's leader.
+    The job's commands refuse to work once another runner leads.
+    """
 
     @property
     def heals_jobs(self) -> bool:

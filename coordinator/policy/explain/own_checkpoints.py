@@ -45,6 +45,10 @@ def compare_with_checkpoints(
 
     Times are in seconds. Such checkpoints are assumed to be written at the interval that is best for them,
     within the policy's shortest and longest interval (`optimal`).
+
+    :param durable: how long a take needs until its snapshot is durable.
+    :param mtbf: the job's mean time between failures.
+    :param seen_bytes: the memory that the last take has read; 0 if unknown.
     """
     snapshot_cost = _lost_fraction(pause, interval, durable, mtbf)
     least = optimal.least.total_seconds()

@@ -1,5 +1,9 @@
 """The built-in example inputs of the goodput simulator, each with its source, and the results that others
 have published for them.
+
+`inputs.py` describes each input. `VALUE@SIZE` is a value for a job of SIZE nodes, or for `mtbf` of SIZE GPUs.
+The example `fleet` is our own. The others reproduce published comparisons of checkpoints with TorchPass,
+Clockwork's product for migration.
 """
 
 from __future__ import annotations
@@ -39,7 +43,9 @@ _UNMEASURED = "not measured on GPUs"
 
 COORDINATOR_PAUSE = GoodputInput("2s@2048", "assumption", "CPU time with hollow nodes, for a GPU job")
 COORDINATOR_RESTART = GoodputInput("9s@2048", "assumption", "CPU time with hollow nodes")
-"""What the coordinator adds to a pause and to a recovery. A test holds docs/guides/goodput.md to them."""
+"""What the coordinator adds to a pause and to a recovery. Hollow nodes run the real agent, but no workload.
+A test checks that docs/guides/goodput.md agrees with these figures.
+"""
 
 # Our benchmarks have no data loader, no GPU and little state, so their figures would favour same-step.
 _SAME_STEP = {

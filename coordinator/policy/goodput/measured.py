@@ -1,4 +1,9 @@
-"""Derives inputs of the goodput simulator from past same-step recoveries and from running mirrors. Pure."""
+"""Derives inputs of the goodput simulator from past same-step recoveries and from running mirrors. Pure.
+
+A same-step recovery rescues the surviving ranks' state, restores the snapshot, and replays the training steps
+since then. If it can't replay them, it is a rollback. A mirror copies each rank's state to another node every
+few steps, which stalls the rank briefly. `inputs.py` describes each input.
+"""
 
 from __future__ import annotations
 

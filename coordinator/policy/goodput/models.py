@@ -1,13 +1,18 @@
 """Estimates the GPU time that a job loses to failures and to saving its state, both by a random simulation
 with a fixed seed and by a linear formula. Pure; all times are in seconds.
 
-docs/guides/goodput.md states what both assume.
+docs/guides/goodput.md states what both assume. The inputs named below are fields of `Fleet`.
 
-A failure costs a restart and the work since the last save that had outlived its `lag`. With same-step, each
-restart takes `same_step_rescue` longer, and `same_step_rollbacks` of the failures still cost all that work.
-The others cost `same_step_recomputed` of that work, `same_step_catch_up` of the rest, the interrupted `step`,
-and `mirror_steps` more. Steps take `same_step_overhead` and `mirror_overhead` longer, which is the part
-`hook` of the loss.
+A save is a checkpoint or a snapshot. It survives a failure only some time after its pause, which is its lag.
+A failure costs a restart, and the work since the last save that survives it (a rollback).
+
+A same-step recovery rescues the surviving ranks' weights, and replays the steps since the snapshot, mostly
+without computing them. A mirror keeps a copy of each rank's state on another node for that. With same-step:
+
+- Each restart takes `same_step_rescue` longer.
+- The share `same_step_rollbacks` of the failures still ends in a rollback.
+- Any other failure costs `Fleet.replay_share` of the work since the save, plus `Fleet.last_steps`.
+- Each step takes `same_step_overhead` and `mirror_overhead` longer. The results call this loss "hook".
 
 The coordinator adds to each take's pause and to each restore. A failed take costs its pause and its lag, and
 is repeated a minute later. Both models spread that cost evenly over all takes.
@@ -17,8 +22,8 @@ failures that give enough warning. With migration alone, other failures restart 
 Each failure or migration uses a spare until `spare_refill`. Without a spare, the job waits
 `wait_without_spare`. All strategies pay for all spares.
 
-`optimal` counts only failures that no migration avoids, weighted by the work lost. It is at least twice the
-lag; other intervals are at least the lag, because saves don't overlap.
+An "optimal" interval between saves counts only failures that no migration avoids, weighted by the work lost.
+It is at least twice the lag; other intervals are at least the lag, because saves don't overlap.
 """
 
 from __future__ import annotations
@@ -112,6 +117,7 @@ class _Strategy:
 
     name: str
     interval: float
+    """The work between two saves. It is 0 until `_strategies` sets it; `Fleet.work` means no saves."""
     pause: float
     lag: float
     """The time from the end of a save's pause until the save survives a failure."""

@@ -6,7 +6,11 @@ whichever attempts fail, whatever the health checks report, and however often th
 - A job has at most `per_hour` migrations in any hour.
 - It has at most `tries` recoveries in a row, unless it stays up for a while between them.
 
-An attempt is taken back if its command has touched nothing.
+The caller takes an attempt back if its command has not touched the job.
+
+Each job has a `HealingState`, of which the functions return changed copies. It calls an attempt to recover a
+"try", and an attempt to migrate a "move". `begin_recovery` counts a try, and `note_all_running` notes that
+the job is back. `begin_migration` and `end_migration` enclose a move.
 """
 
 from __future__ import annotations
@@ -65,7 +69,9 @@ class HealingState:
     successors after a node loss. None once the job has ended for another reason.
     """
     watched_at: float = 0.0
+    """When a runner last confirmed that it watches the job for a node loss."""
     tries: int = 0
+    """The recovery attempts since the job last stayed up for the policy's `reset_after`."""
     tried_at: float = 0.0
     recovering: bool = False
     """Whether a recovery has begun and the job has not run on all its nodes since."""
@@ -84,6 +90,7 @@ class HealingState:
     and `migrate:failed`.
     """
     redone_seconds: float = 0.0
+    """How many seconds of work the last recovery has rolled back."""
     outage_seconds: float = 0.0
     """How many seconds the job was down in its last recovery, counted from the node's death."""
     moving: bool = False
@@ -147,7 +154,7 @@ class HealingState:
 
 @dataclass(frozen=True, slots=True)
 class Blocker:
-    """The reason why a job is not recovered or migrated."""
+    """Why a job is not recovered or migrated. An `Obstacle` is its saved form, which names the action too."""
 
     code: str
     message: str
@@ -174,7 +181,8 @@ def pair_with_standbys(
 
     :param nodes: the node of each tree.
     """
-    # Trees in the network of one node can't be told apart by address.
+    # On a node that has a part of the job, a standby needs network interfaces of its own. Two trees that both
+    # use the node's network can't be told apart by address.
     usable = [
         standby for standby in standbys if standby.node not in nodes or standby.target.interfaces is not None
     ]
@@ -261,6 +269,8 @@ def nodes_to_migrate_from(
     :param issues: the health issues of the job's nodes; at least one.
     :param nodes: the node of each tree.
     """
+    # A fatal issue is a GPU whose memory can't be read any more. The job is then migrated from that node only
+    # if the policy's own health command reports the node.
     failed_nodes = {issue.node for issue in issues if issue.fatal}
     movable = [issue for issue in issues if issue.node not in failed_nodes or issue.sign == "command"]
     if not movable:

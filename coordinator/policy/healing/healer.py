@@ -1,9 +1,15 @@
 """The part of the policy runner that watches jobs, and recovers or migrates them automatically.
 
+To heal a job is to recover or migrate it. Every `_LIST_INTERVAL`, the healer:
+
+1. Checks that this runner leads. Each period of leadership, a term, gets a new `HealingContext`.
+2. Lists the jobs, and gives a `JobSupervisor` to each that a policy heals. `_supervise` runs that job's own
+   asyncio loops, so no take, health check or other job delays a recovery.
+3. Ends the loops of all other jobs, by clearing their supervisor's `open`.
+4. Saves that the jobs whose loops have ended are no longer watched.
+
 It finds the jobs by reading their records. The runner's own list of jobs would not do: building it waits for
-dead nodes, and it drops a job once its surviving ranks crash. Each job has its own asyncio loops, so no take,
-health check or other job delays a recovery. Of several runners, only the leader watches. Its time as the
-leader is a "term"; without a cluster store there is no election, and the term is "".
+dead nodes, and it drops a job once its surviving ranks crash.
 
 The records of finished jobs stay for ever. So of the jobs that it does not know to be running, the healer
 asks about only a few at a time. It ignores a job that has ended until the job's record changes.
@@ -139,6 +145,8 @@ class Healer:
         longer save.
         """
         state_store = self._shared.state_store
+        # This is where the leader saves its state: a new object in each term, and None unless this runner
+        # leads.
         documents = self._election.documents if self._election else state_store.documents
         has_term_changed = documents is not state_store.documents
         if has_term_changed:
@@ -174,7 +182,9 @@ class Healer:
                 self._recent_records,
                 were_down,
             )
-            if any(bool(job.shared) != bool(term) for job in jobs):
+            # A job is `shared` if its record is in a cluster store. Only with such a store is there a term.
+            election_is_outdated = any(bool(job.shared) != bool(term) for job in jobs)
+            if election_is_outdated:
                 return  # the election has yet to see that the cluster file has gained or lost its store
             records = {job.id: job.shared for job in jobs}
             rules_by_job = await self._healing_rules(document, jobs)
@@ -223,7 +233,8 @@ class Healer:
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         supervisor = supervisors[job]
-        if supervisor.shared is self._shared:  # not one of an earlier term
+        is_of_this_term = supervisor.shared is self._shared
+        if is_of_this_term:
             supervisor.rules = replace(rules, term=term)
             supervisor.executor = executor
             supervisor.keep_obstacles(actions_of(rules))

@@ -1,5 +1,8 @@
 """The queries that automatic recovery and migration send to agents and schedulers. Each blocks, has a timeout
 and may raise `CwError`.
+
+They answer three questions: does the job run (`liveness`), are its nodes healthy (`check_health`,
+`straggler`), and where could it go (`spare_candidates`, `choose_spares`, `waiting_standbys`)?
 """
 
 from __future__ import annotations
@@ -131,6 +134,7 @@ class HealthChecker:
         self._tree_facts: dict[int, wire.JobFacts] = {}
         """The state of each tree at the last poll."""
         self._tree_watch: TreeWatch | None = None
+        """Receives the agents' reports of changes. It is `complete` once every agent has agreed to report."""
         self.on_change: Callable[[], object] = lambda: None
         """Called, on another thread, when `liveness` may have news about a job that was whole."""
 
@@ -177,6 +181,7 @@ class HealthChecker:
         return self._jobs.is_changing(job)
 
     def close(self) -> None:
+        """Close all connections. The checker stays usable: its next query opens new ones."""
         if self._tree_watch:
             self._tree_watch.close()
         self._tree_watch = None
@@ -191,8 +196,12 @@ class HealthChecker:
     def liveness(self, job: ClusterJob) -> Liveness:
         """Find out whether the job runs, has ended or has lost nodes.
 
-        While all its trees run, this asks no agent: they report changes. If an agent is too old for that,
-        each tree is polled, on connections that stay open.
+        1. While all its trees run, this asks no agent: they report changes. If an agent is too old for that,
+           each tree is polled, on connections that stay open.
+        2. After any change, `_if_down` looks for lost nodes by the rules of `recover`.
+        3. If none is lost, `_poll_trees` tells whether the job runs or has ended.
+
+        A stop or an end that is found on the way is written into the job's record.
         """
         if self._confirm_still_whole(job) and not self._leftovers.may_keep_paused(job):
             self._leftovers.clear_intents(job)
@@ -276,6 +285,7 @@ class HealthChecker:
         return self._poll_trees(job, _FAST_POLL_TIMEOUT).whole
 
     def _poll_trees(self, job: ClusterJob, limit: timedelta) -> Liveness:
+        """Ask for the state of each tree, update `_tree_facts`, and record the job's end if it has ended."""
         calls = {
             tree: self._clients[node].job_call(job.id, tree, limit) for tree, node in enumerate(job.nodes)
         }
@@ -335,7 +345,8 @@ class HealthChecker:
             report.problems += [
                 f"{node}: {problem}" for problem in (*readings.problems, *unchecked_warnings(readings, rules))
             ]
-            # Without NVML, a spare can't show that its GPUs are healthy.
+            # Problems in complete readings mean that NVIDIA's management library (NVML) does not work there.
+            # Without it, a spare can't show that its GPUs are healthy.
             is_spare_for_gpus = node not in job.nodes and self._has_gpus
             has_unchecked_gpus = readings.problems and is_spare_for_gpus
             if not readings.complete or has_unchecked_gpus:
@@ -391,6 +402,8 @@ class HealthChecker:
     def read_spares(self, named: Sequence[str], rules: MigrateConfig) -> None:
         """Have the agents of spare nodes read their NIC and GPU error counters, unless they did so recently.
         When a spare is needed, its recent errors can be told only by comparing with an earlier reading.
+
+        :param named: the spares that the policy lists. If there are none, all nodes are read.
         """
         stale_before = runtime.monotonic() - rules.window.total_seconds() / _SPARE_READINGS
         nodes = [node for node in self.nodes() if node in named or not named]
@@ -465,7 +478,7 @@ class HealthChecker:
         }
 
     def trees_without_stay(self, job: ClusterJob) -> list[int]:
-        """Return the running trees whose containers would not stay for a rollback."""
+        """Return the running trees that lack `cw-standby --stay`, which keeps a container for a rollback."""
         with self._cluster().connect(job.nodes) as clients:
             questions = {node: (client, JobQuestion(job=job.id)) for node, client in clients.items()}
             answers = ask_each(topics.CONTAINERS, questions, deadlines.SILENCE, only_reads=True)

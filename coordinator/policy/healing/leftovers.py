@@ -40,7 +40,8 @@ class CommandLeftovers:
         """Return whether the job may be paused by an abandoned migration whose outcome is not recorded. If
         the outcome is recorded, send it to the job's nodes.
 
-        A paused tree asks only the deciding node for the outcome, and that may be dead.
+        The outcome (`verdict`) says whether the source or the target runs on. A paused tree asks only the one
+        node that decides this, and would wait in vain if that node is dead.
         """
         if runtime.monotonic() < self._next_check_at:
             return False

@@ -1,6 +1,14 @@
 """Automatic migration (`migrate.on`): checks one job's nodes, and migrates the job away from unhealthy ones.
 
-It runs `migrate --or-restart`. `decisions.nodes_to_migrate_from` applies the limits of the policy.
+While the job is "whole", which means that it runs on all its nodes, each check has these steps:
+
+1. `_find_issues` collects the signs that a node is unhealthy ("sick"): NIC and GPU errors, a drain, slowness,
+   or a line from the policy's health command. Signs that a faulty link between switches explains are dropped.
+2. `_handle_issues` applies the policy's limits (`decisions.py`), and chooses the target nodes.
+3. `_migrate` saves the attempt, runs `migrate --or-restart`, and counts the result.
+
+A step that can't go on returns a `Blocker`, which becomes an alert. Messages have a key, their topic, so that
+each is logged only once until that topic is reset (see `supervisor.py`).
 """
 
 from __future__ import annotations
@@ -107,7 +115,7 @@ class AutoMigration:
     async def _check_nodes(self) -> None:
         supervisor = self._supervisor
         rules = self._supervisor.rules.migrate
-        # One more check after the job's end, to report a fatal Xid that caused it.
+        # One more check after the job's end, to report a fatal GPU error that caused it.
         was_whole = self._was_whole
         self._was_whole = supervisor.whole
         needs_check = supervisor.whole or was_whole

@@ -4,7 +4,19 @@ any.
 `coordinator.recovery.decision` decides whether the job needs a recovery, and whether a node is dead. This
 module chooses the spares, counts the tries and reports the result, also that of a recovery by hand.
 
-A job is "whole" while it runs on all its nodes. A "broken" node answers, but has a failed GPU.
+A job is "whole" while it runs on all its nodes, and "watched" once a runner has seen it so. Only a watched
+job is recovered. A "broken" node answers, but has a failed GPU. `AutoRecovery.poll` acts on the job's state:
+
+    whole         note that it is watched, and report a recovery that somebody else has made
+    ended         stop watching it
+    nodes lost    record the outage, and run `recover` unless something forbids that now
+    unclear       wait: the job may be starting or migrating
+
+A `Blocker` is a reason why the job is not recovered. While it lasts, `status` shows it as an obstacle.
+Messages have a key, their topic, so that each is logged only once (see `supervisor.py`).
+
+This loop also runs for a policy that only migrates, whose `rules.recover` is None. Migration needs to know
+whether the job is whole, and a migration that leaves the job down is followed by a recovery.
 """
 
 from __future__ import annotations
@@ -104,7 +116,9 @@ class AutoRecovery:
         self._spares_were_refused = False
         """Whether the last `recover` has found too few spares among those that it was given."""
         self._cannot_stay: Blocker | None = None
-        """Why `recover` has refused the job's containers. Only new ones change that."""
+        """Why `recover` has refused the job's containers: they lack `cw-standby --stay`, which keeps a
+        container for a rollback. Only new containers change that.
+        """
 
     def _watches(self, job: ClusterJob) -> bool:
         return self._supervisor.state.watches(job.incarnation)
@@ -139,6 +153,7 @@ class AutoRecovery:
             liveness = await supervisor.in_thread(supervisor.checker.liveness, job)
         supervisor.whole = liveness.whole
         self._faults = []
+        # `job.leaving` names the nodes that an unfinished recovery or migration was moving the job off.
         gpu_may_be_cause = liveness.failed or (liveness.lost and job.leaving)
         recovers_from_failed_gpus = self._watches(job) and rules and rules.failed_gpus
         if gpu_may_be_cause and recovers_from_failed_gpus:
@@ -157,7 +172,8 @@ class AutoRecovery:
         liveness = await self._update_liveness(job, rules)
         watched = self._watches(job)
         now = supervisor.ticks
-        # An older release's record does not say whether its job has ended long ago.
+        # `should_run` is False once a job has ended, so that its dead nodes are no loss. It is None in an
+        # older release's record, which does not tell.
         should_run = watched if job.should_run is None else job.should_run
         supervisor.lost = liveness.lost if should_run or self._faults else ()
 
@@ -185,7 +201,8 @@ class AutoRecovery:
     def _report_failed_repetition(self, job: ClusterJob, liveness: Liveness) -> None:
         """Send an event if a job has failed in the work that it had to repeat. Nothing will bring it back."""
         finding = liveness.failed_repeating
-        # A runner that starts later must not send it again. A failed GPU is a cause of its own.
+        # Only a job that was thought to run is news, or each new runner would send the event again. If nodes
+        # count as lost, as with a failed GPU, they explain the failure.
         is_news = (job.should_run or self._watches(job)) and not liveness.lost
         if not (finding and is_news):
             return
@@ -197,7 +214,8 @@ class AutoRecovery:
     async def _check_replay(self, job: ClusterJob, rules: RecoverConfig | None) -> None:
         """Recover a job whose ranks have refused a same-step replay, if its `recover` command has died.
 
-        Those ranks still run, so the job looks whole.
+        In a replay, restored ranks skip forward to the step of the failure (docs/internals/same-step.md).
+        Ranks that have refused it still run, so the job looks whole.
         """
         supervisor = self._supervisor
         if not (rules and supervisor.open):
@@ -405,6 +423,7 @@ class AutoRecovery:
             fix = f"`cw-snapshot stop {job.id}`; then restore it, if it should run"
             blocker = Blocker("stop-unconfirmed", what, fix)
         elif blocker is None:
+            # The policy's limits allow a try. It is made once it is due, unless the last refusal still holds.
             supervisor.save_state(decisions.refresh_watch(state, supervisor.ticks))
             blocker = await self._recover_if_due(job, evidence, rules)
             state = supervisor.state
@@ -489,7 +508,11 @@ class AutoRecovery:
     async def _recover(
         self, job: ClusterJob, evidence: Sequence[str], rules: RecoverConfig
     ) -> Blocker | None:
-        """Run `recover` once, and count its result. Return why it has failed, if that needs an alert."""
+        """Run `recover` once, and count its result. Return why it has failed, if that needs an alert.
+
+        The try is taken back if the command had nothing to do, found the job busy, or was stopped by a cause
+        that may go away.
+        """
         supervisor = self._supervisor
         # A job in containers needs no spare nodes: `recover` finds the containers that wait for it.
         spares = list[str]()
@@ -512,6 +535,7 @@ class AutoRecovery:
             )
             state_with_try = replace(decisions.begin_recovery(state_before, supervisor.ticks), outage=outage)
             save_failure = supervisor.save_state(state_with_try)
+            # Only the leader of a cluster's runners has a term. A lone runner recovers even if it can't save.
             if save_failure and supervisor.shared.state_store.documents.term:
                 supervisor.state = state_before  # the next leader would not know of this try
                 return save_failure
@@ -520,8 +544,8 @@ class AutoRecovery:
 
         recovered = outcome.document.get("recovered")
         blocker = Blocker(outcome.error, outcome.message, outcome.fix)
-        # That command may have waited long for proof, while another node or a spare has died. Only spares
-        # that were chosen after the wait show that a person must find more.
+        # The command may have waited long for proof of death, and another node or a spare may have died
+        # meanwhile. So the first "no-spare" causes no alert: the next poll chooses the spares again.
         chooses_again = outcome.error == "no-spare" and bool(spares) and not self._spares_were_refused
         self._remember_refusal(blocker, spares)
         is_transient = outcome.error in (*_TRANSIENT_REFUSALS, *STORE_FAULTS)

@@ -57,6 +57,7 @@ class HealingStateStore:
         try:
             if document["schema"] != SCHEMA:
                 raise ValueError(f"its schema is {document['schema']}")
+            # The stored format calls the history "chart".
             state = _types().validate_python(document["chart"])
             if document["boot"] == self.boot:
                 return state

@@ -1,5 +1,14 @@
 """The state and helpers that a job's automatic recovery and its automatic migration both use: the saved
 history of attempts, logging, and the choice of spare nodes.
+
+The loops in `recovery.py` and `migration.py` write what they find into the job's `JobSupervisor`. They poll
+often, so it keeps them from repeating their reports, of which there are three kinds:
+
+- A log line has a key, its *topic*. It is logged only if it differs from the topic's last line.
+- An *obstacle* is a `Blocker` (a reason why the job can't be recovered or migrated) that `status` and the
+  metrics show. It has a topic too, and ends when that topic is reset or gets another line.
+- An *event* goes to the policy's webhook. An outage begins with `lost`. It ends with `healed` after a
+  recovery or migration, and otherwise with `resolved`. A failed or refused attempt is an `error`.
 """
 
 from __future__ import annotations
@@ -130,6 +139,7 @@ class JobSupervisor:
     queued_at: float | None = None
     """Since when a migration has been waiting for the job's lock, on the monotonic clock."""
     lost: Sequence[str] = ()
+    """The nodes that were lost at the last poll; empty for a job that is not expected to run."""
     unrecorded_loss: Sequence[str] = ()
     """The nodes of an event `lost` whose outage is not saved yet, so that no other runner knows of it."""
     issues: Sequence[HealthIssue] = ()
@@ -178,6 +188,8 @@ class JobSupervisor:
     def save_state(self, state: HealingState) -> Blocker | None:
         """Replace the job's history of recoveries and migrations, and save it. If that fails, return why; the
         next call then tries again.
+
+        If the new state ends an outage, this may also queue the event `resolved`.
         """
         if self.state.outage and not state.outage:
             state = self._announce_end_of_outage(state)
@@ -203,7 +215,7 @@ class JobSupervisor:
 
     def log_once(self, topic: str, line: str, gist: object = None) -> bool:
         """Log a line about the job, unless it repeats the last line logged under the key `topic`. Return
-        whether it was logged.
+        whether it was logged. A new line also clears the topic's obstacle.
 
         :param gist: a value to compare instead of the line's text, to tell whether it is a repeat.
         """
@@ -215,6 +227,7 @@ class JobSupervisor:
         return is_new
 
     def reset_log_topics(self, *topics: str) -> None:
+        """Let the next line of each of these topics be logged, and clear their obstacles."""
         for topic in topics:
             self._logged.pop(topic, None)
         self.clear_obstacles(*topics)
@@ -280,8 +293,8 @@ class JobSupervisor:
     def announce_loss(self, nodes: Sequence[str], evidence: Sequence[str]) -> None:
         """Queue the event `lost`, unless this outage is already known.
 
-        The outage is saved, so a new leader does not repeat the event. An old job that no runner has seen
-        running is no reason to wake anybody.
+        The outage is saved, so a new leader does not repeat the event. A job that is not expected to run,
+        for which `self.lost` is empty, gets no event.
         """
         is_announced = self.state.outage and not self.state.outage_is_unannounced
         if is_announced:

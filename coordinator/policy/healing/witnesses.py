@@ -1,7 +1,10 @@
 """Gives a job its lease, and watches the lease's witnesses.
 
 The job may run only while a majority of the witnesses renews its lease. So the runner warns when the death of
-one more witness would end the job. To "arm" a lease is to give it to a running job that has none.
+one more witness would end the job.
+
+To "arm" a lease is to give it to a running job. `job.lease` is its term in seconds, or 0 without one. The
+"margin" is how many more witnesses may die; it is negative once the majority is lost.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Finds the running jobs that this node's policy runner can take."""
+"""Finds the jobs that this node's policy runner serves.
+
+`running_jobs` lists those to take, and may ask their nodes. `healable_jobs` lists those to recover or
+migrate, from their records alone. Records are `shared` if they are in a cluster store; the runners then elect
+a leader (see `election.py`). A job runs in pods if its owner is a Kubernetes namespace.
+"""
 
 from __future__ import annotations
 
@@ -81,6 +86,7 @@ def running_jobs(
     runner on the node of its first tree. All other jobs belong to the leader.
 
     :param log: called with the error of any one job; the search continues.
+    :param ends: tells when a job's Slurm allocation ends.
     :param pods: remembers the Kubernetes API server's answers between calls.
     :param takes: tells which snapshots are only in the agents' caches, to mark the jobs restored from one.
     :param over: the jobs that are known to have ended; each is left out until its record changes.
@@ -189,6 +195,7 @@ def _cluster_jobs(
     seen_running: Callable[[ClusterJob], bool],
     seen_findings: Callable[[ClusterJob], list[Finding]],
 ) -> Iterator[RunningJob]:
+    """Yield the jobs of `records` that may be running. The parameters are as for `running_jobs`."""
     if settings.cluster is None or not records:
         return
     # Imported late: gRPC takes as much memory as all the rest of a runner.

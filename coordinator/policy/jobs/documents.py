@@ -1,4 +1,9 @@
-"""Where the policy runner keeps its state: in the state directory, or in the cluster's store."""
+"""Where the policy runner keeps its state: in the state directory, or in the cluster's store.
+
+`SCHEDULES` has each job's last takes and statistics, and `HEALING` its recoveries and migrations. In a
+cluster's store, only the elected leader of the runners may write. It proves that with its term, a token that
+each new leader replaces (see `election.py`). That store is "away" while it is unreachable.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
 """Passes a policy's `same_step` and `mirror` on to the start of a job, in which no runner takes part.
 
+`same_step` loads a hook into each rank, with which a recovery goes on at the training step of the failure.
+`mirror` is the memory for copies of the ranks' state on other nodes. See docs/guides/same-step.md.
 The runner saves its policies' selectors with its state, where `run` and the agents of containers read them.
 """
 

@@ -1,7 +1,8 @@
 """The policy runner's saved state: one small JSON document for each job, replaced whenever a take,
 verification or drill begins or ends.
 
-Format: docs/internals/policy.md.
+A document has a `LastRun` for each task under the key "runs", and the `JobStats` under "story".
+docs/internals/policy.md has the format.
 """
 
 from __future__ import annotations
@@ -156,6 +157,7 @@ class JobStats:
         """Return a task's error for readers other than the operator, or "" if the task is not failing."""
         message = self.failing.get(task, "")
         code = self.failing_codes.get(task)
+        # A failure that was saved without its code can be recognised only by its message.
         hook_failed = code == HOOK_FAILED if code else is_hook_failure(message)
         # A hook's command line and output may hold any secret.
         return "a hook failed; see the runner's log" if hook_failed else message

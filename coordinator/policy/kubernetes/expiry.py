@@ -2,6 +2,8 @@
 
 A run is one Kubernetes workload, such as a Job, across the restarts of its pods. When it ends or starts anew,
 its job id is "abandoned", and that job's snapshots expire `KEPT` later.
+
+A record's `generation` describes the run's present job id. Its method `anew` abandons that id for a new one.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ def expire_runs(
 ) -> Iterator[str]:
     """Delete what has expired, and yield the id of each deleted snapshot. A suspended run keeps its own.
 
+    :param read: reads the workload's object from the API server, to tell whether the run has ended.
     :param opened: returns the repository; called only if there is something to delete.
     """
     # Remove the reports on takes that no runner renews any more.

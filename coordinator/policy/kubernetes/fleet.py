@@ -2,6 +2,9 @@
 
 Every runner publishes how the takes of its own jobs go. The leader also posts Events, has the metrics, and
 lets snapshots expire. No pod's start or eviction depends on any of that.
+
+A run is one workload, such as a Job, across the restarts of its pods. A pod is "unwrapped" if our webhook has
+not changed it to run under cw-snapshot. See docs/internals/unchanged-pods.md.
 """
 
 from __future__ import annotations
@@ -61,7 +64,9 @@ class KubernetesFleet:
         self._takes: list[tuple[PodJobTakes, str]] = []
         """For each of this runner's jobs: how its takes go, and the name of its run if it has one."""
         self._published: dict[PodJobTakes, float] = {}
+        """When each of those reports was last published. A report that has changed is a new key."""
         self._posted_at: dict[tuple[str, str, str], float] = {}
+        """When an Event was last posted, by namespace, run and reason code."""
         self._view: FleetView | None = None
 
     async def run(self, _on_change: Callable[[], None]) -> None:
@@ -139,14 +144,17 @@ class KubernetesFleet:
                 self._posted_at[key] = now
 
     def _abandon(self) -> None:
-        if labelled_namespaces(self._api) is not None:
+        """Give up the snapshots of runs that have gone on in unwrapped pods."""
+        is_protection_on = labelled_namespaces(self._api) is not None
+        if is_protection_on:
             for job in abandon_overtaken(self._documents, self._api, runtime.time()):
                 self._log(f"job {job} will not be resumed: {UNWRAPPED}")
 
     def _expire(self) -> None:
-        if labelled_namespaces(self._api) is None:
+        is_protection_on = labelled_namespaces(self._api) is not None
+        if not is_protection_on:
             return
-        # An owner that the server's cache does not have yet would count as deleted.
+        # Bypass the API server's cache: a new workload that it lacks would count as deleted.
         read_owner = cache(lambda path: self._api.get(path, dict, cached=False))
         get_repository = cache(lambda: audit.audit_deletions(self.settings, open_repository(self.settings)))
         for snapshot in expire_runs(self._documents, read_owner, get_repository, runtime.time()):

@@ -1,4 +1,7 @@
-"""Decides by the policy file whether a new run of wrapped pods is protected. Pure."""
+"""Decides by the policy file whether a new run is protected. Pure.
+
+A run is one Kubernetes workload, such as a Job, across the restarts of its pods.
+"""
 
 from __future__ import annotations
 

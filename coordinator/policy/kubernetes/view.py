@@ -2,6 +2,14 @@
 
 A run is one Kubernetes workload across the restarts of its pods. It is "adopted" once the agents have
 recorded all its pods as one job.
+
+Three sources are combined, of which the last two may be missing:
+
+    ListedRun       the run's pods, as the API server lists them
+    PodRunRecord    our record of the run; its `generation` describes the run's present job id
+    PodJobTakes     a runner's recent report on that job's takes
+
+`fleet/reasons.py` explains each reason's code.
 """
 
 from __future__ import annotations

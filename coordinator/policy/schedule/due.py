@@ -1,5 +1,14 @@
 """Computes when a job's next take, verification or drill (a "run") is due. Pure.
 
+`next_run` decides from the job's `LastRun`, which `begin_run` and `end_run` update:
+
+1. After a preemption notice, that take comes before all else.
+2. Otherwise the schedule decides, unless a retry or a take for an unskippable step comes sooner.
+3. A job that was recovered or migrated since its last take is due at once instead.
+4. The take before the job's time limit replaces any of 2 and 3 that would come later.
+
+The takes of 1 and 4 are "urgent". `ticks` is always a time on the monotonic clock.
+
 Schedules with a fixed interval use the monotonic clock, so setting the time never repeats or skips a run.
 Cron schedules use the wall clock, and each job remembers up to which time its schedule has been handled:
 
@@ -55,7 +64,9 @@ class RunReason(Enum):
     NOTICE = "notice"
     """This node received a preemption notice, or the job's pod is being evicted or its node drained."""
     UNSKIPPABLE_STEP = "unskippable step"
-    """The job has made a step that a same-step recovery could not skip, nor any step before it."""
+    """A same-step recovery skips through the training steps since the snapshot. The job has made a step that
+    could not be skipped, nor could any before it, so it needs a snapshot from after that step.
+    """
     HEALED = "healed"
     """A take that is due because the job was just recovered or migrated. The job's snapshots in the agents'
     caches have lost the copies on the node that it left, so it needs a new one at once.
@@ -70,7 +81,9 @@ class RunOutcome(Enum):
 
     GOOD = "good"
     IN_SAVE = "in a save"
-    """The snapshot is durable, but may be refused once the job has finished a save. It is repeated soon."""
+    """The take has caught the job saving its own files. The snapshot is durable, but a restore may refuse it
+    once those files are finished. So the take is repeated soon.
+    """
     FAILED = "failed"
     BUSY = "busy"
     """The take did not happen, because another operation was working on the job. It is retried soon."""

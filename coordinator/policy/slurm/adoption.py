@@ -2,6 +2,15 @@
 
 Our Slurm plugin starts each task of a step behind the wrapper cw-task. The batch script itself counts as the
 step `BATCH`, which is adopted only if the script starts no other steps.
+
+An unchanged job knows nothing of cw-snapshot. A step is one `srun`, and an attempt is one run of the Slurm
+job between requeues. After each poll of Slurm's queue, `StepAdopter.look`:
+
+1. Chooses the steps that are not adopted, finished or refused for good (`_steps_to_ask`).
+2. Asks the agents of their nodes for their tasks. The answers about one step are its survey.
+3. Adopts each step whose tasks all run, or records a code of `fleet/reasons.py` against it (`_review`).
+
+`SlurmJobRecord` describes Slurm's job with all its steps, and `ClusterJob` our job for one step.
 """
 
 from __future__ import annotations
@@ -131,6 +140,7 @@ class StepAdopter:
             if step in finished or job_id_by_step.get(step) in active:
                 continue
             reason = record.reasons.get(step)
+            # This is the last chance to adopt a step: the job is preempted, and its final take has not begun.
             is_urgent = selected.job.preempted and not record.save
             is_due = is_urgent or f"{record.number}.{step}" not in self._asked_at
             may_be_protectable = not reason or (reason.code in _TRANSIENT_REASONS and is_due)
@@ -141,6 +151,7 @@ class StepAdopter:
         self, selected: SelectedJob, step: str, survey: StepSurvey, cluster: Cluster, name: str
     ) -> None:
         """Act on what a step's nodes have answered: adopt the step, or record why it is not protected."""
+        # The step is adopted already. It only remains to see whether a take has stopped it.
         if any(running_step.step == step for running_step in selected.record.running):
             if any(task["is_saved"] for task in survey.tasks):
                 selected.stopped_steps.add(step)

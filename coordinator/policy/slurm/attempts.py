@@ -1,6 +1,12 @@
 """Keeps our records of Slurm's jobs up to date with its queue: their attempts, steps and ends.
 
 An attempt is one run of a Slurm job; a requeue begins the next. A look is one poll of the queue.
+
+Each protected step (one `srun`, or the batch script `BATCH`) is a job of ours. A record has three stages:
+
+1. The Slurm job runs: `follow` notes new attempts and finished steps.
+2. It has lost its nodes: `_close_attempt` notes why, and sets `is_over`. A requeue leads back to 1.
+3. It has left Slurm's queue for good: `_end` records that, so that its snapshots can expire.
 """
 
 from __future__ import annotations
@@ -79,7 +85,7 @@ class AttemptTracker:
         return self._documents.change_if_needed(record, update)
 
     def follow_others(self, records: Collection[SlurmJobRecord], queue: Mapping[int, SqueueJob]) -> None:
-        """Note why these jobs have lost their nodes, and which of them have ended for good."""
+        """For the `records` of jobs that hold no nodes, note why, and which of them have ended for good."""
         unclosed = [record for record in records if not record.is_over]
         # Jobs with unfinished steps come first: Slurm is about to forget why they were requeued.
         unclosed.sort(key=lambda record: not record.unfinished)
@@ -106,7 +112,8 @@ class AttemptTracker:
                 self._jobs.mark_stopped(job)
 
     def _close_attempt(self, record: SlurmJobRecord, job: SqueueJob | None) -> None:
-        # Read first: the next attempt's restore may replace these, and `mark_stopped` then leaves them alone.
+        # Read our jobs' records first. If the next attempt's restore replaces one meanwhile, `mark_stopped`
+        # gets the old record, and leaves the restored job alone.
         step_jobs = [self._jobs.find(step.id) for step in record.steps if step.attempt == record.attempt]
         cause = RequeueCause.PREEMPTION if job and job.preempted else slurm_queue.cause_of_requeue(record)
 

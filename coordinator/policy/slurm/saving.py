@@ -1,6 +1,14 @@
 """Saves a Slurm job that is about to lose its nodes: takes and stops each step, then requeues the job.
 
-The record's field `save` tells how far that has come: "", "saving", "saved" or "failed".
+Each protected step (one `srun`) is a job of ours. The tasks of a stopped step wait for the requeue. Slurm
+gives a preempted job a grace time, which a requeue would cut short for the steps that still run.
+
+The field `save` of the Slurm job's record tells how far the save has come:
+
+    ""          it has not begun
+    "saving"    the takes are under way, or the requeue waits for unprotected steps
+    "saved"     the job is to be requeued, with all or some of its steps saved
+    "failed"    the job is left to Slurm's signals; if it has stopped steps, it is requeued later
 """
 
 from __future__ import annotations
@@ -77,7 +85,8 @@ class JobSaver:
             stop_results = await asyncio.gather(*(self._save(step.id) for step in record.running))
         if not (all(stop_results) or self.leads()):
             return  # a former leader's takes are refused; the next leader saves the job
-        # A job that has not reached its saved step yet has nothing new to lose.
+        # If no step runs, `all` is true. A requeued job whose script has not yet reached its unfinished step
+        # thus counts as saved: that step's snapshot is still current.
         is_saved = all(stop_results) and bool(record.unfinished)
         unprotected_steps = self.chosen.steps.keys() - record.protected_numbers
         has_steps_in_grace_time = job.preempted and unprotected_steps

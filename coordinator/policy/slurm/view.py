@@ -1,4 +1,8 @@
-"""Which of Slurm's running jobs are protected, for the cluster's status and metrics. Pure."""
+"""Which of Slurm's running jobs are protected, for the cluster's status and metrics. Pure.
+
+Each protected step of a Slurm job (one `srun`, or the batch script `BATCH`) is a job of ours. The Slurm job's
+record has the reasons against its other steps. `fleet/reasons.py` explains each reason's code.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +44,7 @@ def view_of(
 ) -> FleetView:
     """Return Slurm's running jobs, each protected or with the reason why it is not.
 
+    :param fleet: the rules by which the policies select Slurm's jobs.
     :param taken: our own running jobs. A Slurm job has one for each protected step.
     :param silent: the nodes whose agents are known not to answer.
     """
@@ -75,6 +80,8 @@ def _reason(
     """Return why a Slurm job is not protected, or None if it is."""
     step_reasons = [reason for step, reason in record.reasons.items() if step != BATCH]
     if not any(status.has_policy for status in statuses):
+        # No policy takes any step. The batch script's reason comes last, and counts only if no protected step
+        # runs.
         recorded = step_reasons if record.running else [*step_reasons, *record.reasons.values()]
         first_recorded = recorded[0] if recorded else UnprotectedReason("too-young")
         return by_slurms_facts(job, fleet) or first_recorded

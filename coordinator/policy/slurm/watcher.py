@@ -1,7 +1,11 @@
-"""The leading runner's loops over Slurm's queue: adopt new steps, save preempted jobs, and send the rules.
+"""The leading runner's three loops for Slurm jobs that know nothing of cw-snapshot.
 
-The rules (a `FleetDocument`) tell our Slurm plugin on each node which jobs the policies select. A look is one
-poll of the queue. It asks Slurm twice, however many jobs there are.
+- `_look` polls the queue, with two requests however many jobs there are. It updates our records of Slurm's
+  jobs (`attempts.py`), and adopts each new step as a job of ours (`adoption.py`). A job that is about to lose
+  its nodes is saved: taken, stopped and requeued (`saving.py`).
+- `_tell_nodes` sends the nodes the `FleetDocument`: the rules by which our Slurm plugin selects jobs.
+  `_look` does nothing until this loop has computed them.
+- `_expire` deletes the snapshots of jobs that have ended long ago.
 """
 
 from __future__ import annotations
@@ -57,6 +61,7 @@ class SlurmWatcher:
         self._documents = SlurmDocuments(open_store(settings))
         self._jobs = ClusterJobStore.of(settings)
         self._problems: list[str] = []
+        """The errors of the present poll. The tracker and the adopter append to this very list."""
         self._logged: set[str] = set()
         self._tracker = AttemptTracker(self._documents, self._jobs, self._problems.append)
         self._adopter = StepAdopter(self._documents, self._jobs, self._tracker, self._problems.append)
@@ -149,6 +154,7 @@ class SlurmWatcher:
             slurm_conf = slurm_queue.configuration()
             self._cluster_name = slurm_conf.get("ClusterName", "")
             fleet = publishing.fleet_of(policy, self._settings.repository or "", slurm_conf)
+            # Empty rules are published only to replace earlier ones.
             if fleet.rules or self._documents.fleet():
                 self._documents.publish(fleet)
             self._fleet = fleet
@@ -191,6 +197,7 @@ class SlurmWatcher:
         selected_jobs = await asyncio.to_thread(self._follow_queue, fleet)
         if running_before != self._running_ids():
             on_change()
+        # This is None unless this runner leads. With its term, a take can check that the runner still does.
         documents = self._election.documents
         self._saves = {number: task for number, task in self._saves.items() if not task.done()}
         for selected_job in selected_jobs:
@@ -255,6 +262,7 @@ class SlurmWatcher:
             if not job.runs:
                 continue
             rule = rule_for(fleet.rules, job.partition, job.account, job.user)
+            # `by_slurms_facts` returns a reason against protecting the job, such as that it is interactive.
             if rule is None or by_slurms_facts(job, fleet):
                 continue
             if job.number not in records and not job.preempted:
