@@ -3,7 +3,7 @@
 - `_look` polls the queue, with two requests however many jobs there are. It updates our records of Slurm's
   jobs (`attempts.py`), and adopts each new step as a job of ours (`adoption.py`). A job that is about to lose
   its nodes is saved: taken, stopped and requeued (`saving.py`).
-- `_tell_nodes` sends the nodes the `FleetDocument`: the rules by which our Slurm plugin selects jobs.
+- `_send_rules` sends the nodes the `FleetDocument`: the rules by which our Slurm plugin selects jobs.
   `_look` does nothing until this loop has computed them.
 - `_expire` deletes the snapshots of jobs that have ended long ago.
 """
