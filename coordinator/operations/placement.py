@@ -181,7 +181,7 @@ def _dialled_and_listening(old: Sequence[OldTree]) -> tuple[set[str], set[int]]:
 
 
 def _translations(
-    old: Sequence[OldTree], placed: Sequence[PlacedTree], former: Mapping[str, str]
+    old: Sequence[OldTree], placed: Sequence[PlacedTree], former_at_take: Mapping[str, str]
 ) -> tuple[dict[str, str], dict[str, str]]:
     """Return the new address for each old one, and the exceptions by ADDRESS:PORT: trees that have shared a
     node may be on different ones now.
@@ -204,7 +204,7 @@ def _translations(
                 if tree.own[address] != peers[address]:
                     exceptions_by_address.setdefault(address, {})[port] = tree.own[address]
     # A connection that the last restore's table redirected still shows the dialled address.
-    for address, address_at_take in former.items():
+    for address, address_at_take in former_at_take.items():
         if address not in peers and address_at_take in peers:
             peers[address] = peers[address_at_take]
             exceptions_by_address[address] = exceptions_by_address.get(address_at_take, {})
