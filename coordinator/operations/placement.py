@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
@@ -121,35 +121,66 @@ class Placement:
         """Return a copy of this placement that also redirects the ports that earlier migrations moved to
         other nodes, since the job's processes still connect to those ports at their original addresses.
 
+        For example, peers know a port as 10.0.0.1:29500. It had migrated to 10.0.0.2 by the take, and its
+        tree is now placed on 10.0.0.3. The redirect is then ["tcp", "10.0.0.1", 29500, "10.0.0.3"].
+
         :param job: its record at the take.
         :param old: its trees, whose open connections to those ports get the real addresses.
         """
-        aliases = {(kind, address, port): to for kind, address, port, to in job.aliases}
-        # An alias maps the address by which peers know a migrated UDP port to its real address. A UDP
-        # redirect leads to such an alias, so it is resolved here.
-        migrated_ports = [
-            (kind, address, port, aliases.get((kind, to, port), to))
-            for kind, address, port, to in job.redirects
-        ]
+        migrated_ports = _migrated_ports(job)
         addresses_in_use = {address for tree in self.trees for address in tree.own.values()}
-        has_migrated_ports = migrated_ports or aliases
-        dialled, listening = _dialled_and_listening(old if has_migrated_ports else ())
+        dialled, listening = _dialled_and_listening(old if migrated_ports else ())
         redirects = []
         endpoints = dict(self.endpoints)
-        for kind, address, port, address_at_take in (*migrated_ports, *job.aliases):
+        for kind, known_address, port, address_at_take in migrated_ports:
             new_address = self.endpoints.get(f"{address_at_take}:{port}") or self.peers.get(address_at_take)
-            has_open_connection = kind == "tcp" and f"{address}:{port}" in dialled
+            has_open_connection = kind == "tcp" and f"{known_address}:{port}" in dialled
             if new_address and has_open_connection:
-                endpoints[f"{address}:{port}"] = new_address
-            if new_address in (None, address):
+                endpoints[f"{known_address}:{port}"] = new_address
+            if new_address in (None, known_address):
                 continue
-            # At an address that the job uses again, only some ports can be redirected. The redirect of a
-            # closed listener would hide a new one that the kernel gives the same port. And restored UDP
-            # sockets are connected to real addresses, so NAT can't tell them from new ones.
-            is_needed_tcp_port = kind == "tcp" and (port in listening or 0 < port < FIRST_EPHEMERAL_PORT)
-            if is_needed_tcp_port or address not in addresses_in_use:
-                redirects.append([kind, address, port, new_address])
+            if known_address in addresses_in_use and _redirect_would_clash(kind, port, listening):
+                continue
+            redirects.append([kind, known_address, port, new_address])
         return replace(self, redirects=redirects, endpoints=endpoints)
+
+
+class _MigratedPort(NamedTuple):
+    """A port that moved to another node before the take."""
+
+    kind: str
+    known_address: str
+    """The address at which peers still dial the port."""
+    port: int
+    address_at_take: str
+    """The address that the port really had."""
+
+
+def _migrated_ports(job: ClusterJob) -> list[_MigratedPort]:
+    """Return the ports of the job's redirects, and then those of its *aliases*.
+
+    An alias is an old address by which peers still know a migrated UDP port. A UDP redirect leads to an
+    alias, so its real address takes a second look-up.
+    """
+    real_address_of_alias = {(kind, alias, port): address for kind, alias, port, address in job.aliases}
+    redirected_ports = []
+    for kind, known_address, port, destination in job.redirects:
+        address_at_take = real_address_of_alias.get((kind, destination, port), destination)
+        redirected_ports.append(_MigratedPort(kind, known_address, port, address_at_take))
+    return redirected_ports + [_MigratedPort(*alias) for alias in job.aliases]
+
+
+def _redirect_would_clash(kind: str, port: int, listening: set[int]) -> bool:
+    """Return whether a port's redirect could catch other traffic, at an address that the job uses again."""
+    if kind != "tcp":
+        # Restored UDP sockets are connected to real addresses, so NAT can't tell them from new ones.
+        return True
+    if port in listening:
+        return False
+    # The redirect of a closed listener would hide a new one that the kernel gives the same port. Port 0
+    # stands for all other ports.
+    is_fixed_port = 0 < port < FIRST_EPHEMERAL_PORT
+    return not is_fixed_port
 
 
 def choose_nodes(trees: int, nodes: Sequence[str]) -> list[str]:
@@ -227,8 +258,8 @@ def place(
 
     :param nodes: one for each tree.
     :param interfaces: of each new node.
-    :param former: `Placement.former` of the job's previous restore. The job still knows addresses of nodes
-        that it ran on before, for example from MASTER_ADDR.
+    :param former: `Placement.former` of the job's previous restore, which leads to the addresses at the take.
+        The job still knows addresses of nodes that it ran on before, for example from MASTER_ADDR.
     :param management: the addresses of each new node's management interfaces.
     :raises PlacementError: an address that the job uses has no counterpart, or two trees on one node would
         have the same port.
@@ -238,8 +269,8 @@ def place(
         PlacedTree(number, tree.node, node, _address_table(tree, interfaces[node], management.get(node, {})))
         for number, (tree, node) in enumerate(zip(old, nodes, strict=True))
     ]
-    former = former or {}
-    peers, endpoints = _translations(old, placed, former)
+    former_at_take = former or {}
+    peers, endpoints = _translations(old, placed, former_at_take)
 
     # Traffic to an address of one of the job's new nodes must reach that node.
     not_redirected: set[str] = set()
@@ -249,7 +280,7 @@ def place(
     # whole new node, which must otherwise still reach the old node at that address.
     old_management = {address for tree in old for address in _all_addresses(tree.management)}
     not_redirected |= old_management.difference(*(tree.hosts("remote") for tree in old))
-    targets = {address: peers.get(to, to) for address, to in former.items()} | peers
+    targets = {address: peers.get(to, to) for address, to in former_at_take.items()} | peers
     redirected = {address: to for address, to in targets.items() if address not in not_redirected}
 
     placement = Placement(trees=placed, peers=peers, endpoints=endpoints, former=redirected)

@@ -67,20 +67,19 @@ class TargetGpus:
         """
         self._pids = [member.pid for member in tree.living]
         if "gpu" not in metadata:
-            self.end()
+            self.end()  # whatever `prepare` has started is not needed
             return
         started_at = monotonic()
         names = driver_threads(metadata, tree)
         pairs, _ = check_gpus(metadata, self._root, self._read_gpus)
         if self._gpu is None or len(self._gpu.pids) != len(names):  # the job has changed since the plan
-            self.end()
+            self.end()  # a prepared cw-gpu has adopted no processes yet, so this kills none
             self._gpu = CudaBackend.for_later(len(names), self._log)
         self._gpu.adopt(names, pairs)
         try:
-            # The job's threads are held between close() and open(), so that only the driver's thread runs.
-            self._gpu.close(THREADS_LIMIT)
+            _hold_job_threads(self._gpu)
             self._gpu.restore(gpu_copy_limit(sum(metadata["gpu"]["bytes"].values())))
-            self._gpu.open(THREADS_LIMIT)
+            _detach_from_job_threads(self._gpu)
         except GpuStepFailedError as error:
             raise GpuNotRestoredError(evidence=error.evidence) from error
         self.restore_seconds = monotonic() - started_at
@@ -97,7 +96,7 @@ class TargetGpus:
         """
         try:
             if self._gpu is not None:
-                self._gpu.close(THREADS_LIMIT)
+                _hold_job_threads(self._gpu)  # unlocking, too, needs the driver's thread
                 self._gpu.unlock(GPU_UNLOCK_LIMIT)
         finally:
             self.end()
@@ -109,4 +108,14 @@ class TargetGpus:
         gpu = self._gpu
         self._gpu = None
         if gpu is not None:
+            # `done=False` leaves the processes' fate to `dismiss`, so it also serves after a success.
             gpu.end(done=False)
+
+
+def _hold_job_threads(gpu: CudaBackend) -> None:
+    """Hold the job's threads and continue its stopped processes, so that only the driver's thread runs."""
+    gpu.close(THREADS_LIMIT)
+
+
+def _detach_from_job_threads(gpu: CudaBackend) -> None:
+    gpu.open(THREADS_LIMIT)

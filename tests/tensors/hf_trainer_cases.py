@@ -343,7 +343,7 @@ def case_beside_an_adapter_all_that_changes_is_stored_and_the_rest_is_hashed():
         model.late.requires_grad_(False)
         model.base.weight.data += 1
         assert {*capture.of(model)["named"]} == {"default.weight", "late.weight", "mean", "queue"}
-    assert capture.other_frozen(model, saved["frozen"]) == ["base.weight"]
+    assert capture.begin_and_compare(model, saved["frozen"]) == ["base.weight"]
 
 
 def slow_case_the_options_keep_what_a_stock_trainer_keeps():

@@ -151,7 +151,7 @@ def slow_case_a_frozen_weight_that_changes_on_one_rank_is_stored_by_all():
         capture = PeftStateCapture(store_changed=True)
         unsharded = capture.of(model)
         dist.fsdp.fully_shard(model)
-        assert capture.other_frozen(model, unsharded["frozen"]) == []
+        assert capture.begin_and_compare(model, unsharded["frozen"]) == []
         model.load_state_dict(model.state_dict())  # a write that changes nothing
         model.transformer.wpe.weight.to_local().data += rank
         added = capture.of(model)["named"].keys() - unsharded["named"].keys()

@@ -14,14 +14,20 @@ A recovery asks in this order (protocol/messages/same_step.py explains the field
     status        report the replay's progress, from lines that each rank writes to a file
     drop          delete the files
 
-"Mirror" has two meanings. Each rank has a copy of another rank's journal, which is saved as `mirror-RANK`.
-And a job with `--mirror` keeps *versions* of each rank's tensors in files in memory (*slots*) on two nodes. A
-plan that is `mirrored` uses those instead of donors.
+A *stored plan* wraps the plan, which is under its key `plan`, with facts such as the rescue's `number`.
+
+A job with `--mirror` keeps *versions* of each rank's tensors in memory files (*slots*) on two nodes. A plan
+may install those instead of donors' tensors. The files of a rescue are:
+
+    journal-RANK   the journal of RANK
+    mirror-RANK    a peer's copy of that journal (`mirrored` in the peer's report); unrelated to `--mirror`
+    tensors-GROUP  a group's tensors. With versions, each rank is a group of its own, so GROUP is the rank
 """
 
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from datetime import timedelta
@@ -155,33 +161,54 @@ def _add_fingerprints(
 def rescue(_node: str, settings: Settings, question: messages.RescueQuestion) -> messages.RescueAnswer:
     """Stop the weights of this node's ranks from changing, and save their journals.
 
-    The answer also lists earlier rescues, which may still be of use: under `kept` if this node has the whole
-    plan, and under `excerpts` if it has only the `parts` for some ranks.
+    The answer also lists the node's versions, and earlier rescues, which may still be of use.
     """
     job = question["job"]
     answer = messages.RescueAnswer(reports=[], problems=[], kept=[], excerpts=[])
+    _reopen_earlier_rescues(settings, job, answer)
+    _rescue_ranks(settings, question, answer)
+    slots = take_away(settings.state_dir, job, question["number"])
+    answer["versions"] = [slot.stamp for slot in slots]
+    return answer
+
+
+def _reopen_earlier_rescues(settings: Settings, job: str, answer: messages.RescueAnswer) -> None:
+    """Add the job's earlier rescues to `answer`, and reset the progress of those that have not failed."""
     for earlier_rescue in RescueFolder.all_of(settings.state_dir, job):
         stored_plan = earlier_rescue.plan()
-        if stored_plan:
-            refusal = _earlier_refusal(settings, job, earlier_rescue)
-            plans = answer["excerpts"] if "parts" in stored_plan else answer["kept"]
-            plans.append({**stored_plan, "files": earlier_rescue.names(), "refusal": refusal})
-            if not refusal:  # the recovery is about to end that replay, which would then look like a failure
-                earlier_rescue.forget_progress()
+        if not stored_plan:
+            continue
+        refusal = _earlier_refusal(settings, job, earlier_rescue)
+        is_excerpt = "parts" in stored_plan  # this node has the plan for only some ranks
+        plans = answer["excerpts"] if is_excerpt else answer["kept"]
+        plans.append({**stored_plan, "files": earlier_rescue.names(), "refusal": refusal})
+        if not refusal:
+            # This rescue's replay may still run, and the new recovery is about to end the job. The
+            # unfinished progress lines would then be read as a failure of the replay.
+            earlier_rescue.forget_progress()
+
+
+def _rescue_ranks(
+    settings: Settings, question: messages.RescueQuestion, answer: messages.RescueAnswer
+) -> None:
+    """Have each rank save its journal and its copy of a peer's. Add its report or problem to `answer`."""
+    job = question["job"]
     folder = RescueFolder(settings.state_dir, job, question["number"])
 
     def rescue_rank(rank: HookedRank, in_memory: bool) -> None:
+        # The copy is named after the rank that holds it, until the report says whose journal it is.
+        provisional_name = f"mirror-of-{rank.rank}"
         try:
             with (
                 folder.writing(f"journal-{rank.rank}", in_memory=in_memory) as journal_file,
-                folder.writing(f"mirror-of-{rank.rank}", in_memory=in_memory) as mirror_file,
+                folder.writing(provisional_name, in_memory=in_memory) as peer_journal_file,
             ):
-                reply = ask_hook(rank.pid, "rescue", [journal_file, mirror_file], _STOP_TIMEOUT)
+                reply = ask_hook(rank.pid, "rescue", [journal_file, peer_journal_file], _STOP_TIMEOUT)
             # The job wrote this. Unchecked, a wrong report would cost the answer of the whole node.
             check(reply, RescueReport, "Its report")
             report = cast(RescueReport, reply)
-            mirrored_rank = int(report["mirrored"]["rank"])
-            (folder.path / f"mirror-of-{rank.rank}").rename(folder.path / f"mirror-{mirrored_rank}")
+            peer_rank = int(report["mirrored"]["rank"])
+            (folder.path / provisional_name).rename(folder.path / f"mirror-{peer_rank}")
             if question.get("digests"):
                 _digest_fingerprints(report)
             answer["reports"].append(report)
@@ -196,9 +223,6 @@ def rescue(_node: str, settings: Settings, question: messages.RescueQuestion) ->
         in_memory = folder.fits_in_memory(2 * journal.MOST_BYTES * len(ranks), [rank.pid for rank in ranks])
         with ThreadPoolExecutor(len(ranks) or 1) as threads:
             list(threads.map(rescue_rank, ranks, [in_memory] * len(ranks)))
-    slots = take_away(settings.state_dir, job, question["number"])
-    answer["versions"] = [slot.stamp for slot in slots]
-    return answer
 
 
 def _digest_fingerprints(report: RescueReport) -> None:
@@ -228,12 +252,17 @@ def save(_node: str, settings: Settings, question: messages.SaveQuestion) -> mes
     stored_plan = question["kept"]
     folder = RescueFolder(settings.state_dir, question["job"], stored_plan["number"])
     damaged = []
-    if stored_plan["plan"].get("mirrored"):
+    if _installs_versions(stored_plan):
         damaged = _link_versions(settings, question, folder)
     else:
         _write_tensors(settings, question, folder)
     folder.keep_plan(stored_plan)
     return {"files": folder.names(), "damaged": damaged}
+
+
+def _installs_versions(stored_plan: Mapping[str, Any]) -> bool:
+    """Return whether the tensors come from the versions of `--mirror`, and not from donors."""
+    return bool(stored_plan["plan"].get("mirrored"))
 
 
 def _link_versions(settings: Settings, question: messages.SaveQuestion, folder: RescueFolder) -> list[int]:
@@ -246,6 +275,7 @@ def _link_versions(settings: Settings, question: messages.SaveQuestion, folder: 
     parts = parts_of(stored_plan, [slot.stamp.rank for slot in slots])
     planned_slots = []
     for slot in slots:
+        # The token is a random number that tells this run of the step from any other.
         rank, step, token = slot.stamp
         if rank in parts and (step, token) == (stored_plan["plan"]["target"], parts[rank].get("token")):
             planned_slots.append(slot)
@@ -321,7 +351,7 @@ def replay(_node: str, settings: Settings, question: messages.ReplayQuestion) ->
     ranks, _ = _ranks(view)
     present_names = folder.names()
     parts = parts_of(stored_plan, [rank.rank for rank in ranks])
-    if stored_plan["plan"].get("mirrored"):
+    if _installs_versions(stored_plan):
         # The rescue has checked them, but a fetch and a whole restore lie between.
         versions = sorted({f"tensors-{rank.rank}" for rank in ranks}.intersection(present_names))
         require_undamaged([folder.path / name for name in versions])

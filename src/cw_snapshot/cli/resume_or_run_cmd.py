@@ -8,8 +8,14 @@ and acts on signals:
 - SIGTERM is passed on to the job, and the command goes on waiting.
 - SIGINT and SIGHUP end only the command.
 
-The last three are the `INTERRUPTING` signals. From the first restore or the start until the supervision
-begins, `deferring` records them, so that none ends the command unnoticed by the job.
+The last three are the `INTERRUPTING` signals. Their handler depends on the stage:
+
+    until the first restore or the start   they end the command; no job runs yet
+    from then until the supervision        `deferring` records them for the next stage
+    during the supervision                 `interruptible` raises an error, which `_supervise` catches
+
+`notice.listen` installs the notice's handler before the first restore. But if the notice's signal is one of
+those three, it is handled like them until the supervision begins.
 """
 
 from __future__ import annotations
@@ -198,29 +204,38 @@ def _supervise(job: SupervisedJob, notice: PreemptionNotice | None) -> int | Non
         notice.listen()  # not done yet if the notice's signal is one that interrupts commands
     try:
         with interruptible(spared=notice.number if notice else None):
-            deliver_deferred()  # signals that came while the job was restored or started
-            if notice and _save(job, notice):
-                return int(ExitCode.AGAIN)
-            deliver_deferred()  # signals that came while a failed take cleaned up
-            return job.wait()
+            return _wait_for_end_or_save(job, notice)
     except CwError as error:
         signal_name = causing_signal(error)
         if signal_name is None:
             raise
-    if signal_name != "SIGTERM":
-        return None
+        if signal_name != "SIGTERM":
+            return None
+    # Only SIGTERM gets here. Inside the `except`, a later error would be chained to this signal's.
+    return _terminate_and_wait(job)
+
+
+def _wait_for_end_or_save(job: SupervisedJob, notice: PreemptionNotice | None) -> int:
+    """Return the job's exit status, or 75 if a notice comes first and the job is saved."""
+    deliver_deferred()  # signals that came while the job was restored or started
+    if notice:
+        # This blocks for the job's whole run, unless the notice comes.
+        is_preempted = notice.wait(job.handle.runs, job.expected_durable_seconds)
+        if is_preempted and _try_to_save(job, notice):
+            return int(ExitCode.AGAIN)
+    deliver_deferred()  # signals that came while a failed take cleaned up
+    return job.wait()
+
+
+def _terminate_and_wait(job: SupervisedJob) -> int:
     note("SIGTERM: asking the job to exit")
     job.handle.terminate()
     with interruptible():
         return job.wait()
 
 
-def _save(job: SupervisedJob, notice: PreemptionNotice) -> bool:
-    """Wait for the preemption notice, then take the job and stop it. Return False if the job ended first, or
-    could not be saved.
-    """
-    if not notice.wait(job.handle.runs, job.expected_durable_seconds):
-        return False
+def _try_to_save(job: SupervisedJob, notice: PreemptionNotice) -> bool:
+    """Take the job and stop it. Return whether that has worked."""
     try:
         snapshot = notice.retry_take(job.save)
     except CwError as error:

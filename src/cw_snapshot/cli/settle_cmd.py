@@ -18,10 +18,13 @@ from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import ExitCode, UsageError
 
+# The verdicts, as records and --json spell them.
+_COMMITTED = "went"
+_ABORTED = "ended"
 _OUTCOMES = {
     None: "no migration is open",
-    "went": "the migration is committed",
-    "ended": "the migration is aborted",
+    _COMMITTED: "the migration is committed",
+    _ABORTED: "the migration is aborted",
 }
 """The text for each verdict; None if there was nothing to settle."""
 
@@ -62,22 +65,32 @@ def settle_command(context: CommandContext, assume_dead: tuple[str, ...], job: s
 
 
 def nodes_of(context: CommandContext, job: str) -> list[str]:
-    """Return the nodes of a job that can be migrated.
-
-    A job of one container has no record in the cluster; only its own node knows it. So in a cluster, a job
-    without such a record gets an empty list, unless this machine knows that no standby has started it.
+    """Return the nodes of a job that can be migrated; an empty list for what may be a job of one container.
 
     :raises CwError: there is no such job, or it does not run on a cluster.
     """
-    store = context.store()
-    may_be_container = not store.knows(job) or store.find(job).record.standby
-    may_be_container_on_node = may_be_container and context.settings.cluster and not store.on_nodes(job)
-    if may_be_container_on_node:
+    if _may_be_container_job(context, job):
         return []
     nodes = find_job(job, context.job_environment()).current_nodes()
     if nodes is None:
         raise UsageError(what=f"job {job} was started without --nodes; only jobs on a cluster can migrate")
     return nodes
+
+
+def _may_be_container_job(context: CommandContext, job: str) -> bool:
+    """Return whether this may be a job of one container, which only its own node knows."""
+    store = context.store()
+    if store.knows(job) and not store.find(job).record.standby:
+        return False  # it was started on this machine, and not by a container's standby
+    if not context.settings.cluster:
+        return False  # there is no node that could know it
+    has_cluster_record = bool(store.on_nodes(job))
+    return not has_cluster_record
+
+
+def _require_cluster_job(context: CommandContext, job: str) -> None:
+    """Raise a `CwError` if the job is unknown, or does not run on a cluster."""
+    nodes_of(context, job)
 
 
 def settle_migration(context: CommandContext, job: str, assume_dead: tuple[str, ...]) -> None:
@@ -86,7 +99,7 @@ def settle_migration(context: CommandContext, job: str, assume_dead: tuple[str, 
 
     jobs = context.store().cluster
     with audit.action(context.settings, "settle", job=job, options={"assume_dead": list(assume_dead)}):
-        nodes_of(context, job)  # raises if the job is unknown, or is not on a cluster
+        _require_cluster_job(context, job)
         with jobs.lock(job):
             migration = jobs.open_migration(job)
             settlement = (
@@ -96,7 +109,7 @@ def settle_migration(context: CommandContext, job: str, assume_dead: tuple[str, 
         # A job of one container (`alone`) has no cluster record. Derive one from `job_after`, the record
         # as it is after a commit. After an abort, the job is still on the migration's first node.
         if migration and migration.alone and settlement:
-            is_committed = settlement.verdict.value == "went"
+            is_committed = settlement.verdict.value == _COMMITTED
             record = replace(
                 migration.job_after, nodes=migration.job_after.nodes if is_committed else migration.nodes[:1]
             )

@@ -11,7 +11,7 @@ The other three have the trained weights again, divided as peft does, for export
 
     model     the tensors of peft's file for the first adapter
     adapters  the same for each further adapter
-    unfrozen  the trained parameters that belong to no adapter
+    unfrozen  only those trained parameters that belong to no adapter. The complement of `frozen` is `named`
 
 peft's file alone is not enough for a resume: it has a prompt encoder's output instead of its weights, and no
 statistics of a BatchNorm. A tensor that is in two parts is copied once.
@@ -80,6 +80,14 @@ class AdapterCapture:
 
 class PeftStateCapture:
     """Collects and restores what a training changes in a peft model. Make each call on all ranks.
+
+    `begin` puts each tensor in one of the first two states. A save may move a frozen tensor to another:
+
+        trained            stored in `named`. At first: the adapters, whatever requires gradients, small
+                           buffers, extra state, and all that `restore` has loaded from `named`
+        frozen, watched    becomes trained once it requires gradients. A change of its values does the same
+                           for a buffer or with `store_changed`, and otherwise causes a warning
+        frozen, unwatched  after that warning, all frozen tensors but buffers. Their values are not checked
 
     :param store_changed: store a frozen weight once it has changed, instead of warning. That may be the whole
         model: merging an adapter and taking it out again rounds the weights.
@@ -153,10 +161,10 @@ class PeftStateCapture:
         self._restored_names = {*parts["named"]}
         self._has_digests = False
 
-    def other_frozen(self, model: Any, saved: str) -> list[str]:
-        """After `restore`, hash the frozen weights anew. Return those that differ from the saved digests.
+    def begin_and_compare(self, model: Any, saved: str) -> list[str]:
+        """Call `begin`, and return the names of the frozen weights that differ from the `saved` digests.
 
-        This replaces `begin`, which must run again because the restore has changed which tensors are frozen.
+        Use it after `restore`, which changes which tensors are frozen.
         """
         self.begin(model)
         state = model.state_dict(keep_vars=True)
@@ -181,8 +189,9 @@ class PeftStateCapture:
             [fingerprints[name] != self._watched_fingerprints[name] for name in watched], watched.values()
         )
         self._watched_fingerprints = fingerprints
+        has_warned = False
         for name in itertools.compress(watched, are_touched):
-            if not self._is_watched(name):  # the warning below has been given for an earlier name
+            if has_warned and name not in self._buffers:  # it could only cause a second warning
                 continue
             has_changed = _digest(state[name]) != self._frozen_digests[name]
             (has_changed_on_any_rank,) = _on_any_shard([has_changed], watched.values())
@@ -196,13 +205,11 @@ class PeftStateCapture:
                 "the repository lack them. If a resume needs the change, save it in a callback.",
                 name,
             )
-            self._watch_only_buffers()  # one warning is enough
+            has_warned = True
+            self._watch_only_buffers()  # so that later saves don't warn again
 
     def _is_frozen(self, name: str) -> bool:
         return name in self._frozen_digests
-
-    def _is_watched(self, name: str) -> bool:
-        return name in self._watched_fingerprints
 
     def _watch_only_buffers(self) -> None:
         self._watched_fingerprints = {

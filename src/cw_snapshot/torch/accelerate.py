@@ -367,9 +367,9 @@ class RepositoryCheckpointer:
         tensors = load_flat(self._reader, stored, targets, self._group, lambda name: name in places)
         nested = put_together(outline, places, tensors)
         self._states.restore(prepared, nested, versions)
-        other_frozen = self._rank0_value(self._states.other_frozen(prepared, nested))
-        if other_frozen and not accept_other_base:
-            raise OtherBaseModelError(label=label, names=", ".join(other_frozen[:5]))
+        differing_names = self._rank0_value(self._states.begin_and_compare(prepared, nested))
+        if differing_names and not accept_other_base:
+            raise OtherBaseModelError(label=label, names=", ".join(differing_names[:5]))
 
         epochs_loader_number, _ = position or (None, None)
         _restore_loaders(prepared, rank_values["loaders"], epochs_loader_number, restart_epoch=restart_epoch)

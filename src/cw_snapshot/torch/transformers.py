@@ -285,7 +285,7 @@ class TrainerCheckpoints:
 
     def _read_checkpoint(self, ref: SnapshotRef) -> StoredCheckpoint:
         rank = self._trainer.args.process_index
-        return StoredCheckpoint(self._reader(ref.job), ref.snapshot, rank, self._capture.named)
+        return StoredCheckpoint(self._reader(ref.job), ref.snapshot, rank, self._capture.peft_capture)
 
     def _best_label(self) -> str | None:
         best = self._trainer.state.best_model_checkpoint

@@ -154,13 +154,13 @@ class PreparedStateAccess:
             for stateful, state in zip(objects, nested[kind], strict=True):
                 stateful.load_state_dict(state)
 
-    def other_frozen(self, prepared: PreparedObjects, nested: Mapping[str, Any]) -> list[str]:
-        """After `restore`, return the names of the frozen weights that differ from the saved run's."""
+    def begin_and_compare(self, prepared: PreparedObjects, nested: Mapping[str, Any]) -> list[str]:
+        """After `restore`, hash the frozen weights anew. Return the names that differ from the saved run."""
         names = []
         for index, model in enumerate(prepared.models):
             parts = _parts_of(nested, index)
             if "frozen" in parts:
-                names += self._capture_of(index).other_frozen(model, parts["frozen"])
+                names += self._capture_of(index).begin_and_compare(model, parts["frozen"])
         return names
 
     def _capture_of(self, index: int) -> Any:

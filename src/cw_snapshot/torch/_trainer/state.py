@@ -5,8 +5,7 @@
     unfrozen.NAME       parameters that are trained beside an adapter
     named.NAME          with adapters: all that a training changes, by the names of the model's state_dict
     optimizer.state...  the optimizer's state_dict
-    transformers        all of these that is no tensor, the scheduler, the scaler, the size of a step,
-                        the run's arguments and the digests of frozen weights
+    transformers        the outline and the places (see below), and the modules' versions
     pretrained_files    (name, bytes) of config.json and the like
     files.RANK          (name, bytes) of the checkpoint's folder on each node
     callback_files.RANK.NAME    the bytes of a file that a callback has written there
@@ -16,9 +15,10 @@
 
 Rank 0 gives all tensors that are not sharded, so the other ranks of DDP need no memory for a copy.
 
-*Adapters* are peft's, such as LoRA. A *part* is a top-level key above. `take_apart` splits the nested state
-into its tensors by dotted name, an *outline* with None for each tensor, and *places*: each tensor's path of
-keys. The outline and the places are stored under `transformers`.
+*Adapters* are peft's, such as LoRA. A save builds one nested dict, whose top-level keys are its *parts*.
+`take_apart` splits it into its tensors by dotted name, their *places* (each tensor's path of keys), and the
+*outline*: the same dict with None for each tensor. So the outline shows which parts exist, and has all plain
+values: `scheduler`, `scaler`, `step_size`, `accumulation`, `arguments` and the digests `frozen`.
 
 An older release stored no part `named`. Such a checkpoint's adapters are loaded from `model`, `adapters` and
 `unfrozen` alone.
@@ -61,33 +61,35 @@ class _LoadableShapes(NamedTuple):
 
     required: dict[str, Any]
     optional: dict[str, Any]
-    part: str
-    """The part of a checkpoint that must have no other tensors."""
+    strict_part: str
+    """The part in which a tensor that the model lacks is a fault. In other parts it is passed over."""
 
     @classmethod
-    def of(cls, model: Any, *, by_name: bool = True) -> _LoadableShapes:
+    def of(cls, model: Any, *, has_named_part: bool = True) -> _LoadableShapes:
         """Return the shapes for a model as it is now.
 
-        :param by_name: False for a checkpoint of a release that had no part `named`.
+        :param has_named_part: False for a checkpoint of a release that had no part `named`.
         """
         state = model.state_dict(keep_vars=True)
-        names = adapter_names(model)
-        if not names:
-            return cls(required=_shapes({"model": state}), optional={}, part="model")
+        if not adapter_names(model):
+            return cls(required=_shapes({"model": state}), optional={}, strict_part="model")
+        if has_named_part:
+            return cls._of_adapters(model, state)
+        return cls._of_adapters_in_older_format(model, state)
+
+    @classmethod
+    def _of_adapters(cls, model: Any, state: Mapping[str, Any]) -> _LoadableShapes:
         # A prompt encoder's weights come from the part `named`, and not from peft's file.
-        loaded_adapters = [
-            name for name in names if not (by_name and model.peft_config[name].is_prompt_learning)
-        ]
-        # The checkpoint may also have the embeddings, which peft adds if they were resized.
-        adapter_tensors = {
-            name: adapter_state(model, state, name, embeddings=False) for name in loaded_adapters
-        }
-        parts = {"model": adapter_tensors.pop(names[0], {}), "adapters": adapter_tensors}
-        if not by_name:
-            parts["unfrozen"] = unfrozen_parameters(model, state)
-            return cls(required=_shapes(parts), optional={}, part="unfrozen")
+        names = [name for name in adapter_names(model) if not model.peft_config[name].is_prompt_learning]
+        parts = _adapter_parts(model, state, names)
         parts["named"] = {name: state[name] for name in sorted(adapter_tensor_names(model, state))}
-        return cls(required=_shapes(parts), optional=_shapes({"named": state}), part="named")
+        return cls(required=_shapes(parts), optional=_shapes({"named": state}), strict_part="named")
+
+    @classmethod
+    def _of_adapters_in_older_format(cls, model: Any, state: Mapping[str, Any]) -> _LoadableShapes:
+        parts = _adapter_parts(model, state, adapter_names(model))
+        parts["unfrozen"] = unfrozen_parameters(model, state)
+        return cls(required=_shapes(parts), optional={}, strict_part="unfrozen")
 
     def faults(self, saved: Mapping[str, Any]) -> list[str]:
         """Return the reasons why the model can't load a checkpoint.
@@ -98,7 +100,7 @@ class _LoadableShapes(NamedTuple):
         faults = []
         for name, shape in saved.items():
             if name not in model_shapes:
-                if name.startswith(f"{self.part}."):
+                if name.startswith(f"{self.strict_part}."):
                     faults.append(f"the model lacks {name}")
             elif shape not in (None, model_shapes[name]):
                 faults.append(
@@ -111,7 +113,7 @@ class StateCapture:
     """Collects this rank's part of a Trainer's checkpoints."""
 
     def __init__(self) -> None:
-        self.named = PeftStateCapture(store_changed=False)
+        self.peft_capture = PeftStateCapture(store_changed=False)
         self._arguments: dict[str, str] | None = None
         self._loadable: _LoadableShapes | None = None
         """What each save is checked against. None before the training, and once a save has warned."""
@@ -127,9 +129,9 @@ class StateCapture:
         if not adapter_names(model):
             return
         if resumed is None or resumed.frozen is None:
-            self.named.begin(model)
+            self.peft_capture.begin(model)
             return
-        differing_names = self.named.other_frozen(model, resumed.frozen)
+        differing_names = self.peft_capture.begin_and_compare(model, resumed.frozen)
         # No refusal: a base that PiSSA or a quantizer computes has other bits on another processor.
         if differing_names and trainer.args.process_index == 0:
             _log.warning(
@@ -144,7 +146,7 @@ class StateCapture:
         """Return this rank's entries of a checkpoint of the Trainer as it is now."""
         args = trainer.args
         model = _model_of(trainer)
-        nested = self.named.of(model) if adapter_names(model) else {"model": model.state_dict()}
+        nested = self.peft_capture.of(model) if adapter_names(model) else {"model": model.state_dict()}
         nested["step_size"] = (args.world_size, trainer.get_total_train_batch_size(args))
         nested["accumulation"] = args.gradient_accumulation_steps
         nested["arguments"] = self._arguments
@@ -187,8 +189,8 @@ class StateCapture:
 class StoredCheckpoint:
     """A checkpoint that is being loaded. Each rank loads alone, so all must be given the same id."""
 
-    def __init__(self, reader: Reader, id_: str, rank: int, named: PeftStateCapture) -> None:
-        self._peft_capture = named
+    def __init__(self, reader: Reader, id_: str, rank: int, peft_capture: PeftStateCapture) -> None:
+        self._peft_capture = peft_capture
         self._reader = reader
         reader.reset(id_)
         self._stored = reader.read_metadata()
@@ -230,7 +232,7 @@ class StoredCheckpoint:
         model = _model_of(trainer)
         entries = self._stored.state_dict_metadata
         shapes = {name: getattr(entries.get(name), "size", None) for name in self._places}
-        faults = _LoadableShapes.of(model, by_name="named" in self._outline).faults(shapes)
+        faults = _LoadableShapes.of(model, has_named_part="named" in self._outline).faults(shapes)
         if faults:
             raise self._mismatch(faults)
         names = adapter_names(model)
@@ -321,6 +323,14 @@ class StoredCheckpoint:
 
 def _model_of(trainer: Any) -> Any:
     return trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
+
+
+def _adapter_parts(model: Any, state: Mapping[str, Any], names: list[str]) -> dict[str, Any]:
+    """Return the parts `model` and `adapters`, with the tensors that the adapters in `names` require."""
+    # The checkpoint may also have the embeddings, which peft adds if they were resized.
+    adapter_tensors = {name: adapter_state(model, state, name, embeddings=False) for name in names}
+    first_adapter_tensors = adapter_tensors.pop(adapter_names(model)[0], {})
+    return {"model": first_adapter_tensors, "adapters": adapter_tensors}
 
 
 def _shapes(nested: Mapping[str, Any]) -> dict[str, Any]:
