@@ -2,7 +2,7 @@
 
 While the job is "whole", which means that it runs on all its nodes, each check has these steps:
 
-1. `_update_issues` collects the signs that a node is unhealthy ("sick"): NIC and GPU errors, a drain, slowness,
+1. `_update_issues` finds signs that a node is unhealthy ("sick"): NIC and GPU errors, a drain, slowness,
    or a line from the policy's health command. Signs that a faulty link between switches explains are dropped.
 2. `_handle_issues` applies the policy's limits (`decisions.py`), and chooses the target nodes.
 3. `_migrate` saves the attempt, runs `migrate --or-restart`, and counts the result.
