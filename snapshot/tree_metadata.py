@@ -214,7 +214,7 @@ class VolumeJson(TypedDict):
 
 
 @closed
-class RightsJson(TypedDict):
+class CredentialsJson(TypedDict):
     """The ids and capabilities that a tree's processes have in their container."""
 
     uids: list[_Id]
@@ -237,7 +237,7 @@ class TreeContainerJson(TypedDict):
     interfaces: dict[str, list[_Text]]
     stdio: dict[str, Annotated[int, range(4)]]
     """Which standard stream each of the runtime's files was; 3 stands for /dev/null."""
-    needs: RightsJson
+    needs: CredentialsJson
     owner: NotRequired[Unchecked[str]]
     own_network: NotRequired[Unchecked[bool]]
     limits: NotRequired[Unchecked[dict[str, float]]]

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
         OperationFigures,
         OperationRecord,
         ProgressRecord,
-        RecoverableNote,
+        RecoverableTakeJson,
     )
 
 RECORD = "operation.json"
@@ -199,9 +199,9 @@ def read_progress(folder: Path) -> ProgressRecord:
     return cast("ProgressRecord", _read(folder / PROGRESS))
 
 
-def read_recoverable(folder: Path) -> RecoverableNote:
+def read_recoverable(folder: Path) -> RecoverableTakeJson:
     """Return what a take noted when its snapshot became recoverable, or {} if it has not."""
-    return cast("RecoverableNote", _read(folder / RECOVERABLE))
+    return cast("RecoverableTakeJson", _read(folder / RECOVERABLE))
 
 
 def _read(path: Path) -> object:

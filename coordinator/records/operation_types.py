@@ -63,7 +63,7 @@ class ProgressRecord(TypedDict, total=False):
     nodes: dict[str, Any]
 
 
-class RecoverableNote(TypedDict, total=False):
+class RecoverableTakeJson(TypedDict, total=False):
     """What a take noted when its snapshot became recoverable."""
 
     snapshot: str
@@ -88,5 +88,5 @@ class ListedOperation(OperationRecord, OperationFigures, total=False):
     standing: str
     """As `status_of` returns it."""
     phase_begun: str | None
-    recoverable: RecoverableNote | None
+    recoverable: RecoverableTakeJson | None
     progress: dict[str, Any]

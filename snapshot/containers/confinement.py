@@ -22,7 +22,7 @@ from cw_snapshot.snapshot.kernel.access import lsm
 from cw_snapshot.snapshot.kernel.access.rights import SETGID, SETUID, ProcessRights
 
 if TYPE_CHECKING:
-    from cw_snapshot.snapshot.tree_metadata import RightsJson
+    from cw_snapshot.snapshot.tree_metadata import CredentialsJson
 
 # seccomp's strict and filter modes, and its flag that applies a filter to all threads (linux/seccomp.h).
 _STRICT = 1
@@ -44,7 +44,7 @@ def _cores(folder: Path, task: images.DumpedTask) -> Iterator[tuple[Path, Any]]:
         yield path, core
 
 
-def required_rights(folder: Path) -> RightsJson:
+def required_rights(folder: Path) -> CredentialsJson:
     """Return the uids, gids and capabilities that any thread in criu's images has, as a dict for the tree's
     metadata. A container must grant all of them for the job to be restored into it.
     """
@@ -60,7 +60,7 @@ def required_rights(folder: Path) -> RightsJson:
     return {"uids": sorted(uids), "gids": sorted(gids), "capabilities": capabilities}
 
 
-def check_container_rights(needed: RightsJson, granted: ProcessRights) -> list[Finding]:
+def check_container_rights(needed: CredentialsJson, granted: ProcessRights) -> list[Finding]:
     """Return a refusal for each id or capability that the job needs and the new container can't give."""
     lines = []
     for kind, job_ids, container_id, capability in (
@@ -79,7 +79,7 @@ def check_container_rights(needed: RightsJson, granted: ProcessRights) -> list[F
     return [Finding("container-rights", Severity.REFUSAL, what, line, fix) for line in lines]
 
 
-def check_own_capabilities(needed: RightsJson, our_rights: ProcessRights) -> list[Finding]:
+def check_own_capabilities(needed: CredentialsJson, our_rights: ProcessRights) -> list[Finding]:
     """Return a refusal if the job has capabilities that our criu would lack, and so could not restore."""
     lacking = needed["capabilities"] & ~our_rights.reachable
     if not lacking:

@@ -82,7 +82,7 @@ _RESUME_STEPS = ("close", "restore", "back")
 _IN_A_COPY = ("checkpointing", "restoring")
 
 
-class DriverOutcome(TypedDict):
+class GpuStepOutcome(TypedDict):
     """What cw-gpu reports about one process after a step."""
 
     pid: int
@@ -107,11 +107,11 @@ class _GpuStepAnswer(TypedDict):
     died: NotRequired[bool]
     """Set by us, in place of an answer."""
     step: NotRequired[str]
-    processes: NotRequired[list[DriverOutcome]]
+    processes: NotRequired[list[GpuStepOutcome]]
     arena_bytes: NotRequired[list[int]]
 
 
-def describe(process: DriverOutcome) -> str:
+def describe(process: GpuStepOutcome) -> str:
     """Return a line for an error message that says how a call to the GPU driver went for one process, and
     which state the process is in.
     """
@@ -122,7 +122,7 @@ def describe(process: DriverOutcome) -> str:
     return f"pid {process['pid']}: {_failure(process)}; the process is {process['state']}"
 
 
-def _failure(process: DriverOutcome) -> str:
+def _failure(process: GpuStepOutcome) -> str:
     reason = {
         "refused": process["name"],
         "late": "did not return in time",
@@ -136,7 +136,7 @@ def _failure(process: DriverOutcome) -> str:
     return f"{process['call']} {reason}{reported}{needs}"
 
 
-def _refused(process: DriverOutcome, call: str, result: int) -> bool:
+def _refused(process: GpuStepOutcome, call: str, result: int) -> bool:
     """Return whether cw-gpu's answer about a process says that this call of the driver gave this error."""
     return process["outcome"] == "refused" and (process["call"], process["result"]) == (call, result)
 
@@ -232,7 +232,7 @@ class CudaBackend(GpuBackend):
         """Maps the name of each kind of GPU driver call to the total seconds spent in it. The processes make
         each call concurrently, so only the slowest one's time is added.
         """
-        self._processes: list[DriverOutcome] = []
+        self._processes: list[GpuStepOutcome] = []
         """cw-gpu's latest report about each process of the job."""
         self._crash_instructions: list[str] = []
         """The command lines that tell cw-gpu, our helper that calls the driver, what to do with the job if
@@ -244,7 +244,7 @@ class CudaBackend(GpuBackend):
             self._crash_instructions = _restore_instructions(replaced)
         self._only_prepared = False
         """Whether no step since `prepare` has changed the processes' state."""
-        self._exited: list[DriverOutcome] = []
+        self._exited: list[GpuStepOutcome] = []
         """The driver's reports about the job's processes that exited while their memory was being copied back
         to the GPUs.
         """
@@ -339,7 +339,7 @@ class CudaBackend(GpuBackend):
     def _send(self, line: str) -> None:
         self._process.send(f"{line}\n".encode())  # if it has died, the answer reports that
 
-    def _add_seconds(self, processes: Sequence[DriverOutcome]) -> None:
+    def _add_seconds(self, processes: Sequence[GpuStepOutcome]) -> None:
         """The processes make each call at the same time, so the slowest counts."""
         for call in {call for process in processes for call in process["seconds"]}:
             slowest = max(process["seconds"].get(call, 0.0) for process in processes)

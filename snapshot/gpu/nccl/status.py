@@ -37,7 +37,7 @@ class NcclSteps(TypedDict):
     failure: str
 
 
-class NcclKeeping(TypedDict):
+class NcclKeepStatus(TypedDict):
     """Reported only by a rank that was started to keep its communicators through a take."""
 
     obstacle: str
@@ -74,7 +74,7 @@ class NcclStatus(TypedDict, total=False):
     # Still later versions have added these, each by itself:
     why_no_rdma: str
     steps: NcclSteps
-    keep: NcclKeeping
+    keep: NcclKeepStatus
     fabric: bool
     ranks_per_root: int
 

@@ -26,7 +26,7 @@ from cw_snapshot.snapshot.preflight.machine import label_findings
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts
 
 if TYPE_CHECKING:
-    from cw_snapshot.snapshot.tree_metadata import RightsJson
+    from cw_snapshot.snapshot.tree_metadata import CredentialsJson
 
 _FLAGS = re.compile(r"^flags:\s*([0-7]+)", re.MULTILINE)
 _CLOSE = (
@@ -51,7 +51,7 @@ def findings(start: StartFacts) -> Iterator[Finding]:
     assert start.container is not None
     if not start.trusted:
         yield from preflight_checks.findings(start.container.init, ())
-    needed: RightsJson = {
+    needed: CredentialsJson = {
         "uids": [],
         "gids": [],
         "capabilities": rights.of_process(start.placeholder).permitted,

@@ -38,7 +38,7 @@ class _ChainLinkJson(TypedDict):
     bytes: Count
 
 
-class ChainJson(TypedDict):
+class PatchChainJson(TypedDict):
     links: list[_ChainLinkJson]
     ranks: Count
     parent: NotRequired[Annotated[str, is_snapshot_id] | None]
@@ -57,7 +57,7 @@ class Chain:
     @classmethod
     def of(cls, commit: Commit) -> Chain:
         """Return the chain of a version. Raises ValueError if its commit has none."""
-        fields = checked(commit.summary.get("chain"), ChainJson, "its chain")
+        fields = checked(commit.summary.get("chain"), PatchChainJson, "its chain")
         nodes = iter(commit.nodes)
         rows = fields["links"]
         ranks = fields["ranks"]
@@ -74,7 +74,7 @@ class Chain:
             links.append(Link(state, tuple(islice(nodes, ranks)), row["bytes"]))
         return cls(tuple(links), parent)
 
-    def encode(self) -> ChainJson:
+    def encode(self) -> PatchChainJson:
         links: list[_ChainLinkJson] = [{"state": link.state, "bytes": link.nbytes} for link in self.links]
         return {"links": links, "ranks": len(self.links[0].nodes), "parent": self.parent}
 
