@@ -19,7 +19,7 @@ from cw_snapshot.coordinator.host import slurm_allocation
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.store.interface import Document
-from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.records.store.opening import open_shared_store
 from cw_snapshot.coordinator.schedulers import slurm_client
 from cw_snapshot.errors import CwError
 
@@ -50,8 +50,8 @@ def for_new_lease(
     """
     if settings is None or settings.cluster is None:
         return []
-    store = open_store(settings)
-    if not store.shared:
+    store = open_shared_store(settings)
+    if store is None:
         return []
     file = ClusterFile.load(settings.cluster)
     if file.witnesses is not None:

@@ -100,13 +100,13 @@ def check_job_leases(settings: Settings, *, fix: bool) -> list[Finding]:
 
 def check_store(settings: Settings) -> list[Finding]:
     """Examine the cluster store, if the cluster file names one."""
-    from cw_snapshot.coordinator.records.store.opening import open_store
+    from cw_snapshot.coordinator.records.store.opening import open_shared_store
 
     try:
-        store = open_store(settings)
+        store = open_shared_store(settings)
     except CwError as error:
         return [_finding("cluster-store", Severity.REFUSAL, error)]
-    if not store.shared:
+    if store is None:
         return []
     health = store.health()
     findings = []

@@ -141,7 +141,7 @@ class ClusterExecutor(Executor):
     def _lock(self, job: str, kind: str) -> Iterator[None]:
         jobs = self.store.cluster
         with jobs.lock_for_take(job) if kind == "take" else jobs.lock(job):
-            if kind == "take" and jobs.shared:
+            if kind == "take" and jobs.is_remote:
                 self._record_during_take = self._record_to_take(job)
             try:
                 yield
@@ -454,7 +454,7 @@ class ClusterExecutor(Executor):
             mirrors.close(self.job(job), self.nodes, self.cluster, for_good=True)
         with dropping(HoldLostError):  # the snapshot is durable all the same
             record = jobs.mark_stop_requested(self.job(job))
-            if record.stop_asked or not jobs.shared:
+            if record.stop_asked or not jobs.is_remote:
                 return []
         return [
             "the cluster store has not recorded the job's end; "

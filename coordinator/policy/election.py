@@ -46,7 +46,7 @@ from cw_snapshot.coordinator.records.store.interface import (
     Document,
     StoreConflictError,
 )
-from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.records.store.opening import open_shared_store
 from cw_snapshot.errors import CwError
 
 SCHEMA = "cw-snapshot/policy-leader/1"
@@ -145,12 +145,12 @@ class Election:
         """Return the cluster's store, or None if it has none. In a pod the cluster file may appear late, so
         the election starts over whenever the store has changed.
         """
-        opened = open_store(self._settings)
-        store = opened if opened.shared else None
-        if store is not self._store or opened.shared != self.status.shared:
+        store = open_shared_store(self._settings)
+        has_store = store is not None
+        if store is not self._store or has_store != self.status.shared:
             self.close()
             self._store = store
-            self.status = ElectionStatus(shared=store is not None)
+            self.status = ElectionStatus(shared=has_store)
             self.documents = None if store else self._local
         return store
 

@@ -42,7 +42,7 @@ from cw_snapshot.coordinator.records.jobs.storage.shared import REBUILT_MARKS
 from cw_snapshot.coordinator.records.recovery_history import add_recoveries, read_recoveries
 from cw_snapshot.coordinator.records.store.directory import DirectoryStore
 from cw_snapshot.coordinator.records.store.interface import ClusterStore, ClusterStoreUnreachableError
-from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.records.store.opening import open_shared_store
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.errors import CwError, ExitCode
@@ -126,10 +126,11 @@ class _Transfer:
         self._settings = settings
         self._importing = importing
         self._plan_only = plan_only
-        self._shared_store = open_store(settings)
-        self._local_store = DirectoryStore(settings.state_dir)
-        if not self._shared_store.shared:
+        shared_store = open_shared_store(settings)
+        if shared_store is None:
             raise NoClusterStoreError(path=settings.cluster)
+        self._shared_store = shared_store
+        self._local_store = DirectoryStore(settings.state_dir)
         self._cluster = Cluster.load(settings.cluster)
 
         # Each side has a store of documents, and the job records in that store.

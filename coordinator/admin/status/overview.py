@@ -78,7 +78,7 @@ from cw_snapshot.coordinator.records.operations.shared import SharedOperations
 from cw_snapshot.coordinator.records.owners import owner_of
 from cw_snapshot.coordinator.records.recovery_history import PastRecovery, read_recoveries
 from cw_snapshot.coordinator.records.store.interface import StoreHealth
-from cw_snapshot.coordinator.records.store.opening import kubernetes_api, open_store
+from cw_snapshot.coordinator.records.store.opening import kubernetes_api, open_shared_store
 from cw_snapshot.coordinator.schedulers.node_lines import moves_text
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel.procfs import boot_id
@@ -198,7 +198,7 @@ class _OverviewReader:
         in a child process: its client's threads would not survive the later forks.
         """
         try:
-            if not open_store(self._settings).shared:
+            if open_shared_store(self._settings) is None:
                 return self._read_records()
             readers, failure = remote_status.collect_with_timeout(
                 self._limit, lambda: iter([self._read_records()])
@@ -222,12 +222,12 @@ class _OverviewReader:
         :param on_nodes: whether to include the jobs on a cluster's nodes.
         """
         settings = self._settings
-        cluster_store = open_store(self._settings)
-        self._store_health = cluster_store.health() if cluster_store.shared else None
+        cluster_store = open_shared_store(self._settings)
+        self._store_health = cluster_store.health() if cluster_store else None
         job_records = JobRecords.of(settings)
         local_documents = LocalPolicyState(settings.state_dir)
         leaders_documents = cluster_documents(settings) if self._store_usable else None
-        if cluster_store.shared:
+        if cluster_store:
             self._has_leader = False
             self._in_kubernetes = kubernetes_api(settings) is not None
             self._warnings += filter(None, [unimported_warning(settings.state_dir)])

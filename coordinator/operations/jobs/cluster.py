@@ -221,7 +221,7 @@ class ClusterJobHandle(JobHandle):
         An epoch is a number that grows with each new holder, and nodes refuse orders with a lower one.
         Return 0 if another command holds the job: that must not keep the job from being stopped.
         """
-        if self._records.shared:
+        if self._records.locks_expire:
             with dropping(BusyError), self._records.lock(self.id):
                 if self._records.find(self.id) == record:
                     limit = jobs.OPTIONAL_NODE_TIMEOUT
@@ -286,7 +286,7 @@ class ClusterJobHandle(JobHandle):
 
             def read(tree: int, offset: int, tail: int | None) -> LogBlock:
                 nonlocal tree_nodes
-                if not self._records.shared:  # a store is not asked for each block of each tree
+                if not self._records.is_remote:  # a store is not asked for each block of each tree
                     tree_nodes = nodes_now()
                 node = tree_nodes[tree]
                 block: LogBlock = client_of(node).log(job.id, tree, offset, tail)

@@ -563,7 +563,7 @@ class _Migration:
         refusals = remaining_refusals(self._long_pause_refusals(), force=self._request.force)
         if refusals:
             raise MigrationRefusedError(refusals)
-        if self._executor.store.cluster.shared:
+        if self._executor.store.cluster.is_remote:
             plans = self._of_sources(migration_messages.PLAN)
             self._commit.announce(
                 self._migration_record({tree: plan["outline"]["sockets"] for tree, plan in plans.items()})

@@ -127,7 +127,7 @@ def healable_jobs(
     :param even_if_stopped: those of `watched` to include even then.
     """
     store = ClusterJobStore.of(settings)
-    records = recent.active(store) if recent and store.shared else store.active()
+    records = recent.active(store) if recent and store.is_remote else store.active()
     for name in set(watched) - {job.id for job in records}:
         try:
             record = store.find(name)

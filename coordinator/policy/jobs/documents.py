@@ -30,7 +30,7 @@ from cw_snapshot.coordinator.records.store.interface import (
     Document,
     StoreConflictError,
 )
-from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.records.store.opening import open_shared_store
 from cw_snapshot.errors import CwError
 
 SCHEDULES = "policy/jobs"
@@ -177,8 +177,8 @@ class SharedPolicyState(PolicyStateStorage):
 
 def cluster_documents(settings: Settings) -> PolicyStateStorage:
     """Return, for reading, the documents of the jobs that were started with `--nodes`, and of prunes."""
-    store = open_store(settings)
-    return SharedPolicyState(store) if store.shared else LocalPolicyState(settings.state_dir)
+    store = open_shared_store(settings)
+    return SharedPolicyState(store) if store else LocalPolicyState(settings.state_dir)
 
 
 def noted_outage(settings: Settings, job: str) -> tuple[str, float] | None:

@@ -294,6 +294,16 @@ class ClusterJobStore:
         """Whether other machines see the same records, so that these are not out of date."""
         return self._documents.shared
 
+    @property
+    def is_remote(self) -> bool:
+        """Whether reads and writes cross the network, so that they can be slow, or fail in an outage."""
+        return self._documents.is_remote
+
+    @property
+    def locks_expire(self) -> bool:
+        """Whether another command can take over the locks of a process that is suspended or cut off."""
+        return self._documents.locks_expire
+
     # -- records ------------------------------------------------------------------------
 
     def _is_visible(self, record: ClusterJob) -> bool:

@@ -74,8 +74,8 @@ class _UserClusterJobStore(ClusterJobStore):
             raise JobIdTakenError(job=record.id)
 
     def _documents_to_hold(self, job: str) -> JobDocuments:
-        # In a shared store, a hold writes to the job's entry. A user must not do that to another's job.
-        if self.shared:
+        # A lock that can expire writes to the job's entry. A user must not do that to another's job.
+        if self.locks_expire:
             self.refuse_foreign(job)
         return super()._documents_to_hold(job)
 

@@ -84,10 +84,10 @@ class SharedOperations:
         """Return the operations in the cluster's store, or None if there is no store. Sends no request."""
         if settings.cluster is None:
             return None
-        from cw_snapshot.coordinator.records.store.opening import open_store
+        from cw_snapshot.coordinator.records.store.opening import open_shared_store
 
-        store = open_store(settings)
-        return cls(store) if store.shared else None
+        store = open_shared_store(settings)
+        return cls(store) if store else None
 
     def all(self) -> dict[str, Document]:
         """Return the summary of each operation, by its id."""

@@ -57,6 +57,12 @@ def open_store(settings: Settings) -> ClusterStore:
         return runtime.shared_store(partial(_shared_store, config))
 
 
+def open_shared_store(settings: Settings) -> ClusterStore | None:
+    """As :func:`open_store`, but return None if the cluster file names no store."""
+    store = open_store(settings)
+    return store if store.shared else None
+
+
 def kubernetes_api(settings: Settings) -> KubernetesApi | None:
     """Return the client of the API server that has the cluster's store; None if that is not in Kubernetes."""
     from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore

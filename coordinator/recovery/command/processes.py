@@ -249,7 +249,7 @@ class ProcessEffects(Effects):
         except CwError as error:
             if error.code == "node-unreachable":  # agents hang up on a command that was stopped for long
                 self._replacement.check_holds()
-            if error.code in _TAKEN_OVER and command.jobs.shared:  # the job may run again by now
+            if error.code in _TAKEN_OVER and command.jobs.locks_expire:  # the job may run again by now
                 error.fix = HoldLostError(key=command.job).fix
             else:
                 error.evidence += [*notes, "the job's surviving trees were ended"]

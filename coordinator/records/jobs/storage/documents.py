@@ -36,7 +36,10 @@ class JobDocuments(ABC):
     expire.
     """
 
+    # `ClusterJobStore` describes these three.
     shared = False
+    is_remote = False
+    locks_expire = False
 
     @abstractmethod
     def get(self, job: str, kind: DocumentKind) -> Document | None:

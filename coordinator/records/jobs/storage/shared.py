@@ -62,6 +62,8 @@ class SharedJobDocuments(JobDocuments):
     """The jobs in a shared store. A write fails if another process has taken over a hold of this object."""
 
     shared = True
+    is_remote = True
+    locks_expire = True
 
     def __init__(self, store: ClusterStore, state_dir: Path) -> None:
         self._entries = _entries_of(store, state_dir)
