@@ -42,6 +42,7 @@ from cw_snapshot.coordinator.operations import failures, gpu_targets, incarnatio
 from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
 from cw_snapshot.coordinator.operations.containers import old_tree, place_into
 from cw_snapshot.coordinator.operations.executor import Executor, RestorePlacement
+from cw_snapshot.coordinator.operations.on_nodes.inner_connections import without_inner_connections
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult
 from cw_snapshot.coordinator.operations.placement import (
     OldTree,
@@ -86,9 +87,9 @@ from cw_snapshot.coordinator.records.operations.recording import new_operation_i
 from cw_snapshot.coordinator.records.store.interface import HoldLostError
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError, UsageError
-from cw_snapshot.legacy.finding_texts import connection_ends
-from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding
+from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.network.tcp import resets
+from cw_snapshot.snapshot.network.tcp.digests import ConnectionEnd
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.interfaces import ChunkBroker
@@ -396,16 +397,15 @@ class ClusterExecutor(Executor):
         return repository_findings(self._clients, url) or {}
 
     def filter_findings(
-        self, job: str, findings: dict[str, list[FindingJson]]
+        self, job: str, findings: dict[str, list[FindingJson]], ends: Mapping[str, Sequence[ConnectionEnd]]
     ) -> dict[str, list[FindingJson]]:
         record = self.job(job)
-        findings = without_inner_connections(findings, record.former_addresses)
         ports = {
             f"{address}:{port}": new_address
             for kind, address, port, new_address in record.redirects
             if kind == "tcp"
         }
-        return without_inner_connections(findings, ports) if ports else findings
+        return without_inner_connections(findings, ends, record.former_addresses, ports)
 
     def record_size(self, job: str) -> int:
         return len(json.dumps(asdict(self.job(job)), separators=(",", ":")))
@@ -702,37 +702,3 @@ def _old_trees(commit: Commit, outlines: Sequence[TreeOutline]) -> list[OldTree]
         old_tree(tree.node, interfaces.get(tree.node, {}), outline, management.get(tree.node))
         for tree, outline in zip(commit.nodes, outlines, strict=True)
     ]
-
-
-def without_inner_connections(
-    findings: Mapping[str, list[FindingJson]], former: Mapping[str, str]
-) -> dict[str, list[FindingJson]]:
-    """Drop findings about connections with both ends in the job, which look external to a single node.
-
-    :param findings: by tree.
-    :param former: maps the addresses that the job had before earlier restores to its present ones. A socket
-        that dialled one still shows it. A key may also be ADDRESS:PORT.
-    """
-
-    def current_endpoint(endpoint: str) -> str:
-        host, _, port = endpoint.rpartition(":")
-        return f"{former.get(endpoint) or former.get(host, host)}:{port}"
-
-    def ends(finding: FindingJson) -> tuple[str, str]:
-        local, remote = connection_ends(finding["evidence"])
-        return local, current_endpoint(remote)
-
-    reported_ends: set[tuple[str, str]] = set()
-    for tree_findings in findings.values():
-        reported_ends.update(ends(finding) for finding in tree_findings if finding["code"] == TCP_OUTSIDE)
-
-    def is_inner_connection(finding: FindingJson) -> bool:
-        if finding["code"] != TCP_OUTSIDE:
-            return False
-        local, remote = ends(finding)
-        return (remote, local) in reported_ends  # some tree reports the opposite end
-
-    return {
-        tree: [finding for finding in tree_findings if not is_inner_connection(finding)]
-        for tree, tree_findings in findings.items()
-    }

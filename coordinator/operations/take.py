@@ -126,11 +126,15 @@ def plan_take(request: TakeRequest, executor: Executor) -> TakePlan:
         executor.raise_take_failure(done, snapshot="")
         repository_refusals = executor.repository_findings()
     plans = {name: done.results(take_messages.PLAN)[name] for name in participant_names(executor.nodes)}
-    findings = executor.filter_findings(request.job, {name: plan["findings"] for name, plan in plans.items()})
+    all_findings = {name: plan["findings"] for name, plan in plans.items()}
+    ends = {name: plan.get("outside_ends", []) for name, plan in plans.items()}
+    findings = executor.filter_findings(request.job, all_findings, ends)
     for name, node in zip(plans, executor.nodes, strict=True):
         if node in repository_refusals:
             findings[name].append(repository_refusals[node].to_json())
     plans = {name: {**plan, "findings": findings[name]} for name, plan in plans.items()}
+    for plan in plans.values():
+        plan.pop("outside_ends", None)  # not for the user
     return TakePlan(request.job, plans, executor.tree_report)
 
 
@@ -391,11 +395,15 @@ def _fill_report(request: TakeRequest, executor: Executor, done: OperationResult
     opened = done.results(take_messages.OPEN)
     stored = done.results(take_messages.PAGES)
     all_findings = {name: opened[name]["findings"] + stored[name].get("findings", []) for name in names}
-    findings = executor.filter_findings(request.job, all_findings)
+    ends = {
+        name: opened[name].get("outside_ends", []) + stored[name].get("outside_ends", []) for name in names
+    }
+    findings = executor.filter_findings(request.job, all_findings, ends)
     for name in names:
         report.node_facts[name] = {**opened[name], **stored[name], "findings": findings[name]}
         report.node_facts[name].pop("share", None)  # only for the caches
         report.node_facts[name].pop("unmarked_after", None)  # only for the commit's check
+        report.node_facts[name].pop("outside_ends", None)
         resumed = _pause_end(done, name)
         report.node_times[name] = resumed["times"]
         if report.local is None:  # a local report has these notes among its findings

@@ -35,7 +35,7 @@ from cw_snapshot.coordinator.node.phases.take_errors import (
 )
 from cw_snapshot.coordinator.node.phases.take_predictor import TakePredictor
 from cw_snapshot.coordinator.node.phases.take_report import TreeTakeReport
-from cw_snapshot.coordinator.node.phases.tree_connections import TreeConnections
+from cw_snapshot.coordinator.node.phases.tree_connections import TreeConnections, outside_ends
 from cw_snapshot.coordinator.node.phases.upload import (
     TreeUpload,
     store_space_findings,
@@ -290,7 +290,7 @@ class TakeParticipant(Participant):
             )
         if self._request.collapse:
             self.report.collapsing = predictor.planned_collapse(tree_take.tree, predicted)
-        return self.report.to_json()
+        return {**self.report.to_json(), "outside_ends": outside_ends(self.report.findings)}
 
     def _preflight(self) -> PreflightResult:
         """Inspect the tree and refuse what can't be taken, before anything is stopped."""
@@ -344,6 +344,7 @@ class TakeParticipant(Participant):
         result: PreflightResult = {
             "predicted": cast(PredictionJson, predicted.to_json()),
             "findings": [finding.to_json() for finding in findings],
+            "outside_ends": outside_ends(findings),
             "processes": self.report.processes,
             "record": cast(JobRecordJson, asdict(record)) if record else None,
             "original": {  # a restore asks whether it still lives
@@ -495,6 +496,7 @@ class TakeParticipant(Participant):
             "locations": manifest.locations,
             "metadata": manifest.metadata,
             "findings": [finding.to_json() for finding in findings],
+            "outside_ends": outside_ends(findings),
             "stats": cast(WriteStatsJson, asdict(report.stats)),
             "extra_memory_bytes": report.extra_memory_bytes,
             "seconds": round(runtime.monotonic() - started_at, 3),

@@ -63,6 +63,11 @@ class TreeConnections:
         return outline_of(metadata, within_job)
 
 
+def outside_ends(findings: Iterable[Finding]) -> list[digests.ConnectionEnd]:
+    """Return the field of `OutsideEnds` for a result with these findings."""
+    return [_ends_of(finding) for finding in findings if finding.code == TCP_OUTSIDE]
+
+
 def _ends_of(finding: Finding) -> digests.ConnectionEnd:
     local, remote = finding.target.split()
     return local, remote

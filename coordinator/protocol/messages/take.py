@@ -35,7 +35,14 @@ class PredictionJson(TypedDict):
     extra_memory_bytes: int
 
 
-class TreeReportJson(TypedDict):
+class OutsideEnds(TypedDict):
+    """Goes with a result's findings. They can't carry it themselves: 56b7c01c refuses more fields there."""
+
+    outside_ends: NotRequired[list[tuple[str, str]]]
+    """The local and the remote ADDRESS:PORT of each `tcp-outside` finding, in their order."""
+
+
+class TreeReportJson(OutsideEnds):
     """The predictions and measurements of one tree's take: a `TreeTakeReport` as JSON, which explains the
     fields. It is also the result of a dry run.
     """
@@ -60,7 +67,7 @@ class TreeReportJson(TypedDict):
     communicators: NotRequired[str | None]
 
 
-class PreflightResult(TypedDict):
+class PreflightResult(OutsideEnds):
     """What a node has found out about its tree before the pause."""
 
     container: NotRequired[ContainerJson]
@@ -214,7 +221,7 @@ class StoredPages(PacksChecked):
     """Whether the tree's NCCL communicators were `kept` or `recreated`; missing if it has none."""
 
 
-class PagesResult(StoredPages):
+class PagesResult(StoredPages, OutsideEnds):
     findings: NotRequired[list[FindingJson]]
     """The findings that were made after the pause, and those that waited for a `PagesInput`."""
 

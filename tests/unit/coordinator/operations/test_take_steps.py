@@ -26,7 +26,7 @@ def parts(monkeypatch):
     executor.claims_in_groups.return_value = False
     executor.replication.return_value = parts.caches
     executor.open_transport.return_value = LocalTransport("n1", parts.tree)
-    executor.filter_findings = lambda _, findings: findings
+    executor.filter_findings = lambda _job, findings, _ends: findings
     executor.commit_summary.return_value = (0, {})
     executor.origin.return_value = (0, "")
     executor.kill_unconfirmed.return_value = []

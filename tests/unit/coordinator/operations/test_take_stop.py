@@ -39,7 +39,7 @@ def take_and_stop(tree: Mock, finding_code: str) -> TakeReport:
     executor.record_size.return_value = 0
     executor.replication.return_value = None
     executor.open_transport.return_value = LocalTransport("n1", tree)
-    executor.filter_findings = lambda _, findings: findings
+    executor.filter_findings = lambda _job, findings, _ends: findings
     executor.kill_unconfirmed.return_value = []
     return take.take(TakeRequest("job", stop=True), executor, Mock(), NoProgress())
 
