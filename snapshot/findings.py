@@ -8,7 +8,7 @@ from enum import IntEnum
 from typing import Any
 
 from cw_snapshot._text import first_lines
-from cw_snapshot.legacy.finding_texts import is_idle_connection
+from cw_snapshot.legacy.finding_texts import variant_from_words
 
 NOT_RESTORABLE = "not-restorable"
 """The code of findings that say a snapshot could not be restored. `take --stop` then leaves the job alive."""
@@ -49,7 +49,7 @@ class Finding:
     """The result of one check: what was found, the evidence for it, and what to do about it.
 
     `what`, `evidence` and `fix` are for people. Code decides by `code` and by the fields after those, which
-    stay in the process that made the check: older releases refuse JSON with more fields.
+    stay on the node that made the check: older releases refuse JSON with more fields.
     """
 
     code: str
@@ -69,6 +69,10 @@ class Finding:
     """
     inconclusive: bool = field(default=False, compare=False)
     """Whether it says only that the check could not be made."""
+    variant: str = field(default="", compare=False)
+    """Which problem it is, if several that need different fixes have this code. A running job's checks show
+    one finding for each code and variant. A `tcp-outside` connection without a transfer is `idle`.
+    """
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -84,7 +88,8 @@ class Finding:
         """Parse what :meth:`to_json` wrote on another node. Fields of newer releases are ignored."""
         severity = Severity[document["severity"].upper()]
         texts = {name: document[name] for name in ("evidence", "fix") if name in document}
-        return cls(document["code"], severity, document["what"], **texts)
+        variant = document.get("variant") or variant_from_words(document["code"], document.get("fix", ""))
+        return cls(document["code"], severity, document["what"], **texts, variant=variant)
 
     def at(self, place: str) -> Finding:
         """Return a copy whose evidence begins with the name of a node or container."""
@@ -108,7 +113,7 @@ def label(finding: Finding) -> str:
     """Return "note" or "warning" for a finding that is no refusal. Warnings are for what the user should act
     on.
     """
-    idle_connection = finding.code == TCP_OUTSIDE and is_idle_connection(finding.fix)
+    idle_connection = finding.code == TCP_OUTSIDE and finding.variant == "idle"
     healthy = finding.code in _NOTES or idle_connection
     return "note" if healthy and finding.severity is Severity.WARNING else "warning"
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 from cw_snapshot.snapshot.containers import mount_checks, namespaces
+from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access import rights, symlink_ban
@@ -36,8 +37,8 @@ def hard_refusals(pid: int) -> list[Finding]:
     """
     what = "cw-snapshot can't work with this container or sandbox from outside, even with --force"
     return [
-        Finding("container", Severity.REFUSAL, what, f"pid {pid}: {why}", fix)
-        for why, fix in _refusal_reasons(pid)
+        as_variant(str(number), Finding("container", Severity.REFUSAL, what, f"pid {pid}: {why}", fix))
+        for number, (why, fix) in enumerate(_refusal_reasons(pid))
     ]
 
 

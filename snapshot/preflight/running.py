@@ -6,7 +6,6 @@ is shown once two checks in a row have made it, and withdrawn once two in a row 
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
@@ -20,7 +19,6 @@ warnings are about the cost of a take, and the take reports them.
 MOST_FINDINGS = 8
 _LONGEST = 900
 """The most characters in each text of a finding. The job chooses parts of them, such as its files' names."""
-_NUMBER = re.compile(r"\d+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +66,7 @@ def _worth_showing(findings: Iterable[Finding]) -> list[Finding]:
     relevant = [
         finding for finding in findings if finding.severity is Severity.REFUSAL or _is_shown_warning(finding)
     ]
+    relevant.sort(key=_kind)  # merged findings get the variant of the first
     by_kind = {_kind(finding): finding for finding in map(_shortened, merge_similar(relevant))}
     # In a fixed order, so that two checks of the same job choose the same.
     ordered = sorted(by_kind.values(), key=lambda finding: (-finding.severity, _kind(finding)))
@@ -84,13 +83,14 @@ def _shortened(finding: Finding) -> Finding:
         what=finding.what[:_LONGEST],
         evidence=finding.evidence[:_LONGEST],
         fix=finding.fix[:_LONGEST],
+        variant=finding.variant[:_LONGEST],
     )
 
 
-def _kind(finding: Finding) -> tuple[str, str, str]:
-    """Return what two checks must agree on. Evidence and numbers, such as pids and sizes, keep changing."""
-    return finding.code, _NUMBER.sub("0", finding.what), _NUMBER.sub("0", finding.fix)
+def _kind(finding: Finding) -> tuple[str, Severity, str]:
+    """Return what two checks must agree on. The texts have pids and sizes, which keep changing."""
+    return finding.code, finding.severity, finding.variant
 
 
-def _kinds(findings: Sequence[Finding]) -> set[tuple[str, str, str]]:
+def _kinds(findings: Sequence[Finding]) -> set[tuple[str, Severity, str]]:
     return set(map(_kind, findings))

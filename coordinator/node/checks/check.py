@@ -79,7 +79,8 @@ class TreeCheck:
                 self._run_in_thread(
                     lambda: log_changes(self._record, before.shown, after.shown), deadlines.STANDBY
                 )
-        if after != before:
+        was_pending = not (before.is_settled and after.is_settled)  # equal findings can differ in variant
+        if after != before or was_pending:
             running_findings.write_history(self._record, after)
         return after.is_settled
 

@@ -31,6 +31,7 @@ from cw_snapshot.coordinator.operations.placement import FIRST_EPHEMERAL_PORT, I
 from cw_snapshot.coordinator.operations.remembered_addresses import listening_ports
 from cw_snapshot.coordinator.protocol.node_requests import AddressTables
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding, Severity
 from cw_snapshot.snapshot.kernel.net.tcp_diag import TcpState
 from cw_snapshot.snapshot.network.tcp import in_transit
@@ -564,7 +565,7 @@ def _outside_finding(kind: str, evidence: str, *, may_reset: bool) -> Finding:
         return Finding("udp-outside", Severity.WARNING, what, evidence)
     if may_reset:
         what = "an idle connection to a process outside the job is reset, as a restart would reset it"
-        return Finding(TCP_OUTSIDE, Severity.WARNING, what, evidence)
+        return as_variant("idle", Finding(TCP_OUTSIDE, Severity.WARNING, what, evidence))
     return Finding(
         TCP_OUTSIDE,
         Severity.REFUSAL,

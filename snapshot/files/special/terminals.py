@@ -12,6 +12,7 @@ from itertools import count
 from pathlib import Path
 
 from cw_snapshot.snapshot.criu import images
+from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root
@@ -49,13 +50,16 @@ def findings(facts: Sequence[ProcessInfo], replaced: Collection[str] = ()) -> It
         }
         if "/dev/tty" in open_terminals and _controlling_terminal(process.member.pid) in job_terminals:
             open_terminals.remove("/dev/tty")
-            yield Finding(  # criu/tty.c, tty_verify_ctty
-                "terminal",
-                Severity.REFUSAL,
-                "criu can't dump /dev/tty when another process holds the terminal's master",
-                f"{process.who} -> /dev/tty",
-                "quit this program before the take (a pager or a password prompt, for example); as an "
-                "interactive shell use bash, not dash",
+            yield as_variant(
+                "dev-tty",
+                Finding(  # criu/tty.c, tty_verify_ctty
+                    "terminal",
+                    Severity.REFUSAL,
+                    "criu can't dump /dev/tty when another process holds the terminal's master",
+                    f"{process.who} -> /dev/tty",
+                    "quit this program before the take (a pager or a password prompt, for example); as an "
+                    "interactive shell use bash, not dash",
+                ),
             )
         outside = open_terminals - job_terminals - {*_MASTERS, *replaced}
         if outside:

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
@@ -63,25 +64,31 @@ def finding_for(connection: ExternalConnection) -> Finding | None:
     target = f"socket:[{end.inode}]"
     evidence = f"{connection.holder} -> {peer or 'its other end'}, {target}"
 
-    def refuse(why: str, fix: str) -> Finding:
-        return Finding(REFUSED, Severity.REFUSAL, f"{_NOT_DUMPABLE}: {why}", evidence, fix, target=target)
+    def refuse(variant: str, why: str, fix: str) -> Finding:
+        return as_variant(
+            variant,
+            Finding(REFUSED, Severity.REFUSAL, f"{_NOT_DUMPABLE}: {why}", evidence, fix, target=target),
+        )
 
     # A restore connects such a socket again (datagram_peers.py).
     if end.type == socket.SOCK_DGRAM and name:
         return None
     if connection.stdio:
         return refuse(
+            "stdio",
             "the connection is stdin, stdout or stderr",
             "start the job with `cw-snapshot run`, or redirect the job's stdin, "
             "stdout and stderr to files or pipes",
         )
     if not (name or end.name):
         return refuse(
+            "pair",
             "the socket is one end of a socket pair, which the job could not open again",
             "have the job close the socket before the take, or start the other process as part of the job",
         )
     if connection.descriptors_in_flight:
         return refuse(
+            "descriptors",
             "passed file descriptors wait in the socket",
             "let the job receive the descriptors before the take",
         )

@@ -17,6 +17,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity, refusal
 from cw_snapshot.snapshot.gpu import forks, monitors
 from cw_snapshot.snapshot.gpu.access import may_open
@@ -160,11 +161,15 @@ def check_non_cuda_processes(facts: Sequence[ProcessInfo], pids: Collection[int]
             if forks.has_not_executed(process.member.pid):
                 fix = forks.fix_for(process)
         refusals.append(
-            refusal(
-                "gpu-inherited",
-                "a process has a GPU's device files open and does not use CUDA; criu can't dump these files",
-                evidence,
-                fix,
+            as_variant(
+                process.comm,
+                refusal(
+                    "gpu-inherited",
+                    "a process has a GPU's device files open and does not use CUDA; "
+                    "criu can't dump these files",
+                    evidence,
+                    fix,
+                ),
             )
         )
     return refusals

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
+from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import forks, rdma
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
@@ -139,7 +140,7 @@ def _feature_refusal(status: NcclStatus, feature: str) -> Finding:
         switches = framework_switches.against_graphs(_command_and_files(pid))
         fix = f"a take can't count such calls, even with `--keep-communicators`: avoid them; or {switches}"
     what = "the job uses a part of NCCL that can't be recreated"
-    return Finding("nccl-feature", Severity.REFUSAL, what, evidence, fix)
+    return as_variant(feature, Finding("nccl-feature", Severity.REFUSAL, what, evidence, fix))
 
 
 def _command_and_files(pid: int) -> list[str]:
@@ -184,7 +185,10 @@ def _rdma_users(
     what = "NCCL has opened RDMA devices itself, beside our net plugin, and never closes them"
     fix = "start the job with `run --gpu`, and leave NCCL_IB_DISABLE unset: the plugin still uses RDMA"
     refusals = [
-        Finding(_RDMA_CODE, Severity.REFUSAL, what, f"pid {pid} has the thread {_IB_THREAD}", fix)
+        as_variant(
+            "beside-plugin",
+            Finding(_RDMA_CODE, Severity.REFUSAL, what, f"pid {pid} has the thread {_IB_THREAD}", fix),
+        )
         for pid in with_plugin
         if any(name.startswith(_IB_THREAD) for name in _thread_names(pid))
     ]

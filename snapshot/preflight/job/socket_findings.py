@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 
+from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding, Severity
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo, gather
@@ -89,7 +90,7 @@ def findings(tree: Tree, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
 
 def outside_finding(holder: str, connection: TcpConnection) -> Finding:
     """Return the finding about a connection that leaves the tree. `holder` names its process and fd."""
-    finding = _IDLE if connection.idle else _IN_TRANSFER
+    finding = as_variant("idle", _IDLE) if connection.idle else _IN_TRANSFER
     ends = "{}:{} {}:{}".format(*connection.local, *connection.remote)
     # Only the evidence crosses to other nodes, where `legacy.finding_texts` reads its last three words.
     return replace(finding, target=ends, evidence=f"{holder} {connection}")

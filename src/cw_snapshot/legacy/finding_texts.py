@@ -13,6 +13,6 @@ def connection_ends(evidence: str) -> tuple[str, str]:
     return words[-3], words[-1]
 
 
-def is_idle_connection(fix: str) -> bool:
-    """Return whether the connection is idle. Only the finding about a transfer in progress has a fix."""
-    return not fix
+def variant_from_words(code: str, fix: str) -> str:
+    """Return the variant of a finding that came without one. Only an idle connection's finding has no fix."""
+    return "idle" if code == "tcp-outside" and not fix else ""

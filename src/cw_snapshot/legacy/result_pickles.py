@@ -25,6 +25,8 @@ from typing import Any
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, error_document
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.legacy import pickles
+from cw_snapshot.legacy.finding_texts import variant_from_words
+from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.storage.errors import SnapshotNotFoundError
 
 _NEWER_FIELDS = {"TakeReport": "retries", "RestoreReport": "start_findings"}
@@ -124,6 +126,8 @@ def _fill_defaults(value: Any) -> None:
     if isinstance(value, list):
         for member in value:
             _fill_defaults(member)
+    if isinstance(value, Finding) and not hasattr(value, "variant"):
+        object.__setattr__(value, "variant", variant_from_words(value.code, value.fix))
     if not is_dataclass(value):
         return
     for field in fields(value):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cw_snapshot.snapshot.findings import Finding, Severity, merge_similar
+from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding, Severity, label, merge_similar
 
 
 def _terminal(pid: int) -> Finding:
@@ -23,3 +23,10 @@ def test_a_few_are_all_named_and_none_twice() -> None:
     assert told.evidence == "pid 1; pid 2; pid 3; pid 4"
     without = Finding("memory", Severity.WARNING, "memory is short")
     assert merge_similar([without, without]) == [without]
+
+
+def test_only_an_idle_connection_is_a_note_also_on_another_node() -> None:
+    idle = Finding(TCP_OUTSIDE, Severity.WARNING, "it is reset", variant="idle")
+    busy = Finding(TCP_OUTSIDE, Severity.WARNING, "a transfer is reset", fix="retry")
+    for finding, expected in ((idle, "note"), (busy, "warning")):
+        assert label(finding) == label(Finding.from_json(finding.to_json())) == expected

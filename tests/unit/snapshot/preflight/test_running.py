@@ -7,6 +7,7 @@ from functools import reduce
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity, refusal
 from cw_snapshot.snapshot.preflight.running import MOST_FINDINGS, CheckHistory, after_check, not_checked
 
@@ -32,7 +33,12 @@ def test_pids_and_sizes_may_change() -> None:
 
 
 def test_two_causes_with_one_code_do_not_confirm_each_other() -> None:
-    assert after([GRAPH], [refusal(GRAPH.code, GRAPH.what, "pid 1", "another switch")]).shown == ()
+    assert after([GRAPH], [as_variant("another feature", GRAPH)]).shown == ()
+
+
+def test_the_words_decide_nothing() -> None:
+    reworded = refusal(GRAPH.code, "other words", "pid 1", "another switch")
+    assert after([GRAPH], [reworded]).shown == (reworded,)
 
 
 def test_only_warnings_about_the_running_job_are_shown() -> None:
@@ -49,7 +55,7 @@ def test_a_failed_check_withdraws_nothing_and_is_told_if_it_lasts() -> None:
 
 
 def test_a_job_cannot_make_its_findings_large() -> None:
-    found = [refusal("x", "w" * n, "e" * 10**5, "f" * 10**5) for n in range(1, 100)]
+    found = [as_variant(str(n), refusal("x", "w" * n, "e" * 10**5, "f" * 10**5)) for n in range(1, 100)]
     shown = after(found, found[::-1]).shown
     assert len(shown) == MOST_FINDINGS
     assert max(len(str(one)) for one in shown) < 4000
