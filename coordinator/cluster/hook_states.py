@@ -57,6 +57,8 @@ class Readiness:
     mirror: MirrorState | None = None
     tolerant: bool | None = None
     """Whether its proof has a tolerance. None unless it is ready and its hooks could have one."""
+    blames_mirror: bool = False
+    """Whether the job is not ready because its mirror is off. The verdict then has the mirror's problem."""
 
 
 def hook_states(
@@ -84,8 +86,9 @@ def note_refusal(jobs: ClusterJobStore, job: ClusterJob, why: str) -> None:
 
 
 class _NotReadyError(Exception):
-    def __init__(self, node: str, why: str) -> None:
+    def __init__(self, node: str, why: str, *, blames_mirror: bool = False) -> None:
         super().__init__(f"not ready on {node}: {why}")
+        self.blames_mirror = blames_mirror
 
 
 def readiness(job: ClusterJob, cluster: Cluster) -> Readiness:
@@ -103,7 +106,7 @@ def _readiness(job: ClusterJob, cluster: Cluster, mirror: MirrorState | None) ->
             _check_each_tree(job, states)
             _check_state_survives(job, cluster, states, mirror)
     except _NotReadyError as error:
-        return Readiness(str(error))
+        return Readiness(str(error), blames_mirror=error.blames_mirror)
     for finding in job.start_findings:
         if finding.get("code") == _REFUSED:
             return Readiness(f"in doubt: {finding['what']}: {finding['evidence']}")
@@ -188,7 +191,9 @@ def _check_state_survives(
         names = groups[rank.group]["names"]
         name = names[position] if position < len(names) else f"tensor {position}"
         why = f"no other node has a replica of the state of {name} on rank {rank.rank}"
-        raise _NotReadyError(rank.node, f"{why}, and the mirror is off: {mirror.problem}" if mirror else why)
+        if mirror:
+            why += f", and the mirror is off: {mirror.problem}"
+        raise _NotReadyError(rank.node, why, blames_mirror=mirror is not None)
 
 
 def _live_ranks(job: ClusterJob, states: Sequence[HookAnswer]) -> list[LiveRank]:

@@ -225,17 +225,17 @@ def _note_same_step(job: str, state: Readiness) -> None:
     - `skippable_steps` is None if the hook or the agents are too old to report it.
     - `tolerant` is None if they are too old to compare recomputed values within a tolerance.
     """
+    from cw_snapshot.coordinator.cluster.hook_states import READY
+
     note(printable(f"same-step recovery of job {job}: {state.verdict}"))
-    if state.mirror:
-        verdict_has_problem = state.mirror.problem and state.mirror.problem in state.verdict
-        if not verdict_has_problem:
-            note(printable(f"  mirror: {state.mirror.summary()}"))
+    if state.mirror and not state.blames_mirror:
+        note(printable(f"  mirror: {state.mirror.summary()}"))
     if state.steps_since_take is not None:
         steps = f"{state.skippable_steps} of the {state.steps_since_take} steps"
         note(f"  a recovery could skip {steps} since the last take")
     elif state.skippable_steps is not None:
         note("  this holds once the job has a snapshot from after its first step")
-    elif state.verdict == "ready":
+    elif state.verdict == READY:
         note("  this is not certain: the job's hook or agents are of an older release, which checks less")
     if state.tolerant:
         note("  the job was seen not to be deterministic: recomputed values are compared within a tolerance")

@@ -14,6 +14,7 @@ import pytest
 from cw_snapshot.cli import ps_cmd
 from cw_snapshot.coordinator.admin.drill.replay_check import first_difference
 from cw_snapshot.coordinator.cluster import hook_states
+from cw_snapshot.coordinator.cluster.mirror_states import MirrorState
 from cw_snapshot.coordinator.node.same_step.files import NoRoomForRescueError, RescueFolder
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
 from cw_snapshot.coordinator.records.jobs.local import new_record, tree_store
@@ -128,6 +129,13 @@ def readiness_of(monkeypatch, prints, *, nodes=("n1", "n2"), **changes):
 
     monkeypatch.setattr(hook_states, "hook_states", states)
     return hook_states.readiness(ClusterJob("a", 1, list(nodes), [], ""), MagicMock())
+
+
+@pytest.mark.parametrize("prints", [[[1], [1]], [[1], [2]]])
+def test_ps_says_once_why_the_mirror_is_off(monkeypatch, capsys, prints):
+    monkeypatch.setattr(hook_states, "mirror_state", lambda *_: MirrorState("no room", 1))
+    ps_cmd._note_same_step("a", readiness_of(monkeypatch, prints))
+    assert capsys.readouterr().err.count("no room") == 1
 
 
 @pytest.mark.parametrize("tolerant", [False, True, None])
