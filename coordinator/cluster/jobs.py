@@ -1,4 +1,4 @@
-"""Start, stop and query jobs that run on several nodes.
+"""Ask the nodes where and whether a job runs.
 
 A job's record names the node of each tree, but a command on another machine may have moved the job since. So
 a start or a stop asks all nodes of the cluster, and insists on an answer from the recorded ones.
@@ -9,59 +9,29 @@ the highest as its `fence`, and refuses commands with a lower one (`fencing.py`)
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING
 
-from cw_snapshot.coordinator.cluster import leases, mirrors
-from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster, NodeUnreachableError
-from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_all, slow_nodes
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import ask_all, slow_nodes
 from cw_snapshot.coordinator.cluster.fencing import trees_of_copy
 from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndecidedError, current_record
 from cw_snapshot.coordinator.cluster.loss.assessment import assess
 from cw_snapshot.coordinator.cluster.loss.node_survey import survey_of_answers
-from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
-from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
-from cw_snapshot.coordinator.host.resource_limits import callers_limits
-from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, with_allocation_labels
-from cw_snapshot.coordinator.host.trusted_paths import warn_once
-from cw_snapshot.coordinator.node.gpu import choice
-from cw_snapshot.coordinator.node.jobs.secret_variables import with_net_key, without_store_keys
-from cw_snapshot.coordinator.protocol.messages.mirror import with_mirror
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs import running_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
-from cw_snapshot.coordinator.records.jobs.local import now_text
 from cw_snapshot.coordinator.records.operation_records import JobBeingRestoredError
-from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
-from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
-from cw_snapshot.snapshot import wall_clock
-from cw_snapshot.snapshot.files.later.mentions import path_variables
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES
-from cw_snapshot.snapshot.process.attributes import inherited
 
-if TYPE_CHECKING:
-    from cw_snapshot.coordinator.node.jobs.start import StartRequest
-
-_INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
-"""The environment variables by which gloo, NCCL and TensorPipe select a network interface."""
-_ALL_NICS = "^lo,mgmt,docker,virbr"
-"""The default of CWSNAP_NET_IFNAME, which lets our NCCL net plugin use every NIC except those with these name
-prefixes. Without it, the plugin would use only the interface chosen for NCCL.
-"""
-_DEFAULT_PORT = 29400
-"""The rendezvous port of a job on nodes: torchrun's default (torch/distributed/run.py). Jobs have their own
-pid namespaces but share the network.
-"""
 OPTIONAL_NODE_TIMEOUT = timedelta(seconds=2)
 """Timeout for nodes that need not answer. A dead one delays every `run` and `stop` by this much."""
 _POLL_INTERVAL = timedelta(seconds=5)
@@ -155,10 +125,10 @@ def refuse_if_running(
     needed = dict.fromkeys(node for node in nodes if node not in assume_dead)
     may_stay_silent = assume_dead if patient else cluster.nodes
     answers, slow = describe_nodes_patiently(job, cluster, needed, may_stay_silent, epoch)
-    running = [node for node, answer in answers.items() if _running_trees(answer)]
+    running = [node for node, answer in answers.items() if running_trees(answer)]
     if running:
         raise ClusterJobRunsError(job=job, nodes=nodes_text(running))
-    _refuse_if_being_restored(job, answers, operation)
+    refuse_if_being_restored(job, answers, operation)
 
     silent = [f"{node}: is not in the cluster any more" for node in needed if node not in answers]
     silent += [
@@ -183,7 +153,7 @@ def vacant_nodes(job: str, cluster: Cluster) -> list[str]:
     return vacant
 
 
-def _refuse_if_being_restored(
+def refuse_if_being_restored(
     job: str, answers: Mapping[str, wire.NodeFacts | CwError], operation: str = ""
 ) -> None:
     for answer in answers.values():
@@ -234,7 +204,7 @@ def describe_nodes_patiently(
     return answers | second_answers, slow_among(second_answers)
 
 
-def _running_trees(answer: wire.NodeFacts | CwError) -> Sequence[int]:
+def running_trees(answer: wire.NodeFacts | CwError) -> Sequence[int]:
     return [] if isinstance(answer, CwError) else answer.running_trees
 
 
@@ -336,7 +306,7 @@ def may_run(
     on_findings: Callable[[list[Finding]], None] = lambda _: None,
 ) -> bool:
     """Return whether a job may still be running on all its nodes: False only if a node says that its tree of
-    the job does not run.
+    the job does not run. An end that this shows is recorded (:func:`note_if_ended`).
 
     :param tell: receives the error of each node that does not answer.
     :param on_findings: receives the findings that came with the answers.
@@ -382,96 +352,6 @@ class RunningCheck:
         return True
 
 
-def end(
-    job: str,
-    nodes: Sequence[str],
-    cluster: Cluster,
-    grace: timedelta,
-    assume_dead: Collection[str] = (),
-    epoch: int = 0,
-    must_answer: Callable[[], Sequence[str]] = tuple,
-) -> list[tuple[str, wire.JobFacts]]:
-    """Stop all trees of a job in parallel, including those that another machine started.
-
-    :param nodes: the node of each tree, as far as we know.
-    :param grace: the time between SIGTERM and SIGKILL.
-    :param assume_dead: nodes that need not answer. If one does, the job is stopped there too.
-    :param epoch: trees that a later holder of the job has started are left alone; 0 to stop all.
-    :param must_answer: returns further nodes that may run a tree, such as a migration's targets. It is called
-        when the trees have ended, since no migration can begin after that.
-    :return: each tree's node and final state.
-    :raises JobMayRunError: a node does not answer; the others have stopped their trees.
-    :raises JobBeingRestoredError: a restore is under way, so the job would run again in a moment.
-    """
-    trees = dict.fromkeys((tree, node) for tree, node in enumerate(nodes) if node not in assume_dead)
-    answers, _ = describe_nodes_patiently(job, cluster, (), assume_dead)
-    _refuse_if_being_restored(job, answers)
-    for node, answer in answers.items():
-        trees |= dict.fromkeys((tree, node) for tree in _running_trees(answer))
-    reached = cluster.only(node for node, answer in answers.items() if not isinstance(answer, CwError))
-    end_answers = _end_trees(job, list(trees), cluster, reached, grace, epoch)
-
-    silent = {
-        node: end.message for (_, node), end in end_answers.items() if isinstance(end, NodeUnreachableError)
-    }
-    accounted_for = {*reached.nodes, *assume_dead, *(node for _, node in end_answers)}
-    for node in must_answer():
-        if node not in accounted_for:
-            failure = answers.get(node)
-            silent[node] = failure.message if isinstance(failure, CwError) else f"{node} has left the cluster"
-    if silent:
-        ended = dict.fromkeys(node for _, node in end_answers if node not in silent)
-        raise JobMayRunError(
-            job=job,
-            ended=nodes_text(ended) or "no node",
-            silent=nodes_text(silent),
-            evidence=list(silent.values()),
-        )
-    return [(node, facts) for (_, node), facts in answers_of(end_answers).items()]
-
-
-def _end_trees(
-    job: str,
-    trees: Sequence[tuple[int, str]],
-    cluster: Cluster,
-    reached: Cluster,
-    grace: timedelta,
-    epoch: int,
-) -> dict[tuple[int, str], wire.JobFacts | CwError]:
-    """End these trees, each given with its node, and follow those that migrate meanwhile."""
-    end_answers: dict[tuple[int, str], wire.JobFacts | CwError] = {}
-    while trees:
-        with cluster.connect([node for _, node in trees]) as clients:
-            calls = {
-                (tree, node): clients[node].end_call(job, tree, grace, epoch=epoch, stops_job=True)
-                for tree, node in trees
-            }
-            end_answers |= ask_all(calls)
-        trees = _migrated_away(job, end_answers, reached)
-    return end_answers
-
-
-def _migrated_away(
-    job: str, ends: Mapping[tuple[int, str], wire.JobFacts | CwError], cluster: Cluster
-) -> list[tuple[int, str]]:
-    """Return the trees that were migrated while they were being stopped, with their new nodes."""
-    ended_trees = {
-        (tree, facts.incarnation) for (tree, _), facts in ends.items() if not isinstance(facts, CwError)
-    }
-    answers = describe_nodes(job, cluster, ())
-    other_trees = []
-    for node, answer in answers.items():
-        other_trees += [(tree, node) for tree in _running_trees(answer) if (tree, node) not in ends]
-    with cluster.connect([node for _, node in other_trees]) as clients:
-        states = ask_all({(tree, node): clients[node].job_call(job, tree) for tree, node in other_trees})
-    # A migration keeps the incarnation. A tree of another incarnation is not the one that was stopped.
-    return [
-        (tree, node)
-        for (tree, node), facts in states.items()
-        if not isinstance(facts, CwError) and (tree, facts.incarnation) in ended_trees
-    ]
-
-
 def job_addresses(node: str, facts: wire.NodeFacts, interface: str | None) -> tuple[str, list[str]]:
     """Return the network interface that a job uses on a node, and its addresses, IPv4 first.
 
@@ -483,212 +363,3 @@ def job_addresses(node: str, facts: wire.NodeFacts, interface: str | None) -> tu
     if interface is None or not addresses_by_interface.get(interface):
         raise NoJobInterfaceError(node=node, interfaces=", ".join(addresses_by_interface) or "none")
     return interface, sorted(addresses_by_interface[interface], key=lambda address: ":" in address)
-
-
-def start(
-    cluster: Cluster,
-    jobs: ClusterJobStore,
-    request: StartRequest,
-    nodes: Sequence[str],
-    environment: Mapping[str, str],
-    interface: str | None = None,
-    assume_dead: Sequence[str] = (),
-    settings: Settings | None = None,
-) -> ClusterJob:
-    """Start one tree of a job on each node. When one can't be started, the others are ended.
-
-    :param environment: the environment variables of the user's command.
-    :param interface: the network interface that the job uses on every node; None for the first whose name
-        does not begin with `mgmt`.
-    :param settings: they name the cluster's store, which has the witnesses of new leases.
-    """
-    # Imported here, so that the restore command, which also loads this module, starts sooner.
-    from cw_snapshot.coordinator.cluster import start_checks
-    from cw_snapshot.coordinator.node.jobs.start import is_torchrun
-    from cw_snapshot.coordinator.node.same_step.injection import zone_variables
-
-    if len(set(nodes)) != len(nodes):
-        raise UsageError(what="a node is named twice in --nodes")
-    environment = with_net_key(without_store_keys(environment, request.pass_env))
-    _require_utf8(request, environment, interface)
-    if interface is None and "NCCL_SOCKET_IFNAME" not in environment:
-        environment = {"CWSNAP_NET_IFNAME": _ALL_NICS, **environment}
-    if request.nproc_per_node is not None and is_torchrun(request.command):
-        raise UsageError(
-            what="--nproc-per-node starts the ranks by itself; with torchrun, give it to torchrun instead"
-        )
-    if request.lease:
-        leases.check_term(cluster, request.lease)
-
-    with jobs.lock(request.job):
-        old_record = jobs.find(request.job)
-        epoch = jobs.epoch(request.job)
-        awake = refuse_second_start(jobs, request.job, old_record, cluster, assume_dead, epoch=epoch)
-        with cluster.connect(nodes) as clients:
-            facts = answers_of(
-                ask_all({node: client.describe_call(request.job) for node, client in clients.items()})
-            )
-            networks = {node: job_addresses(node, facts[node], interface) for node in nodes}
-            record = ClusterJob(
-                id=request.job,
-                incarnation=old_record.incarnation + 1 if old_record else 0,
-                nodes=list(nodes),
-                command=list(request.command),
-                started=now_text(),
-                user=request.user or "",
-                labels=with_allocation_labels(request.labels, environment),
-                ends=allocation_end(environment),
-                folder=str(request.folder.absolute()),
-                mentioned_paths=list(path_variables(environment, str(request.folder.absolute())).values()),
-                kind="processes",
-                should_run=True,
-            )
-
-            request, record = _set_up_mirror(request, record, nodes, cluster)
-            if request.user:
-                with callers_limits():
-                    request = replace(request, inherited=inherited.of_process(os.getpid()))
-
-            _, first_node_addresses = networks[nodes[0]]
-            master = first_node_addresses[0]
-            start_requests = {}
-            for tree, node in enumerate(nodes):
-                node_interface, _ = networks[node]
-                start_requests[node] = _start_request(
-                    request, record, tree, master, node_interface, environment
-                )
-            for node, start_request in start_requests.items():
-                start_request.environment.update(zone_variables(record.labels, cluster.zones.get(node, "")))
-            record = replace(record, start_findings=start_checks.findings(request, clients, start_requests))
-
-            living = [*awake.nodes, *nodes]
-            if request.lease:
-                record = replace(record, witnesses=for_new_lease(record, cluster, settings, lambda: living))
-            # `confirm` raises if another command has taken over the job meanwhile.
-            epoch = jobs.confirm(request.job, max(node_facts.fence for node_facts in facts.values()))
-            for start_request in start_requests.values():
-                start_request.epoch = epoch
-            _start_trees(
-                record,
-                start_requests,
-                clients,
-                jobs,
-                with_witnesses_of(record, cluster).only(living),
-                request.lease,
-            )
-            if request.lease:
-                record = _record_lease(jobs, record, request.lease)
-            return record
-
-
-def _set_up_mirror(
-    request: StartRequest, record: ClusterJob, nodes: Sequence[str], cluster: Cluster
-) -> tuple[StartRequest, ClusterJob]:
-    """Set up the mirror, if the job has one: copies of the ranks' state on other nodes (`mirrors.py`).
-
-    A failure is raised only if the user has asked for the mirror. If a policy has, the request and the record
-    are returned with the mirror turned off.
-    """
-    try:
-        mirrors.set_up(record, cluster, check_budget=request.needs_mirror)
-    except CwError as error:
-        mirrors.close(record, nodes, cluster, for_good=False)
-        if request.needs_mirror:
-            raise
-        warn_once(f"the job starts without the mirror that its policy asks for: {error.message}")
-        request = replace(request, labels=with_mirror(request.labels, 0))
-        record = replace(record, labels=with_mirror(record.labels, 0))
-    return request, record
-
-
-def _require_utf8(request: StartRequest, environment: Mapping[str, str], interface: str | None) -> None:
-    """Refuse what the agents' protocol can't carry. A variable's value may be a secret, and is not shown."""
-    folder = str(request.folder.absolute())
-    options = (request.user or "", interface or "", *request.labels, *request.labels.values())
-    texts = [
-        *((word, f"the argument {word[:80]!a}", "pass it in a script") for word in request.command),
-        *((name + value, f"the variable {name!a}", "unset it") for name, value in environment.items()),
-        *((value, f"the value {value[:80]!a}", "type it again") for value in options),
-        (folder, f"the working directory {folder!a}", "start the job from another"),
-    ]
-    for text, what, fix in texts:
-        try:
-            text.encode()
-        except UnicodeEncodeError:
-            raise UsageError(what=f"{what} is not UTF-8, which --nodes needs: {fix}") from None
-
-
-def _start_trees(
-    record: ClusterJob,
-    requests: Mapping[str, wire.StartRequest],
-    clients: Mapping[str, AgentClient],
-    jobs: ClusterJobStore,
-    living: Cluster,
-    lease: timedelta | None,
-) -> None:
-    """Record the job, and start a tree on each of its nodes, or else on none."""
-    start_calls = {tree: clients[node].start_call(requests[node]) for tree, node in enumerate(record.nodes)}
-    answers: dict[int, wire.JobFacts | CwError] = {}
-    try:
-        with leases.leased_start(record, living, lease, jobs.hold_check(record.id)):
-            jobs.save(record)
-            answers = ask_all(start_calls)
-            answers_of(answers)  # raises the first error
-    except CwError:
-        # An unreachable node may have started its tree, with only the answer lost. A relay that dies loses
-        # the answers of its whole group.
-        started = {
-            tree: record.nodes[tree]
-            for tree, answer in answers.items()
-            if isinstance(answer, wire.JobFacts | NodeUnreachableError)
-        }
-        end_calls = {
-            tree: clients[node].end_call(record.id, tree, timedelta(), epoch=requests[node].epoch)
-            for tree, node in started.items()
-        }
-        ask_all(end_calls)
-        raise
-
-
-def _record_lease(jobs: ClusterJobStore, record: ClusterJob, lease: timedelta) -> ClusterJob:
-    try:
-        return jobs.update(record, lease=lease.total_seconds())
-    except ClusterStoreUnreachableError as error:
-        error.evidence.append("the job runs with its lease, but its record does not name the lease")
-        raise
-
-
-def _start_request(
-    request: StartRequest,
-    record: ClusterJob,
-    rank: int,
-    master: str,
-    interface: str,
-    environment: Mapping[str, str],
-) -> wire.StartRequest:
-    from cw_snapshot.coordinator.node.jobs.start import job_environment
-
-    variables = job_environment(
-        environment, nnodes=len(record.nodes), node_rank=rank, address=master, port=_DEFAULT_PORT
-    )
-    for variable in _INTERFACE_VARIABLES:
-        variables.setdefault(variable, interface)
-    if request.gpu:
-        variables |= choice.job_variables(request.job, rank, variables, request.labels)
-        variables[WANTS_LIBRARIES] = "1"
-    if request.hide_gap:
-        variables[wall_clock.VARIABLE] = request.hide_gap
-    return wire.StartRequest(
-        job=request.job,
-        command=request.command,
-        environment=variables,
-        folder=str(request.folder.absolute()),
-        user=request.user or "",
-        labels=request.labels,
-        allow_io_uring=request.allow_io_uring,
-        incarnation=record.incarnation,
-        nproc_per_node=request.nproc_per_node or 0,
-        node_rank=rank,
-        nnodes=len(record.nodes),
-        inherited=request.inherited.to_wire() if request.inherited else "",
-    )

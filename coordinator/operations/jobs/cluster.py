@@ -19,6 +19,7 @@ from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.calls.rounds import ask_all
 from cw_snapshot.coordinator.cluster.fencing import doubt_about_copy, fence_nodes
 from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndecidedError, current_record
+from cw_snapshot.coordinator.cluster.lifecycle import start, stop
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, caller_environment
@@ -107,7 +108,7 @@ class ClusterJobHandle(JobHandle):
         aborted_elsewhere = abort_remote_takes_and_migrations(settings, self.id, patience)
         for name in [*aborted_here, *aborted_elsewhere]:
             self.environment.log(f"aborted {name}, because the job was requeued")
-        ended_trees = dict(jobs.end(self.id, [], self._cluster, deadlines.STOP_GRACE))
+        ended_trees = dict(stop.end(self.id, [], self._cluster, deadlines.STOP_GRACE))
         if ended_trees:
             self.environment.log(
                 f"{self.id} still ran on {nodes_text(ended_trees)} from before the job was requeued; "
@@ -140,7 +141,7 @@ class ClusterJobHandle(JobHandle):
         if request.gpu:
             request = self._with_gpu_choice(request, gpu_nodes.verdicts_of(cluster, nodes))
         with audit.action(self.environment.settings, "run", job=self.id, nodes=nodes):
-            job = jobs.start(
+            job = start.start(
                 cluster,
                 self._records,
                 request,
@@ -189,7 +190,7 @@ class ClusterJobHandle(JobHandle):
         # including the destinations of a migration whose outcome is not known.
         required_nodes = partial(jobs.nodes_that_may_run, self._records, record)
         recorded_nodes = record.nodes if record else []
-        ended_trees = jobs.end(
+        ended_trees = stop.end(
             self.id, recorded_nodes, self._cluster, grace, assume_dead, epoch, required_nodes
         )
         if record is not None:
@@ -240,7 +241,7 @@ class ClusterJobHandle(JobHandle):
                 abort(operations_dir(state_dir) / restore_id)
             # The first mark may have gone to the record that the restore was about to replace.
             self._records.mark_stop_requested(self._record())
-        jobs.end(self.id, self._record().nodes, self._cluster, deadlines.STOP_GRACE)
+        stop.end(self.id, self._record().nodes, self._cluster, deadlines.STOP_GRACE)
 
     def wait(self) -> JobExit:
         env = self.environment

@@ -16,10 +16,11 @@ from unittest.mock import Mock, patch
 import grpc
 import pytest
 
-from cw_snapshot.coordinator.cluster import agents, jobs
+from cw_snapshot.coordinator.cluster import agents
 from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError
 from cw_snapshot.coordinator.cluster.caches.inventory import CacheInventory
 from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_all
+from cw_snapshot.coordinator.cluster.lifecycle import start
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.relay_check import relay_findings
 from cw_snapshot.coordinator.host import caller_context
@@ -346,8 +347,8 @@ def test_a_run_that_loses_a_relay_ends_the_trees_of_its_group(scene: Scene) -> N
     scene.nodes["n4"].before_answer = lambda: scene.servers["n3"].stop(None).wait()
     requests = dict.fromkeys(NODES, wire.StartRequest())
     job = ClusterJob("job", 0, NODES, [], "")
-    with pytest.raises(NodeUnreachableError), patch.object(jobs.leases, "leased_start"):
-        jobs._start_trees(
+    with pytest.raises(NodeUnreachableError), patch.object(start.leases, "leased_start"):
+        start._start_trees(
             jobs=Mock(), record=job, clients=scene.clients, requests=requests, living=None, lease=None
         )
     assert scene.nodes["n4"].events.get_nowait() == "tree ended"

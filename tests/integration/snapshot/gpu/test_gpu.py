@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.cluster import jobs
+from cw_snapshot.coordinator.cluster.lifecycle.start import _start_request
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.snapshot.criu.binary import find_criu
@@ -254,7 +254,7 @@ def test_each_node_of_a_job_is_a_host_of_its_own() -> None:
     wanted = StartRequest("llama", ["train"], {}, gpu=True)
     record = ClusterJob("llama", 0, ["n1", "n2"], ["train"], "")
     names = [
-        jobs._start_request(wanted, record, tree, "10.0.0.1", "eth0", {}).environment["NCCL_HOSTID"]
+        _start_request(wanted, record, tree, "10.0.0.1", "eth0", {}).environment["NCCL_HOSTID"]
         for tree in range(2)
     ]
     assert names == ["llama-0", "llama-1"]

@@ -17,11 +17,11 @@ from cw_snapshot.coordinator.cluster.jobs import (
     JobBeingRestoredError,
     JobMayRunError,
     RunningCheck,
-    end,
     may_run,
     refuse_if_running,
-    start,
 )
+from cw_snapshot.coordinator.cluster.lifecycle.start import start
+from cw_snapshot.coordinator.cluster.lifecycle.stop import end
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.operations.jobs.cluster import ClusterJobHandle

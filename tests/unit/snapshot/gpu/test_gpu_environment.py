@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.cli.base.start_options import _gpu_note
-from cw_snapshot.coordinator.cluster.jobs import _start_request
+from cw_snapshot.coordinator.cluster.lifecycle.start import _start_request
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, for_snapshots, with_libraries
