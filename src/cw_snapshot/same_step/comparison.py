@@ -4,12 +4,7 @@
 2. The drill kills a tree, and recovers the job.
 3. The replay must report the same checksums after that step.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    rescue       saving a surviving rank's journals and weights after a death, from another thread
-    mirror       copies a rank's own state to a second node; the copy after one step is a version
-    kept tensor  any tensor besides weights, optimizer state, buffers and gradients, such as a metric
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

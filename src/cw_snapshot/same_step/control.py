@@ -1,18 +1,5 @@
 """The hook's control socket, on which the node's agent asks for a rank's state, a rescue or a replay.
 
-Terms (more in docs/internals/same-step.md):
-
-    hook         our code inside each rank for same-step recovery
-    journal      a rank's records of its steps; each rank also has a copy of one peer's journal
-    replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    rescue       saving a surviving rank's journals and weights after a death, from another thread
-    plan         says which steps a replay skips, and who supplies the weights
-    gate         the barrier at each optimizer step, where a rank sends its record of the step to a peer
-    stop         a step that a replay can't skip, and must compute
-    ban          no step of the job can be skipped, so the hook turns itself off
-    mirror       copies a rank's own state to a second node; the copy after one step is a version
-    fingerprint  a checksum of samples of one parameter; equal fingerprints show replicas
-
 A request is one line of JSON, and so is its answer. The request `{"do": "size"}` calls `RankControl.on_size`,
 and any other keys become keyword arguments. Files come as descriptors, so a rank needs no access to the
 agent's folders. They are closed before the answer is sent.
@@ -23,6 +10,8 @@ which the ranks can agree at a gate that they all have the same request.
 
 After a death, the agent sends `rescue` to the survivors, `tensors` to those that supply the weights, and
 `replay` to the restored ranks.
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

@@ -1,17 +1,5 @@
 """Makes same-step recovery work with DeepSpeed's ZeRO, stages 1 and 2. It does not import DeepSpeed.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay   after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    region   a heavy call that a replay skips whole, such as a forward or backward pass
-    glue     the script's code between regions, which a replay runs
-    tainted  computed from the weights, so that a replay lacks the values; the opposite is clean
-    gate     the barrier at each optimizer step, where a rank sends its record of the step to a peer
-    rescue   saving a surviving rank's journals and weights after a death, from another thread
-    mirror   copies a rank's own state to a second node; the copy after one step is a version
-    ban      no step of the job can be skipped, so the hook turns itself off
-    guard    `with log.guard:` swallows an error of the hook's own, and bans the job
-
 ZeRO shards the optimizer's state, so no survivor has a dead rank's part, and the job needs the mirror. The
 mirror covers ZeRO's master weights, because they are the parameters of the torch optimizer that ZeRO wraps.
 
@@ -26,6 +14,8 @@ that waits at the gate has thus changed its weights already, and a rescue must n
 
 The optimizer's attributes other than the norm and the loss scale are compared in each step, apart from its
 timers.
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

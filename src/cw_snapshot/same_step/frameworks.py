@@ -1,14 +1,5 @@
 """What the same-step hook knows of particular training libraries. It imports none of them.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay  after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    region  a heavy call that a replay skips whole, such as a forward or backward pass
-    gate    the barrier at each optimizer step, where a rank sends its record of the step to a peer
-    rescue  saving a surviving rank's journals and weights after a death, from another thread
-    mirror  copies a rank's own state to a second node; the copy after one step is a version
-    ban     no step of the job can be skipped, so the hook turns itself off
-
 These shard their state, so that no survivor has a dead rank's part. They are banned unless the job has the
 mirror: `fully_shard` over all ranks, `ZeroRedundancyOptimizer`, and DeepSpeed's ZeRO in stages 1 and 2.
 
@@ -16,6 +7,8 @@ These keep state that a rescue can't reach, and are always banned: `FullySharded
 versions of DeepSpeed, and a DDP communication hook with its own state.
 
 The attribute `cw_adapted` marks a library's class or function that the hook has patched.
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

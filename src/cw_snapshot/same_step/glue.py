@@ -1,19 +1,5 @@
 """Follows the glue: the operators that a script runs between regions, such as model calls.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay     after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    region     a heavy call that a replay skips whole, such as a forward or backward pass
-    tainted    computed from the weights, so that a replay lacks the values; the opposite is clean
-    hollow     a replay's placeholder for a tainted tensor, with meaningless values
-    first run  the run of the lost steps before the death, which the journal has recorded
-    note       what the journal has of one call: a key that identifies the call, and its result
-    stop       a step that a replay can't skip, and must compute
-    ban        no step of the job can be skipped, so the hook turns itself off
-    guard      `with log.guard:` swallows an error of the hook's own, and bans the job
-    rescue     saving a surviving rank's journals and weights after a death, from another thread
-    donor      a surviving rank that supplies the weights for a replay
-
 A replay runs the glue too. So the first run journals each operator that reads a tainted tensor. The replay
 takes small results from the journal, and makes hollow tensors for the others.
 
@@ -36,6 +22,8 @@ those writes, so that they don't happen twice. `state/marks.py` lists the `cw_*`
 
 An average has the same position in a rescue whether or not a rank calls its model. One with the size of a
 buffer, up to 64 KiB, is journaled as a buffer.
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

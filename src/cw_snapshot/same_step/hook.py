@@ -1,21 +1,5 @@
 """Leads a rank through its steps for same-step recovery. `patches.py` calls this from torch's functions.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    region       a heavy call that a replay skips whole, such as a forward or backward pass
-    glue         the script's code between regions, which a replay runs
-    note         what the journal has of one call: a key that identifies the call, and its result
-    stop         a step that a replay can't skip, and must compute
-    ban          no step of the job can be skipped, so the hook turns itself off
-    guard        `with log.guard:` swallows an error of the hook's own, and bans the job
-    gate         the barrier at each optimizer step, where a rank sends its record of the step to a peer
-    rescue       saving a surviving rank's journals and weights after a death, from another thread
-    mirror       copies a rank's own state to a second node; the copy after one step is a version
-    target       the last step that a replay skips, after which it installs the saved weights
-    watch        compares the script's Python objects before and after a region
-    kept tensor  any tensor besides weights, optimizer state, buffers and gradients, such as a metric
-
 The centre is `RankHook.stepping`, which surrounds each optimizer step:
 
 1. Make the step's record, from its notes and stops.
@@ -24,6 +8,8 @@ The centre is `RankHook.stepping`, which surrounds each optimizer step:
 3. Let the optimizer update the weights, and check that it changes nothing else.
 4. Have the mirror make a version, if all ranks are ready for that.
 5. Carry on with the request, and begin the next step.
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

@@ -1,24 +1,13 @@
 """A rank's journal: a record of each step, from which a replay can skip that step.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay        after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    plan          says which steps a replay skips, and who supplies the weights
-    target        the last step that a replay skips, after which it installs the saved weights
-    note          what the journal has of one call: a key that identifies the call, and its result
-    stop          a step that a replay can't skip, and must compute
-    gate          the barrier at each optimizer step, where a rank sends its record of the step to a peer
-    rescue        saving a surviving rank's journals and weights after a death, from another thread
-    mirror        copies a rank's own state to a second node; the copy after one step is a version
-    fingerprint   a checksum of samples of one parameter; equal fingerprints show replicas
-    large result  a call's result whose values are too many to journal in every step
-
 A rank has two journals of up to 256 MiB: its own, and a copy of a peer's. A record is *whole* while it has
 the model's buffers and the large results. Only a target needs those, so they are dropped from all records but
 the newest three and those of the mirror's versions.
 
 The note of a model call has its plain inputs, the checksums of the input tensors that a replay computes, its
 results, what it assigned to modules, and the global random generators that it advanced.
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

@@ -1,23 +1,12 @@
 """Routes a script's calls of torch through the hook. Only the main thread of the rank itself is followed.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    region       a heavy call that a replay skips whole, such as a forward or backward pass
-    glue         the script's code between regions, in which our dispatch mode sees each operator
-    tainted      computed from the weights, so that a replay lacks the values; the opposite is clean
-    gate         the barrier at each optimizer step, where a rank sends its record of the step to a peer
-    rescue       saving a surviving rank's journals and weights after a death, from another thread
-    ban          no step of the job can be skipped, so the hook turns itself off
-    guard        `with log.guard:` swallows an error of the hook's own, and bans the job
-    kept tensor  any tensor besides weights, optimizer state, buffers and gradients, such as a metric
-    dynamo       the tracer of `torch.compile`
-
-`install` lists what is patched. The wrappers test `_is_traced` first and inline, so that dynamo traces only
-the original function.
+`install` lists what is patched. The wrappers test `_is_traced` first and inline, so that dynamo, the tracer
+of `torch.compile`, sees only the original function.
 
 `hook.meet` registers a model, `log.forbid` bans the job, and `log.skipping` is true in a step that a replay
 skips.
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

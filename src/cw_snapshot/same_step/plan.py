@@ -3,19 +3,14 @@
 After a death, all ranks are restored from a snapshot and *replay* the lost steps. They skip the heavy calls
 with the help of their journals, up to a *target* step, and then install the weights after that step.
 
-    stop         a step that can't be skipped; a replay computes all steps up to the last stop
-    gate         the barrier before each optimizer step, where a rank's journal is copied to a peer
-    donor        a survivor whose weights can be used
-    fingerprint  a checksum of samples of one parameter; ranks with equal fingerprints are replicas
-    version      a rank's own state after one step, which the optional *mirror* has copied to a second node
-    token        a random number that ties a version to the journal's record of its step
-
 The file has three parts. `make_plan` takes the weights from versions, or else from donors. From `nodes_of`
 on, the functions choose the peer that keeps ("mirrors") each journal. From `LiveRank` on, they tell whether a
 running job would survive a death.
 
 It reads only plain values, never a job's pickles, so that root may run it. The private base classes hold the
 optional keys of their subclasses, since Python 3.9 has no `NotRequired`.
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

@@ -1,19 +1,13 @@
 """Decides how closely the values that a recovery computes again must match the journal.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    first run    the run of those steps before the death, which the journal has recorded
-    note         what the journal has of one call: a key that identifies the call, and its result
-    proof        the computed steps that end a replay, which must match the journal
-    fingerprint  a checksum of samples of one parameter; equal fingerprints show replicas
-
 The values must be equal, unless the job has been seen not to be deterministic. A restored rank sees that at
 no cost: it computes a step or more from the snapshot before it skips any, and the journal has their first
 run.
 
 Invariant: that evidence is gathered before the survivors' weights are installed. So wrong weights can't make
 a job look nondeterministic, and thereby loosen the check that should catch them.
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

@@ -1,14 +1,5 @@
 """Handles a script that reads a large result after the optimizer's step, such as logits for an accuracy.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay        after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    region        a heavy call that a replay skips whole, such as a forward or backward pass
-    large result  a call's result whose values are too many to journal in every step
-    tainted       computed from the weights, so that a replay lacks the values; the opposite is clean
-    hollow        a placeholder without values, which a replay has for a tainted tensor
-    stop          a step that a replay can't skip, and must compute
-
 A step ends with the optimizer's step, so such a *late read* belongs to the next step. After the last skipped
 step, the late read runs for real, and needs the values of a result that was never computed.
 
@@ -19,6 +10,8 @@ The hook journals more as the need shows:
 3. After four steps in a row with stops, a region's results of up to 1 MiB are journaled like small results.
 
 `state/marks.py` lists the `cw_*` attributes of storages.
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

@@ -1,18 +1,5 @@
 """Runs or skips regions: outermost model calls, backward passes, clipping and pipelines' steps.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    first run    the run of those steps before the death, which the journal has recorded
-    tainted      computed from the weights, so that a replay lacks the values; the opposite is clean
-    hollow       a placeholder without values, which a replay has for a tainted tensor
-    proof        the computed steps that end a replay, which must match the journal
-    rescue       saving a surviving rank's journals and weights after a death, from another thread
-    watch        compares the script's Python objects before and after a region
-    kept tensor  any tensor besides weights, optimizer state, buffers and gradients, such as a metric
-    ban          no step of the job can be skipped, so the hook turns itself off
-    guard        `with log.guard:` swallows an error of the hook's own, and bans the job
-
 The first run journals a note for each region. Its key identifies the inputs, and its value has the results
 and side effects. A replay compares the key, and rebuilds the results without the call. A side effect that a
 note can't hold makes the step a stop, which a replay must compute.
@@ -24,6 +11,8 @@ paths:
   state, which the replay compares when it gets there (`state/census.py`).
 - After a region has changed a Python object, the next region of its kind is *traced* line by line, only so
   that the stop's reason can name the line (`state/changing_line.py`).
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

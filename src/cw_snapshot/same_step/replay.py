@@ -1,15 +1,5 @@
 """A restored rank's way through a same-step recovery.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay     after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    first run  the run of those steps before the death, which the journal has recorded
-    plan       says which steps a replay skips, and who supplies the weights
-    target     the last step that a replay skips, after which it installs the saved weights
-    gate       the barrier at each optimizer step, where a rank sends its record of the step to a peer
-    hollow     a placeholder without values, which a replay has for a tainted tensor
-    mirror     copies a rank's own state to a second node; the copy after one step is a version
-
 `RankReplay.phase` is a state machine, which `advance` moves at the end of a step:
 
     waiting   computes steps, until the plan's start is reached and all ranks vote for the plan at a gate
@@ -21,6 +11,8 @@ Terms (more in docs/internals/same-step.md):
 
 A rank imports this file at its first use. After an upgrade, the rest of its hook may thus be of the older
 release a357bd17, which lacks `has_older_hooks` and `determinism`. `_determinism` hides that difference.
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

@@ -1,15 +1,5 @@
 """The rescue: after a rank's death, gets the journals and weights out of a surviving rank.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    gate         the barrier at each optimizer step, where a rank sends its record of the step to a peer
-    stop         a step that a replay can't skip, and must compute
-    ban          no step of the job can be skipped, so the hook turns itself off
-    donor        a surviving rank that supplies the weights for a replay
-    mirror       copies a rank's own state to a second node; the copy after one step is a version
-    kept tensor  any tensor besides weights, optimizer state, buffers and gradients, such as a metric
-
 It runs in the control socket's thread, since the training thread may hang in a collective. It stops the
 training by taking the lock `hook.update`, which each change of the weights needs, and never releasing it.
 
@@ -19,6 +9,8 @@ of trouble, each as a reason or "":
     unusable        the weights in this process can't be used, so the rank is no donor
     why_distrusted  the mirror's versions of this rank can't be used either
     _unexplained    a kept tensor has changed unseen, so the rank's steps can't be skipped
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

@@ -3,15 +3,6 @@
 A replay skips that step, and would skip the hooks with it. A *moved* hook is hidden from torch, and called
 here before or after the step, as glue.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay  after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    region  a heavy call that a replay skips whole, such as a forward or backward pass
-    glue    the script's code between regions, which a replay runs
-    gate    the barrier at each optimizer step, where a rank sends its record of the step to a peer
-    stop    a step that a replay can't skip, and must compute
-    ban     no step of the job can be skipped, so the hook turns itself off
-
 Pre-step hooks, such as one that balances experts, are moved before the gate. The step's record then has the
 buffers as they leave them. All ranks move them, whatever the hooks do on each: a hook may call a collective,
 which a rank that already waits at the gate could not join.
@@ -22,6 +13,8 @@ otherwise ban the job.
 
 A pre-step hook that writes gradients into the weights stays in the step. A post-step hook is moved only if it
 writes an average or a buffer in the first four steps.
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

@@ -1,17 +1,5 @@
 """The notes of the step under way, and their comparison with the first run's in a replay.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay        after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    first run     the run of those steps before the death, which the journal has recorded
-    note          what the journal has of one call: a key that identifies the call, and its result
-    tainted       computed from the weights, so that a replay lacks the values; the opposite is clean
-    kept tensor   any tensor besides weights, optimizer state, buffers and gradients, such as a metric
-    large result  a call's result whose values are too many to journal in every step
-    gate          the barrier at each optimizer step, where a rank sends its record of the step to a peer
-    stop          a step that a replay can't skip, and must compute
-    ban           no step of the job can be skipped, so the hook turns itself off
-
 Trouble has three degrees: `cannot_skip` makes a step a stop, `forbid` bans the job, and `refuse` ends a
 replay, so that the job rolls back.
 
@@ -41,6 +29,8 @@ A job is banned, so that no step can be skipped, if it uses a framework that `fr
   100,000 tensors;
 - the gate is off;
 - more than 8 models, or 8 optimizers, are first called after the fourth step.
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

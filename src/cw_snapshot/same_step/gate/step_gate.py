@@ -1,22 +1,15 @@
 """The gate: a barrier of all ranks before each optimizer step.
 
 There each rank sends its record of the step to a rank on another node, so that the record survives its death.
-`StepGate.mirror` and `mirrored` are about these copies of records. "The mirror" is another thing, see below.
-
-Terms (more in docs/internals/same-step.md):
-
-    replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    plan         says which steps a replay skips, and who supplies the weights
-    target       the last step that a replay skips, after which it installs the saved weights
-    stop         a step that a replay can't skip, and must compute
-    mirror       copies a rank's own state to a second node; the copy after one step is a version
-    fingerprint  a checksum of samples of one parameter; equal fingerprints show replicas
+`StepGate.mirror` and `mirrored` are about these copies of records. They are unrelated to `mirror/`.
 
 The barrier's messages also carry three votes:
 
     number        the id of a request, such as a replay, that the rank is ready for; 0 unless all agree
     mirror_vote   whether the mirror may make a new version (`RankMirror.vote`); the lowest vote wins
     collectives   a digest of the collectives that a replay would skip; unequal digests make the step a stop
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

@@ -1,18 +1,13 @@
 """Which collectives a replay skips. All ranks skip such a collective, or the step is a stop.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay   after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    tainted  computed from the weights, so that a replay lacks the values; the opposite is clean
-    stop     a step that a replay can't skip, and must compute
-    gate     the barrier at each optimizer step, where a rank sends its record of the step to a peer
-
 A collective of all ranks in which each rank sends (`all_reduce`, `all_gather`, `reduce_scatter`,
 `all_to_all`) is journaled like any operator, and its results are tainted. A rank whose own tensors are clean
 would run it in a replay, and wait for ranks that skip it. So the ranks compare `digest` at the gate.
 
 Other collectives, such as a broadcast or those of a smaller group, run in a replay too. A rank hands its
 tainted tensors to them as `ExportedValues` says, so the receivers get true values.
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

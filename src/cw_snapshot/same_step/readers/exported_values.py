@@ -1,16 +1,5 @@
 """Tainted values that the script hands to code which a replay runs: NumPy, `tolist`, or a broadcast.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay     after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    first run  the run of those steps before the death, which the journal has recorded
-    note       what the journal has of one call: a key that identifies the call, and its result
-    tainted    computed from the weights, so that a replay lacks the values; the opposite is clean
-    hollow     a placeholder without values, which a replay has for a tainted tensor
-    stop       a step that a replay can't skip, and must compute
-    gate       the barrier at each optimizer step, where a rank sends its record of the step to a peer
-    rescue     saving a surviving rank's journals and weights after a death, from another thread
-
 The journal has up to 8 MiB of them for each step, and a replay writes them into the tensor before it is read.
 A step that hands out more is a stop.
 
@@ -19,6 +8,8 @@ on. Otherwise the array must be gone at the gate, and its values unchanged until
 
 An array of the second kind is a *loan*. `reader` is always the reading call's name, and `state/marks.py`
 lists the `cw_*` attributes of storages.
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

@@ -1,15 +1,5 @@
 """Lets a replay skip calls such as `torch.save(weights)`, whose values it lacks, by reusing their files.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay     after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    first run  the run of those steps before the death, which the journal has recorded
-    note       what the journal has of one call: a key that identifies the call, and its result
-    tainted    computed from the weights, so that a replay lacks the values; the opposite is clean
-    hollow     a placeholder without values, which a replay has for a tainted tensor
-    stop       a step that a replay can't skip, and must compute
-    gate       the barrier at each optimizer step, where a rank sends its record of the step to a peer
-
 1. In the first run, `save` notes the file's path, size and checksum.
 2. Before a replay skips any step, `check_for` tests that the files of all steps to skip are unchanged. Until
    that is so, the ranks compute their steps.
@@ -21,6 +11,8 @@ proves that, on a local file system that keeps such times.
 
 A save is a stop if it goes to an open file, is over 8 GiB, or if the script moves or changes the file in that
 step, or has removed or changed its own earlier file of that path.
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

@@ -5,12 +5,7 @@ deques that its models and the user's globals lead to, and the flags, integers a
 replay takes the same census when it enters that region, and is refused if an entry that both have differs.
 This finds state that skipped regions have changed unnoticed.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay     after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    first run  the run of those steps before the death, which the journal has recorded
-    region     a heavy call that a replay skips whole, such as a forward or backward pass
-    rescue     saving a surviving rank's journals and weights after a death, from another thread
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

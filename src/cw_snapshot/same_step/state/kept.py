@@ -1,17 +1,5 @@
 """The tensors that a rank keeps besides its weights, whoever owns them: metrics, averages, caches.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay  after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    region  a heavy call that a replay skips whole, such as a forward or backward pass
-    glue    the script's code between regions, which a replay runs
-    gate    the barrier at each optimizer step, where a rank sends its record of the step to a peer
-    stop    a step that a replay can't skip, and must compute
-    ban     no step of the job can be skipped, so the hook turns itself off
-    rescue  saving a surviving rank's journals and weights after a death, from another thread
-    target  the last step that a replay skips, after which it installs the saved weights
-    watch   compares the script's Python objects before and after a region
-
 A replay skips regions, and so would lose what a region does to such a tensor. The watch finds only objects
 that the script or its models lead to. Here all tensors are known: the glue reports those that it makes, and a
 search of Python's heap finds the others. No tensor is kept alive.
@@ -32,6 +20,8 @@ dispatch mode would see more, but changes which kernels torch chooses.
 The 16th step that replaces a kept tensor is a ban, and so is any change of a kept tensor in the optimizer's
 step. Native writes are found by samples of 1,024 elements: 16 tensors at each gate, and all in a rescue.
 Beyond 1,000 kept tensors, those that were never written are only sampled.
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

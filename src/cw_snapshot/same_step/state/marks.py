@@ -16,12 +16,7 @@ The marks are attributes of the storage, so all views of a tensor share them. Se
     cw_was_written  it is state that the glue has written
     cw_is_swapped   the glue has written it both before and after a region in one step
 
-Terms (more in docs/internals/same-step.md):
-
-    replay        after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    region        a heavy call that a replay skips whole, such as a forward or backward pass
-    glue          the script's code between regions, which a replay runs
-    large result  a call's result whose values are too many to journal in every step
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

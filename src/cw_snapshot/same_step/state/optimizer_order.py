@@ -1,15 +1,5 @@
 """Learns after which optimizer's step a replay can end, in a script whose optimizers step in turn.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay  after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    target  the last step that a replay skips, after which it installs the saved weights
-    region  a heavy call that a replay skips whole, such as a forward or backward pass
-    glue    the script's code between regions, which a replay runs
-    hollow  a placeholder without values, which a replay has for a tainted tensor
-    gate    the barrier at each optimizer step, where a rank sends its record of the step to a peer
-    rescue  saving a surviving rank's journals and weights after a death, from another thread
-
 Each step of any optimizer counts as a step. The step after the target is computed, so all that it needs from
 earlier steps must be rescued:
 
@@ -25,6 +15,8 @@ What has once followed an optimizer's step is expected after each of its steps. 
 that, the replay meets a hollow tensor and is refused.
 
 The proof of a replay lasts until each optimizer has stepped.
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

@@ -1,17 +1,5 @@
 """What the schedules of `torch.distributed.pipelining` keep from one call to the next.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    region       a heavy call that a replay skips whole, such as a forward or backward pass
-    tainted      computed from the weights, so that a replay lacks the values; the opposite is clean
-    hollow       a placeholder without values, which a replay has for a tainted tensor
-    proof        the computed steps that end a replay, which must match the journal
-    gate         the barrier at each optimizer step, where a rank sends its record of the step to a peer
-    kept tensor  any tensor besides weights, optimizer state, buffers and gradients, such as a metric
-    stop         a step that a replay can't skip, and must compute
-    watch        compares the script's Python objects before and after a region
-
 A schedule's `step` is one region, with all its passes and transfers. That is right only while a call leaves
 nothing behind that a later call or the script would miss after a replay.
 
@@ -19,6 +7,8 @@ nothing behind that a later call or the script would miss after a replay.
 
 The results of a `step` or `eval` are the outputs and the list `losses`. The watch also covers `loss_fn`. A
 step that leaves a schedule in another mode (training or evaluation) than the step before is a stop.
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

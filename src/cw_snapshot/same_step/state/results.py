@@ -1,17 +1,13 @@
 """What a call has produced, as the journal keeps it: tensors and the states of random generators.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay   after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    tainted  computed from the weights, so that a replay lacks the values; the opposite is clean
-    hollow   a placeholder without values, which a replay has for a tainted tensor
-
 To notice quickly that Python's or NumPy's global generator has advanced, the hook compares the memory of
 these objects. That depends on how CPython and NumPy lay them out.
 
 A small result is journaled with its values. A large result is journaled only with its shape and type, and
 becomes tainted. Its *place*, the offset and layout in its storage, is noted so that `reads_after_step.py` can
 still reach the values. `marks.py` lists the `cw_*` attributes of storages.
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

@@ -3,10 +3,7 @@
 A skipped backward pass leaves hollow gradients: placeholders without values. They stay until the script
 clears them, and whatever is added to them is just as meaningless.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay  after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    region  a heavy call that a replay skips whole, such as a forward or backward pass
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

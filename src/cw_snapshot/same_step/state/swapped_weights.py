@@ -2,13 +2,6 @@
 
 An evaluation with averaged weights does that.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay  after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    region  a heavy call that a replay skips whole, such as a forward or backward pass
-    glue    the script's code between regions, which a replay runs
-    rescue  saving a surviving rank's journals and weights after a death, from another thread
-
 A rescue may find the weights in or after a swap. A replay can omit writes that the rescued weights already
 have, but the region between the two writes would then see the wrong values. So the hook copies a storage to
 the host before a step's first write, and the rescue saves the copy.
@@ -17,6 +10,8 @@ It copies before the first write ever of a parameter, which may begin a swap (`c
 yet), and in later steps if it has seen that storage swapped (`cw_is_swapped`).
 
 If the state can have no copy, `ps` says so from the first such step on.
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

@@ -1,17 +1,5 @@
 """The weights, optimizer states and buffers of a rank: what a replay does not compute, but is given.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay       after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    region       a heavy call that a replay skips whole, such as a forward or backward pass
-    glue         the script's code between regions, which a replay runs
-    tainted      computed from the weights, so that a replay lacks the values; the opposite is clean
-    hollow       a placeholder without values, which a replay has for a tainted tensor
-    rescue       saving a surviving rank's journals and weights after a death, from another thread
-    donor        a surviving rank that supplies the weights for a replay
-    mirror       copies a rank's own state to a second node; the copy after one step is a version
-    fingerprint  a checksum of samples of one parameter; equal fingerprints show replicas
-
 An entry is a dict with one parameter, under the key `_WEIGHT`, and the parts of its optimizer state. A file
 of tensors has for each entry a pickled header and the tensors' bytes. It ends with the entries' offsets.
 
@@ -29,6 +17,8 @@ A rescue comes in the middle of a step, but must save the state after the last o
 There is a fingerprint for each parameter and moving average. Each step covers another slice of the gradient
 (1/4096 of it, at least 256 elements), and every eighth step a slice of the weight and its optimizer state
 too. Successive slices lie far apart, so that a few steps sample all parts of a tensor.
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

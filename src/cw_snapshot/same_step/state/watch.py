@@ -4,17 +4,13 @@
 before a region, such as a forward pass, and compares them afterwards. That happens in every step, so the
 comparisons use `gc.get_referents`, `map` and `itertools`, which loop in C.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay  after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    region  a heavy call that a replay skips whole, such as a forward or backward pass
-    glue    the script's code between regions, which a replay runs
-
 An object's *path*, such as `Model.cache.0`, names it in messages. The "user's" code is all outside of the
 standard library and installed packages. Changes are reported in two ways:
 
     assigned_since   assignments to attributes of torch modules, which a replay may be able to repeat
     changed_since    any other change, after which the step can't be skipped
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations

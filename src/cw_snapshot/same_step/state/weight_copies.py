@@ -3,13 +3,9 @@
 A rescue may find such a parameter before, within or after the next step's write, and the replay makes that
 write again. So a rescue saves the copy, which is from the end of the last step.
 
-Terms (more in docs/internals/same-step.md):
-
-    replay  after a death, restored ranks run the lost steps again, with the heavy calls skipped
-    region  a heavy call that a replay skips whole, such as a forward or backward pass
-    rescue  saving a surviving rank's journals and weights after a death, from another thread
-
 The copies are on the host. The fingerprints of these parameters cover every element.
+
+The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations
