@@ -18,7 +18,7 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.node.same_step.hook_answers import HookReply, HookStatus
+    from cw_snapshot.same_step.answers import HookReply, HookStatus
 
 REPLAY_CODE = "same-step-replay"
 _PATIENCE = timedelta(seconds=10)

@@ -16,6 +16,7 @@ from typing import IO, TYPE_CHECKING
 from .state import marks
 
 if TYPE_CHECKING:
+    from .answers import RankChecksumReport
     from .hook import RankHook
 
 _HOLD_SECONDS = 600
@@ -43,7 +44,11 @@ class RankComparison:
             (f"a kept tensor of shape {list(tensor.shape)}", marks.checksum(tensor))
             for tensor in hook.kept.lasting()
         ]
-        report = {"step": hook.log.step, "state": hook.state.checksums(), "kept": sorted(set(kept_checksums))}
+        report: RankChecksumReport = {
+            "step": hook.log.step,
+            "state": hook.state.checksums(),
+            "kept": sorted(set(kept_checksums)),
+        }
         with self._file:
             self._file.write(json.dumps(report).encode() + b"\n")
 

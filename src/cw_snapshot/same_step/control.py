@@ -31,7 +31,10 @@ from .plan import UNWATCHED_STEPS
 from .waiting import await_if_peer_lost, is_lost_peer, say
 
 if TYPE_CHECKING:
+    from .answers import HookReply, HookStatus
     from .hook import RankHook
+    from .plan import RescueReport
+    from .rescue import RankRescue
 
 _MOST_FILES = 250
 _RECEIVE_BYTES = 1 << 16
@@ -83,7 +86,7 @@ class RankControl:
     def __init__(self, hook: RankHook | None, fault: str = "") -> None:
         self.hook = hook
         self._fault = fault
-        self._rescue: Any = None
+        self._rescue: RankRescue | None = None
         self._step_of_last_take = 0
         """The last finished step at the time of the latest take."""
 
@@ -103,7 +106,7 @@ class RankControl:
                 if uid in (0, os.geteuid()):  # anybody can connect, and a plan brings pickles
                     connection.sendall(json.dumps(self._answer(connection)).encode() + b"\n")
 
-    def _answer(self, connection: socket.socket) -> Any:
+    def _answer(self, connection: socket.socket) -> HookReply | RescueReport:
         line, descriptors, _, _ = socket.recv_fds(
             connection, _RECEIVE_BYTES, _MOST_FILES, socket.MSG_CMSG_CLOEXEC
         )
@@ -121,7 +124,7 @@ class RankControl:
             try:
                 request = json.loads(line)
                 handler = getattr(self, "on_" + request.pop("do"))
-                answer = handler(files, **request)
+                answer: HookReply | RescueReport = handler(files, **request)
                 is_deferred = bool(request.get("number"))
                 if is_deferred:
                     open_files.pop_all()  # the replay or comparison owns the files now
@@ -129,7 +132,7 @@ class RankControl:
                 return {"error": str(error) or repr(error)}
         return answer
 
-    def on_status(self, _files: list[IO[bytes]]) -> dict[str, Any]:
+    def on_status(self, _files: list[IO[bytes]]) -> HookStatus:
         """Report the rank's step, and what would keep it from a same-step recovery."""
         hook = self.hook
         # The gate is made at the first optimizer step, so a process without a gate is not known to be a rank.
@@ -141,7 +144,7 @@ class RankControl:
         stops = list(own_journal.stops)
         last_stop, why_last_stop = stops[-1] if stops else (0, "")
         stops_obstacle = f"every step: {why_last_stop}" if _has_frequent_stops(stops, step) else ""
-        status: dict[str, Any] = {
+        status: HookStatus = {
             "rank": own_journal.rank,
             "step": step,
             # An obstacle makes every death a rollback, and a doubt only some.
@@ -154,17 +157,17 @@ class RankControl:
             "last_stop": min(step, last_stop),
             "why_last_stop": why_last_stop,
             "journal_from": own_journal.first_step,
-            "mirrors": peer_journal.rank,  # whose journal we copy; despite the key, not about the mirror
+            "mirrors": peer_journal.rank,
         }
         if hook.mirror:
             status["mirror"] = hook.mirror.status(step, (last_stop, why_last_stop))
         return status
 
-    def on_size(self, _files: list[IO[bytes]]) -> dict[str, Any]:
+    def on_size(self, _files: list[IO[bytes]]) -> HookReply:
         """Say how many bytes `on_tensors` would write at least."""
         return {"bytes": self.hook.state.tensor_bytes() if self.hook else 0}
 
-    def on_mirror(self, files: list[IO[bytes]]) -> dict[str, Any]:
+    def on_mirror(self, files: list[IO[bytes]]) -> HookReply:
         """Give the mirror its files: a socket to the agent, then two memory files for versions."""
         mirror = self.hook.mirror if self.hook and not self.hook.ban else None
         if not mirror:
@@ -173,13 +176,13 @@ class RankControl:
         mirror.attach(channel, slots)
         return {}
 
-    def on_detach(self, _files: list[IO[bytes]]) -> dict[str, Any]:
+    def on_detach(self, _files: list[IO[bytes]]) -> HookReply:
         """Detach the mirror, before a preflight or a migration."""
         if self.hook and self.hook.mirror:
             self.hook.mirror.detach()
         return {}
 
-    def on_fingerprints(self, _files: list[IO[bytes]], step: int, whole: bool) -> dict[str, Any]:
+    def on_fingerprints(self, _files: list[IO[bytes]], step: int, whole: bool) -> HookReply:
         """Give a digest of a step's fingerprints, and with `whole` each one with its tensor's name."""
         assert self.hook and self.hook.gate
         fingerprints = list(self.hook.gate.own.records[step].fingerprints)
@@ -190,7 +193,7 @@ class RankControl:
 
     def on_compare(
         self, files: list[IO[bytes]], number: int, hold: bool, at_version: bool = False
-    ) -> dict[str, Any]:
+    ) -> HookReply:
         """Accept a drill's request for checksums. `RankComparison` explains the arguments."""
         from .comparison import RankComparison
 
@@ -198,7 +201,7 @@ class RankControl:
         self.hook.comparison = RankComparison(number, *files, hold=hold, at_version=at_version)
         return {}
 
-    def on_take(self, files: list[IO[bytes]]) -> dict[str, Any]:
+    def on_take(self, files: list[IO[bytes]]) -> HookStatus:
         """Prepare for a take: detach the mirror, and drop the records from before the previous take.
 
         The records since the previous take stay, because the new take may still fail.
@@ -216,7 +219,7 @@ class RankControl:
                 self._step_of_last_take = hook.log.step - 1
         return self.on_status(files)
 
-    def on_rescue(self, files: list[IO[bytes]]) -> Any:
+    def on_rescue(self, files: list[IO[bytes]]) -> RescueReport:
         """Halt the rank, and write its own journal and its copy of the peer's into the two files."""
         from .rescue import RankRescue
 
@@ -224,14 +227,15 @@ class RankControl:
         self._rescue = self._rescue or RankRescue(self.hook)
         return self._rescue.write_journals(*files)
 
-    def on_tensors(self, files: list[IO[bytes]], step: int) -> dict[str, Any]:
+    def on_tensors(self, files: list[IO[bytes]], step: int) -> HookReply:
         """Write the state after `step` into the file. `on_rescue` must have come first."""
+        assert self._rescue is not None
         self._rescue.write_tensors(step, *files)
         return {}
 
     def on_replay(
         self, files: list[IO[bytes]], number: int, steps: list[int], sources: list[int], groups: list[int]
-    ) -> dict[str, Any]:
+    ) -> HookReply:
         """Accept this rank's part of a plan. The ranks vote on it at their next gate.
 
         `RankReplay` explains the arguments. `groups` says which group of replicas each tensor file is from.

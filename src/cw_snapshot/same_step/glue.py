@@ -250,7 +250,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
     def _follow_random(self, name: str, call: _OperatorCall, inputs: list[Any], written: list[Any]) -> Any:
         """Journal a random operator, and the generators as it leaves them."""
         log = self._log
-        states_before = results.random_states()
+        states_before = results.read_generators()
         generators = [
             argument
             for argument in (*call.args, *call.keywords.values())

@@ -384,7 +384,7 @@ class RankHook:
         with log.guard:
             users_code = not frameworks.is_plain_optimizer(optimizer)
             before = self.regions.watch.read(users_code=users_code)
-            random_states = results.random_states() if users_code else None
+            random_states = results.read_generators() if users_code else None
             # This step's stop is in its record already. From here on, `log.stop` shows what the update does
             # wrong.
             log.stop = ""

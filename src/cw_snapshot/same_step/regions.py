@@ -54,7 +54,7 @@ _MOST_TRACES = 8
 class _Interrupted(NamedTuple):
     """The note of the region in which a survivor was rescued."""
 
-    census: dict[str, Any]
+    census: dict[str, int | str]
 
 
 class RegionRunner:
@@ -212,7 +212,7 @@ class RegionRunner:
             stale_gradients = self._before_real_call(kind, inputs)
             users_code = kind != CLIPPING
             versions = _versions(inputs)
-            generators = results.random_states() if users_code else None
+            generators = results.read_generators() if users_code else None
             before = self.watch.read(users_code=users_code, callbacks=callbacks)
             call = self._with_tracer_if_due(kind, call, before)
             self.repeated_calls = []
@@ -310,7 +310,9 @@ class RegionRunner:
             return devices.checksum_of(leaf)
         return None
 
-    def _describe(self, kind: str, outcome: Any, generators: dict[str, Any] | None) -> tuple[Any, ...]:
+    def _describe(
+        self, kind: str, outcome: Any, generators: results.GeneratorReading | None
+    ) -> tuple[Any, ...]:
         """Return the value of a region's note. Its four parts are the arguments of `_skip`."""
         log = self._log
         pickled = io.BytesIO()
@@ -348,7 +350,9 @@ class RegionRunner:
                 storage.cw_step = self._log.step
         return gradients
 
-    def _skip(self, pickled: bytes, entries: list[Any], generators: Any, gradients: list[Any]) -> Any:
+    def _skip(
+        self, pickled: bytes, entries: list[Any], generators: results.RandomStates, gradients: list[Any]
+    ) -> Any:
         """Repeat a region's side effects from its note, and return its result."""
         state = self._state
         step = self._log.step

@@ -28,6 +28,7 @@ from .slot import VersionStamp, read_stamp
 from .state import marks
 
 if TYPE_CHECKING:
+    from .answers import ReplayProgressLine
     from .hook import RankHook
     from .journal import StepRecord
     from .proof import DeterminismEvidence
@@ -76,7 +77,7 @@ class RankReplay:
 
     def enter(self, phase: str, why: str = "") -> None:
         self.phase = phase
-        line = {
+        line: ReplayProgressLine = {
             "phase": phase,
             "why": why,
             "first_skipped": self._first_skipped,

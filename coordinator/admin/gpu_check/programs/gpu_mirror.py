@@ -26,6 +26,7 @@ from typing import Any
 import torch
 from stream_gate import StreamGate  # type: ignore[import-not-found]
 
+from cw_snapshot.same_step.answers import HookMirrorStatus
 from cw_snapshot.same_step.mirror.rank_mirror import RankMirror
 from cw_snapshot.same_step.plan import UNWATCHED_STEPS
 from cw_snapshot.same_step.rescue import read_offsets
@@ -68,7 +69,7 @@ class MirroredRank:
             self.mirror.attach(ranks_end.fileno(), self._slots)
 
     @property
-    def status(self) -> dict[str, Any]:
+    def status(self) -> HookMirrorStatus:
         return self.mirror.status(self.step, (0, ""))
 
     @property

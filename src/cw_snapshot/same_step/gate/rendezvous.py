@@ -23,7 +23,7 @@ import time
 import zlib
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict
 
 import torch.distributed as dist
 
@@ -47,6 +47,28 @@ _SIOCGIFADDR = 0x8915
 _IFREQ_ADDRESS = slice(20, 24)
 """Where that ioctl puts the interface's IPv4 address in a `struct ifreq`."""
 _DISCARD_PORT = 9
+
+
+_Address = tuple[str, int, str]
+"""A rank's host, port and token."""
+
+
+class _GateRegistration(TypedDict):
+    """The value of `rank/N`. An older hook may leave out `zone` and `revision`."""
+
+    place: tuple[int, int]
+    zone: str
+    address: _Address
+    revision: int
+
+
+class _PeerAssignment(TypedDict):
+    """The value of `peers/N`; see `Peers`. An older hook leaves out `revision`."""
+
+    next: int
+    previous: int
+    dial: list[tuple[int, _Address]]
+    revision: int
 
 
 class Peers(NamedTuple):
@@ -97,12 +119,18 @@ class Rendezvous:
         host, listener = _listen(self._store, world)
         with listener:
             own_port = listener.getsockname()[1]
-            address = [host, own_port, token.hex()]
-            registration = {"place": _place(), "zone": os.environ.get(ZONE_VARIABLE, ""), "address": address}
-            self._store.set(f"{self._prefix}rank/{rank}", json.dumps({**registration, "revision": _REVISION}))
+            registration = _GateRegistration(
+                place=_place(),
+                zone=os.environ.get(ZONE_VARIABLE, ""),
+                address=(host, own_port, token.hex()),
+                revision=_REVISION,
+            )
+            self._store.set(f"{self._prefix}rank/{rank}", json.dumps(registration))
             if rank == 0:
                 self._assign_peers()
-            assignment = self._await_key(f"peers/{rank}", "rank 0 has not called the optimizer")
+            assignment: _PeerAssignment = self._await_key(
+                f"peers/{rank}", "rank 0 has not called the optimizer"
+            )
             outgoing = self._dial(assignment["dial"], on_failure)
             expected = {assignment["previous"], *((rank - distance) % world for distance in distances(world))}
             incoming = self._accept(listener, token, expected, on_failure)
@@ -113,7 +141,9 @@ class Rendezvous:
             assignment.get("revision", 0),
         )
 
-    def _dial(self, ranks_and_addresses: list[Any], on_failure: ExitStack) -> dict[int, socket.socket]:
+    def _dial(
+        self, ranks_and_addresses: list[tuple[int, _Address]], on_failure: ExitStack
+    ) -> dict[int, socket.socket]:
         """Connect to these peers, and show each its token. Return the connections by rank."""
         outgoing = {}
         for peer_rank, (peer_host, port, peer_token) in ranks_and_addresses:
@@ -126,7 +156,7 @@ class Rendezvous:
     def _assign_peers(self) -> None:
         """On rank 0: wait for all ranks' addresses, and publish whom each rank must dial."""
         world = self._world
-        registrations = [
+        registrations: list[_GateRegistration] = [
             self._await_key(f"rank/{rank}", f"rank {rank} has not called the optimizer")
             for rank in range(world)
         ]
@@ -135,8 +165,8 @@ class Rendezvous:
         revision = min(peer.get("revision", 0) for peer in registrations)
         for rank, (next_rank, previous_rank) in enumerate(neighbours_of_all(domains)):
             dialled = {next_rank, *((rank + distance) % world for distance in distances(world))}
-            dial = [[peer_rank, registrations[peer_rank]["address"]] for peer_rank in sorted(dialled)]
-            assignment = {"next": next_rank, "previous": previous_rank, "dial": dial, "revision": revision}
+            dial = [(peer_rank, registrations[peer_rank]["address"]) for peer_rank in sorted(dialled)]
+            assignment = _PeerAssignment(next=next_rank, previous=previous_rank, dial=dial, revision=revision)
             self._store.set(f"{self._prefix}peers/{rank}", json.dumps(assignment))
 
     def _await_key(self, key: str, why_missing: str) -> Any:

@@ -30,6 +30,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from typing import Any
 
+from ..answers import HookMirrorStatus
 from ..gate.step_gate import NOT_READY
 from ..plan import UNWATCHED_STEPS
 from ..slot import STAMP_BYTES, VersionStamp, parse_stamp
@@ -169,7 +170,7 @@ class RankMirror:
             self._error = f"its state can't be mirrored: {str(error) or type(error).__name__}"
             self.detach()
 
-    def status(self, step: int, last_stop: tuple[int, str]) -> dict[str, Any]:
+    def status(self, step: int, last_stop: tuple[int, str]) -> HookMirrorStatus:
         """Return what `ps` says of the mirror after `step`.
 
         :param last_stop: the newest step that a recovery can't skip, and why. Only later versions are of use.

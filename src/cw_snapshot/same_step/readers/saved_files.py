@@ -270,7 +270,9 @@ class SavedFiles:
 class _FileCheck:
     """Compares files with the journal. A large file is read in parts, at several gates."""
 
-    def __init__(self, records: Mapping[int, StepRecord], target: int, intact: dict[str, Any]) -> None:
+    def __init__(
+        self, records: Mapping[int, StepRecord], target: int, intact: dict[str, _SavedVersion | None]
+    ) -> None:
         self._saves: list[tuple[int, SavedFile]] = []
         for step, record in sorted(records.items()):
             # A pickle names its classes, so records without a save need not be loaded.

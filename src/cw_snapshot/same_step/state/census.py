@@ -17,12 +17,12 @@ from typing import Any
 from .watch import find_state, users_globals
 
 
-def take_census(modules: Sequence[Any], module_ids: Container[int]) -> dict[str, Any]:
+def take_census(modules: Sequence[Any], module_ids: Container[int]) -> dict[str, int | str]:
     """Return the lengths of containers, and the flags, integers and texts in models, by path.
 
     Floats, private attributes and the values of globals don't count: clocks, rates and ids are among them.
     """
-    census: dict[str, Any] = {}
+    census: dict[str, int | str] = {}
     roots = [(f"{type(module).__name__}#{position}", module) for position, module in enumerate(modules)]
     in_models = find_state(roots, module_ids)
     in_globals = find_state(users_globals(), module_ids, in_models)
@@ -37,7 +37,7 @@ def take_census(modules: Sequence[Any], module_ids: Container[int]) -> dict[str,
     return census
 
 
-def first_difference(first: dict[str, Any], now: dict[str, Any]) -> str:
+def first_difference(first: dict[str, int | str], now: dict[str, int | str]) -> str:
     """Describe an entry that both have, with different values; "" if there is none."""
     for path, first_value in first.items():
         if now.get(path, first_value) != first_value:

@@ -17,7 +17,7 @@ import importlib
 import random
 import sys
 import weakref
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict
 
 import torch
 
@@ -141,35 +141,54 @@ def _memory_of(instance: Any, kind: type) -> bytes:
     return ctypes.string_at(id(instance) + object.__basicsize__, kind.__basicsize__ - object.__basicsize__)
 
 
-def random_states() -> dict[str, Any]:
-    """Return values that change with the process's global generators."""
+class RandomStates(TypedDict, total=False):
+    """The states of the global generators that a call has advanced, as the journal keeps them."""
+
+    torch: bytes
+    cuda: list[bytes]
+    python: tuple[Any, ...]
+    numpy: tuple[Any, ...]
+
+
+class GeneratorReading(NamedTuple):
+    """Values that change with the global generators. Those of Python and NumPy can only be compared."""
+
+    torch: bytes
+    cuda: list[bytes]
+    python: tuple[bytes, float | None]
+    numpy: list[bytes]
+
+
+def read_generators() -> GeneratorReading:
     python_generator: Any = random.random.__self__  # type: ignore[attr-defined]
     native_class = random.Random.__mro__[1]  # `_random.Random`, which holds the state
-    states = {
-        "torch": bytes(marks.bytes_of(torch.get_rng_state())),
-        "cuda": devices.random_states(),
-        "python": (_memory_of(python_generator, native_class), python_generator.gauss_next),
-    }
     numpy = sys.modules.get("numpy.random.mtrand")
-    if numpy:
-        states["numpy"] = [
-            _memory_of(generator, type(generator)) for generator in (numpy._rand, numpy._rand._bit_generator)
-        ]
-    return states
+    numpy_generators = (numpy._rand, numpy._rand._bit_generator) if numpy else ()
+    return GeneratorReading(
+        torch=bytes(marks.bytes_of(torch.get_rng_state())),
+        cuda=devices.random_states(),
+        python=(_memory_of(python_generator, native_class), python_generator.gauss_next),
+        numpy=[_memory_of(generator, type(generator)) for generator in numpy_generators],
+    )
 
 
-def changed_random_states(before: dict[str, Any]) -> dict[str, Any]:
+def changed_random_states(before: GeneratorReading) -> RandomStates:
     """Return the states of the generators that have changed, as values that can be compared and set."""
-    changed = {name: state for name, state in random_states().items() if before.get(name) != state}
-    if "python" in changed:
+    now = read_generators()
+    changed: RandomStates = {}
+    if now.torch != before.torch:
+        changed["torch"] = now.torch
+    if now.cuda != before.cuda:
+        changed["cuda"] = now.cuda
+    if now.python != before.python:
         changed["python"] = random.getstate()
-    if "numpy" in changed:
+    if now.numpy and now.numpy != before.numpy:
         name, keys, *rest = sys.modules["numpy.random"].get_state()
         changed["numpy"] = (name, keys.tobytes(), *rest)
     return changed
 
 
-def set_random_states(states: dict[str, Any]) -> None:
+def set_random_states(states: RandomStates) -> None:
     if "torch" in states:
         torch.set_rng_state(torch.frombuffer(bytearray(states["torch"]), dtype=torch.uint8))
     if "cuda" in states:
