@@ -62,7 +62,7 @@ runner, and the leader only prunes.
 class ElectionStatus:
     """What a runner knows of the election."""
 
-    shared: bool = False
+    has_store: bool = False
     """Whether the cluster has a store."""
     leader: str = ""
     """The machine and pid of the leader; empty if none is known."""
@@ -117,7 +117,7 @@ class Election:
             if (self.status, self.documents) != before:
                 on_change()
             only_prunes_in_pod = "KUBERNETES_SERVICE_HOST" in os.environ and not self._heals_jobs
-            is_urgent = self.status.shared and not only_prunes_in_pod
+            is_urgent = self.status.has_store and not only_prunes_in_pod
             await asyncio.sleep(_INTERVAL if is_urgent else _LONG_INTERVAL)
 
     def close(self) -> None:
@@ -147,10 +147,10 @@ class Election:
         """
         store = open_shared_store(self._settings)
         has_store = store is not None
-        if store is not self._store or has_store != self.status.shared:
+        if store is not self._store or has_store != self.status.has_store:
             self.close()
             self._store = store
-            self.status = ElectionStatus(shared=has_store)
+            self.status = ElectionStatus(has_store=has_store)
             self.documents = None if store else self._local
         return store
 
@@ -230,7 +230,7 @@ class Election:
             self.documents.away = error
         if self.status.away:
             return
-        self.status = replace(self.status, shared=True, away=True)
+        self.status = replace(self.status, has_store=True, away=True)
         why = error.message if isinstance(error, CwError) else f"{type(error).__name__}: {error}"
         takes = (
             "this runner keeps taking snapshots" if self.leads else "the last leader keeps taking snapshots"

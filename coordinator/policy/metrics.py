@@ -104,7 +104,7 @@ class PolicyMetrics:
         families += _healing_families(self._supervisors)
         families.append(_obstacle_family({job: job_states[job].stats for job in watched}, self._supervisors))
         families += _expiry_families(self._expiries())
-        if self._election and self._election.status.shared:
+        if self._election and self._election.status.has_store:
             families += _election_families(self._election)
         leads = self._election is None or self._election.leads
         if self._fabric and leads:
@@ -171,7 +171,7 @@ def _obstacle_family(stats: dict[str, JobStats], supervisors: Iterable[JobSuperv
     jobs += [
         (supervisor.job, supervisor.rules.policy, supervisor.obstacles)
         for supervisor in supervisors
-        if supervisor.open
+        if supervisor.is_active
     ]
 
     label_sets: set[tuple[str, ...]] = set()
@@ -264,7 +264,7 @@ def _healing_families(supervisors: Iterable[JobSupervisor]) -> Iterator[Metric]:
         has_anything_to_show = supervisor.whole or supervisor.issues or supervisor.lost
         if not has_anything_to_show and supervisor.state.watched is None:
             continue  # the job has ended
-        has_term_ended = supervisor.rules.term and not supervisor.open
+        has_term_ended = supervisor.rules.term and not supervisor.is_active
         if has_term_ended:
             continue  # another runner may export them by now
         for name, labels, value in _healing_samples(supervisor):

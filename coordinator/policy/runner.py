@@ -8,7 +8,7 @@ A poll matches the running jobs to their policies (`_update_timetables`), and fi
 kind of task. `_start_due` starts what is due in those. A prune is planned under the mock job id `REPOSITORY`.
 
 With a cluster store, the runners elect a leader (see `election.py`). Each runner serves its own machine's
-jobs, and saves their state in the state directory. The leader also prunes, and serves the `shared` jobs,
+jobs, and saves their state in the state directory. The leader also prunes, and serves the jobs
 whose state is in the cluster store. `documents` stands for either place. Only the leader's documents in the
 cluster store have a `term`, the token of its leadership.
 """
@@ -383,22 +383,22 @@ class PolicyRunner:
         local_documents = self.deps.state_store.documents
         leader_documents = self.deps.election.documents if self.deps.election else local_documents
         # Set only while this runner leads a cluster that has a store.
-        shared_documents = leader_documents if leader_documents and leader_documents.term else None
+        store_documents = leader_documents if leader_documents and leader_documents.term else None
         # The jobs in the cluster's store are the leader's alone.
-        jobs = [job for job in jobs if shared_documents or not job.shared]
+        jobs = [job for job in jobs if store_documents or not job.leaders_record]
         handed_over = set()  # to the new leader
-        if not shared_documents:
+        if not store_documents:
             handed_over = {name for name in protected_before if self._saved_in[name].documents.term}
 
         self._rules = assign_rules(self._document, jobs)
         plan = _TaskPlan(schedules={name: {} for name in protected_before - handed_over})
         for job in jobs:
             if job.id in self._rules:
-                documents = shared_documents if shared_documents and job.shared else local_documents
+                documents = store_documents if store_documents and job.leaders_record else local_documents
                 self._plan_job(plan, job, documents, now, log)
         if leader_documents and self._document.prune:
             self._plan_prune(
-                plan, shared_documents or local_documents, now, for_all_runners=bool(shared_documents)
+                plan, store_documents or local_documents, now, for_all_runners=bool(store_documents)
             )
         self._apply_plan(plan, protected_before, now, log)
         for name in sorted(protected_before - self._protected_jobs() - handed_over):

@@ -78,7 +78,7 @@ class RunningJob:
     before that restore is not yet durable.
     """
     owner: str = ""
-    shared: ClusterJob | None = None
+    leaders_record: ClusterJob | None = None
     """The job's record, if it is in a cluster's store and the leader of the runners serves the job. The
     runner's state of the job is then in that store too.
     """

@@ -5,7 +5,7 @@ To heal a job is to recover or migrate it. Every `_LIST_INTERVAL`, the healer:
 1. Checks that this runner leads. Each period of leadership, a term, gets a new `HealingContext`.
 2. Lists the jobs, and gives a `JobSupervisor` to each that a policy heals. `_supervise` runs that job's own
    asyncio loops, so no take, health check or other job delays a recovery.
-3. Ends the loops of all other jobs, by clearing their supervisor's `open`.
+3. Ends the loops of all other jobs, by clearing their supervisor's `is_active`.
 4. Saves that the jobs whose loops have ended are no longer watched.
 
 It finds the jobs by reading their records. The runner's own list of jobs would not do: building it waits for
@@ -59,12 +59,12 @@ class Healer:
     loops, and ends them when no such policy selects it any more.
     """
 
-    def __init__(self, settings: Settings, shared: HealingContext, election: Election | None = None) -> None:
+    def __init__(self, settings: Settings, context: HealingContext, election: Election | None = None) -> None:
         self._settings = settings
-        self._shared = shared
+        self._context = context
         self._election = election
-        self.pods = PodHealing(settings, shared.log)
-        shared.pods = self.pods
+        self.pods = PodHealing(settings, context.log)
+        context.pods = self.pods
         self._woken = asyncio.Event()
         self._recent_records = RecentRecords()
         self._policy: tuple[PolicyDocument, CommandTaskExecutor] | None = None
@@ -85,7 +85,7 @@ class Healer:
 
     def healed_at(self, job: RunningJob) -> float | None:
         """Return when this incarnation was recovered or migrated, on the monotonic clock, or None."""
-        supervisor = self._shared.supervisors.get(job.id)
+        supervisor = self._context.supervisors.get(job.id)
         if supervisor is None or supervisor.healed is None:
             return None
         incarnation, healed_at = supervisor.healed
@@ -95,20 +95,20 @@ class Healer:
 
     def sees_running(self, job: ClusterJob) -> bool:
         """Return whether the agents keep confirming that all trees of this job run. Thread-safe."""
-        supervisor = self._shared.supervisors.get(job.id)
+        supervisor = self._context.supervisors.get(job.id)
         return supervisor is not None and supervisor.checker.is_watched(job)
 
     def seen_findings(self, job: ClusterJob) -> list[Finding]:
         """Return what the checks have found of a job that :meth:`sees_running`. Thread-safe."""
-        supervisor = self._shared.supervisors.get(job.id)
+        supervisor = self._context.supervisors.get(job.id)
         return supervisor.checker.findings(job) if supervisor else []
 
     def defers_takes(self, job: str) -> bool:
-        return job in self._shared.supervisors and self._shared.supervisors[job].defers_takes
+        return job in self._context.supervisors and self._context.supervisors[job].defers_takes
 
     @property
     def active(self) -> bool:
-        return bool(self._shared.supervisors)
+        return bool(self._context.supervisors)
 
     async def run(self, on_healed: Callable[[], None]) -> None:
         """Monitor the jobs, and recover or migrate them as their policies say, until cancelled.
@@ -116,7 +116,7 @@ class Healer:
         Recoveries and migrations in progress then finish, since their job may be stopped halfway through. A
         second cancellation aborts them.
         """
-        self._shared.on_healed = on_healed
+        self._context.on_healed = on_healed
         sweep = asyncio.create_task(self.pods.sweep(lambda: bool(self._election and self._election.leads)))
         sweep.add_done_callback(log_failure_of_task)
         try:
@@ -135,8 +135,8 @@ class Healer:
             await asyncio.gather(*self._tasks)
 
     def _close_supervisors(self) -> None:
-        for supervisor in self._shared.supervisors.values():
-            supervisor.open = False
+        for supervisor in self._context.supervisors.values():
+            supervisor.is_active = False
 
     def _follow_election(self) -> bool:
         """Switch to the election's present term, and return whether this runner leads.
@@ -144,7 +144,7 @@ class Healer:
         The loops of an earlier term end: another leader may have changed their state, which they can no
         longer save.
         """
-        state_store = self._shared.state_store
+        state_store = self._context.state_store
         # This is where the leader saves its state: a new object in each term, and None unless this runner
         # leads.
         documents = self._election.documents if self._election else state_store.documents
@@ -155,15 +155,15 @@ class Healer:
             self._close_supervisors()
             if documents:
                 state_store = HealingStateStore(documents, state_store.boot)
-                self._shared = replace(self._shared, state_store=state_store)
+                self._context = replace(self._context, state_store=state_store)
         return documents is not None
 
     async def _update_supervisors(self) -> None:
         """Give each job that a policy heals a supervisor with its rules, and end all other supervisors."""
         assert self._policy is not None
         document, executor = self._policy
-        supervisors = self._shared.supervisors
-        term = self._shared.state_store.documents.term
+        supervisors = self._context.supervisors
+        term = self._context.state_store.documents.term
         rules_by_job: dict[str, JobRules] = {}
         records: dict[str, ClusterJob | None] = {}
         were_down: set[str] = set()
@@ -172,25 +172,25 @@ class Healer:
         dropped_jobs = set(self._dropped_jobs)
         if any(rules.heals_jobs for rules in rules_of(document).values()):
             for supervisor in supervisors.values():
-                if supervisor.listed:
-                    self._recent_records.note(supervisor.listed)
+                if supervisor.listed_record:
+                    self._recent_records.note(supervisor.listed_record)
             jobs = await asyncio.to_thread(
                 healable_jobs,
                 self._settings,
-                self._shared.over,
+                self._context.over,
                 {*dropped_jobs, *supervisors},
                 self._recent_records,
                 were_down,
             )
-            # A job is `shared` if its record is in a cluster store. Only with such a store is there a term.
-            election_is_outdated = any(bool(job.shared) != bool(term) for job in jobs)
+            # Both a `leaders_record` and a term exist only with a cluster store.
+            election_is_outdated = any(bool(job.leaders_record) != bool(term) for job in jobs)
             if election_is_outdated:
                 return  # the election has yet to see that the cluster file has gained or lost its store
-            records = {job.id: job.shared for job in jobs}
+            records = {job.id: job.leaders_record for job in jobs}
             rules_by_job = await self._healing_rules(document, jobs)
 
         for job in supervisors.keys() - rules_by_job.keys():
-            supervisors[job].open = False
+            supervisors[job].is_active = False
             supervisors[job].released = True
         for job, rules in rules_by_job.items():
             self._apply_rules(job, rules, executor, records[job], term)
@@ -215,7 +215,7 @@ class Healer:
 
         A job that was down and has been stopped since is watched once more, to report the end of its outage.
         """
-        states = self._shared.state_store.load_all(self._shared.now())
+        states = self._context.state_store.load_all(self._context.now())
         watched = {job for job, state in states.items() if state != _unsupervised(state)}
         return watched, {job for job, state in states.items() if state.outage}
 
@@ -223,7 +223,7 @@ class Healer:
         self, job: str, rules: JobRules, executor: CommandTaskExecutor, record: ClusterJob | None, term: str
     ) -> None:
         """Give a job's supervisor the present rules, and start one if the job has none."""
-        supervisors = self._shared.supervisors
+        supervisors = self._context.supervisors
         if job not in supervisors:
             try:
                 supervisors[job] = self._new_supervisor(job, rules, executor)
@@ -233,19 +233,19 @@ class Healer:
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         supervisor = supervisors[job]
-        is_of_this_term = supervisor.shared is self._shared
+        is_of_this_term = supervisor.context is self._context
         if is_of_this_term:
             supervisor.rules = replace(rules, term=term)
             supervisor.executor = executor
             supervisor.keep_obstacles(actions_of(rules))
-            supervisor.listed = record
+            supervisor.listed_record = record
 
     def _mark_unsupervised(self, jobs: Iterable[str]) -> None:
         """Save that these jobs are no longer watched for node loss. Otherwise a job that fails while no
         policy covers it would be recovered once one does again.
         """
-        state_store = self._shared.state_store
-        now = self._shared.now()
+        state_store = self._context.state_store
+        now = self._context.now()
         for job in jobs:
             with dropping(StateDamagedError, NoStateDirError, OSError):  # reported if the job is healed again
                 state = state_store.load(job, now)
@@ -261,11 +261,11 @@ class Healer:
             rules,
             executor,
             HealthChecker(self._settings, self._sensors_read_at),
-            self._shared,
+            self._context,
             HealingState(),
         )
         try:
-            supervisor.state = self._shared.state_store.load(job, self._shared.now())
+            supervisor.state = self._context.state_store.load(job, self._context.now())
         except ClusterStoreUnreachableError:
             raise
         except Exception as error:
@@ -297,7 +297,7 @@ class Healer:
         await _send_events(supervisor)
         await _resolve_unrecorded_loss(supervisor)
         await supervisor.in_thread(supervisor.checker.close)
-        del self._shared.supervisors[supervisor.job]
+        del self._context.supervisors[supervisor.job]
         if self._dropped_jobs is not None:
             self._dropped_jobs.add(supervisor.job)
 
@@ -322,7 +322,7 @@ async def _repeat(
     failed_at = supervisor.ticks
     wake = wake or asyncio.Event()
     topic = f"the loop for {why or 'events'}"
-    while supervisor.open:
+    while supervisor.is_active:
         wake.clear()
         try:
             await step()
@@ -350,7 +350,7 @@ async def _send_events(supervisor: JobSupervisor) -> None:
     while not supervisor.events.empty():
         kind, why, fields = supervisor.events.get_nowait()
         try:
-            await supervisor.in_thread(supervisor.shared.state_store.documents.confirm)
+            await supervisor.in_thread(supervisor.context.state_store.documents.confirm)
         except NotLeaderError:
             if kind == "lost":
                 supervisor.unrecorded_loss = ()

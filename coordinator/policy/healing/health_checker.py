@@ -117,7 +117,7 @@ class HealthReport:
 class HealthChecker:
     """Checks the liveness of one job and the health of its nodes and spares.
 
-    :param read_at: when each node's sensors were last read, on the monotonic clock; shared by all jobs.
+    :param read_at: when each node's sensors were last read, on the monotonic clock; one for all jobs.
     """
 
     def __init__(self, settings: Settings, read_at: dict[str, float]) -> None:
@@ -165,10 +165,10 @@ class HealthChecker:
         """
         if job.restored_from or last_snapshot(self._settings.state_dir, job.id, job.started):
             return True
-        shared = SharedOperations.of(self._settings)
-        if not shared:
+        published = SharedOperations.of(self._settings)
+        if not published:
             return False
-        operations = [operation for operation in shared.all().values() if operation["job"] == job.id]
+        operations = [operation for operation in published.all().values() if operation["job"] == job.id]
         takes = (operation for operation in operations if operation["kind"] == "take")
         return any(take.get("snapshot") and take["begun"] >= job.started for take in takes)
 

@@ -85,10 +85,10 @@ class AutoMigration:
         supervisor = self._supervisor
         nodes = list(dict.fromkeys(job.nodes))
         report = await supervisor.check_health(job, nodes, rules)
-        if "drain" in rules.on and supervisor.shared.pods:
+        if "drain" in rules.on and supervisor.context.pods:
             report.issues += [
                 HealthIssue(node, "drain", f"Kubernetes drains it: {taint}")
-                for node, taint in sorted(supervisor.shared.pods.drained(job.id).items())
+                for node, taint in sorted(supervisor.context.pods.drained(job.id).items())
                 if node in nodes
             ]
         issues = await self._excuse_fabric_errors(report.issues, rules)
@@ -206,7 +206,7 @@ class AutoMigration:
         """Return the fault of a link between switches that explains this node's symptoms, or None."""
         supervisor = self._supervisor
         reading = await supervisor.in_thread(
-            supervisor.shared.fabric.fresh, min(rules.every, RUNNER_INTERVAL)
+            supervisor.context.fabric.fresh, min(rules.every, RUNNER_INTERVAL)
         )
         return reading.verdict.fault_beyond(node) if reading.verdict else None
 
@@ -228,7 +228,9 @@ class AutoMigration:
         that may change while the targets are chosen.
         """
         supervisor = self._supervisor
-        return supervisor.open and supervisor.whole and supervisor.checker.find_job(supervisor.job) == job
+        return (
+            supervisor.is_active and supervisor.whole and supervisor.checker.find_job(supervisor.job) == job
+        )
 
     async def _handle_issues(self, job: ClusterJob, rules: MigrateConfig) -> None:
         supervisor = self._supervisor

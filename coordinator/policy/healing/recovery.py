@@ -126,14 +126,14 @@ class AutoRecovery:
     async def _refresh_job(self) -> ClusterJob | None:
         """Return the job's record. If that has changed, forget what was known about the job."""
         supervisor = self._supervisor
-        job = supervisor.listed
+        job = supervisor.listed_record
         # While all is quiet, the healer's listing of all jobs is new enough, and saves a read of the store.
         quiet = supervisor.whole or supervisor.ticks < self._poll_at
         if job is None:
             job = supervisor.checker.find_job(supervisor.job)
         elif job != self._job or not quiet:
             job = await supervisor.in_thread(supervisor.checker.find_job, supervisor.job)
-            supervisor.listed = job
+            supervisor.listed_record = job
         if job != self._job:
             self._job = job
             self._alive_at = supervisor.ticks
@@ -149,7 +149,7 @@ class AutoRecovery:
         supervisor = self._supervisor
         # Old jobs on dead nodes must not take the threads that the watched ones need.
         is_urgent = supervisor.whole or self._watches(job)
-        async with nullcontext() if is_urgent else supervisor.shared.background_queries:
+        async with nullcontext() if is_urgent else supervisor.context.background_queries:
             liveness = await supervisor.in_thread(supervisor.checker.liveness, job)
         supervisor.whole = liveness.whole
         self._faults = []
@@ -190,7 +190,7 @@ class AutoRecovery:
             supervisor.save_state(supervisor.state.unwatched())
         elif liveness.whole:
             self._on_all_running(job, rules, now)
-        elif liveness.lost and supervisor.open:
+        elif liveness.lost and supervisor.is_active:
             await self._on_nodes_lost(job, liveness, rules)
         if liveness.whole and now >= self._slow_checks_at:
             self._slow_checks_at = now + _SLOW_INTERVAL
@@ -218,7 +218,7 @@ class AutoRecovery:
         Ranks that have refused it still run, so the job looks whole.
         """
         supervisor = self._supervisor
-        if not (rules and supervisor.open):
+        if not (rules and supervisor.is_active):
             return
         if not (job.restored_from and wants_same_step(job.labels)):
             return
@@ -283,7 +283,7 @@ class AutoRecovery:
             self._has_run = True
         elif liveness.ended and not has_run_recently:
             # An ended job is forgotten only after an hour, so that metrics show a GPU fault that ended it.
-            self._supervisor.shared.over[job.id] = job
+            self._supervisor.context.over[job.id] = job
 
         down_for = now - self._alive_at
         wait = min(down_for / 10, _SLOW_INTERVAL) if recovers else _RETRY_INTERVAL
@@ -409,7 +409,7 @@ class AutoRecovery:
         supervisor = self._supervisor
         evidence = await self._announce_loss(job, liveness)
         outage = supervisor.state.outage or Outage(
-            supervisor.shared.now().wall_at(self._alive_at), job.incarnation, job.started
+            supervisor.context.now().wall_at(self._alive_at), job.incarnation, job.started
         )
         state = replace(supervisor.state, outage=outage.with_loss(job.nodes, liveness.lost, evidence))
 
@@ -536,7 +536,7 @@ class AutoRecovery:
             state_with_try = replace(decisions.begin_recovery(state_before, supervisor.ticks), outage=outage)
             save_failure = supervisor.save_state(state_with_try)
             # Only the leader of a cluster's runners has a term. A lone runner recovers even if it can't save.
-            if save_failure and supervisor.shared.state_store.documents.term:
+            if save_failure and supervisor.context.state_store.documents.term:
                 supervisor.state = state_before  # the next leader would not know of this try
                 return save_failure
             supervisor.log_once("try", f"recovering, try {supervisor.state.tries} of {rules.tries}")

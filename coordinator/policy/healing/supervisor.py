@@ -35,7 +35,7 @@ from cw_snapshot.coordinator.policy.healing.health_issues import (
 )
 from cw_snapshot.coordinator.policy.healing.pods import PodHealing
 from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
-from cw_snapshot.coordinator.policy.healing.witness_checks import SharedWitnessCheck
+from cw_snapshot.coordinator.policy.healing.witness_checks import BatchedWitnessCheck
 from cw_snapshot.coordinator.policy.jobs.obstacles import MIGRATE, RECOVER, Obstacle
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
@@ -100,7 +100,7 @@ class HealingContext:
     """A semaphore that limits for how many jobs at once the runner asks the agents whether they still run. It
     applies only to jobs that the runner has not seen running, such as old ones.
     """
-    witness_checks: dict[tuple[str, ...], SharedWitnessCheck] = field(default_factory=dict)
+    witness_checks: dict[tuple[str, ...], BatchedWitnessCheck] = field(default_factory=dict)
     """The check that all jobs with the same list of witnesses share, by that list."""
     choosing: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Held while a job chooses its spares, so that two jobs don't choose the same."""
@@ -117,15 +117,15 @@ class JobSupervisor:
     rules: JobRules
     executor: CommandTaskExecutor
     checker: HealthChecker
-    shared: HealingContext
+    context: HealingContext
     state: HealingState
-    open: bool = True
+    is_active: bool = True
     """Whether the job is still watched: False once no policy that recovers or migrates jobs selects it, or
     the runner shuts down or no longer leads. A recovery or migration in progress still finishes.
     """
     released: bool = False
     """Whether the watch ends for good: the job was stopped, or no policy heals it any more."""
-    listed: ClusterJob | None = None
+    listed_record: ClusterJob | None = None
     """With a cluster's store, the job's record in the last listing of all jobs. It saves a request at each
     poll, but may be stale: read the record again before acting on it.
     """
@@ -171,7 +171,7 @@ class JobSupervisor:
 
     @property
     def ticks(self) -> float:
-        return self.shared.now().ticks
+        return self.context.now().ticks
 
     @property
     def defers_takes(self) -> bool:
@@ -183,7 +183,7 @@ class JobSupervisor:
 
     async def in_thread(self, call: Callable[_P, _T], *arguments: _P.args, **keywords: _P.kwargs) -> _T:
         loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self.shared.threads, partial(call, *arguments, **keywords))
+        return await loop.run_in_executor(self.context.threads, partial(call, *arguments, **keywords))
 
     def save_state(self, state: HealingState) -> Blocker | None:
         """Replace the job's history of recoveries and migrations, and save it. If that fails, return why; the
@@ -198,12 +198,12 @@ class JobSupervisor:
             self.state = state
             self._save_failure = None
             try:
-                self.shared.state_store.save(self.job, state, self.shared.now())
+                self.context.state_store.save(self.job, state, self.context.now())
                 self.unrecorded_loss = ()
                 self.reset_log_topics("save")
             except (NotLeaderError, ClusterStoreUnreachableError) as error:  # the election logs these
                 if isinstance(error, NotLeaderError):
-                    self.open = False
+                    self.is_active = False
                 self._save_failure = blocker_from_error(error)
             except (CwError, OSError) as error:
                 self.log_once("save", f"its recoveries and migrations can't be recorded: {error}")
@@ -211,7 +211,7 @@ class JobSupervisor:
         return self._save_failure
 
     def log(self, line: str) -> None:
-        self.shared.log(f"{self.job}: {line}")
+        self.context.log(f"{self.job}: {line}")
 
     def log_once(self, topic: str, line: str, gist: object = None) -> bool:
         """Log a line about the job, unless it repeats the last line logged under the key `topic`. Return
@@ -261,8 +261,8 @@ class JobSupervisor:
         obstacle = blocker.obstacle(_ACTIONS.get(why, MIGRATE))
         line = f"{what} ({blocker.code}): {obstacle.message.rstrip('.')}. Fix: {obstacle.fix}"
         is_new = self.log_once(topic, line, blocker.code)
-        if is_new and self.shared.pods:
-            self.shared.pods.report_obstacle(self.job, f"{self.job}: {line}")
+        if is_new and self.context.pods:
+            self.context.pods.report_obstacle(self.job, f"{self.job}: {line}")
         if topic not in self._obstacles:  # its details may change at every poll
             self._obstacles[topic] = obstacle
             self._save_obstacles()
@@ -332,7 +332,7 @@ class JobSupervisor:
         """
         state = replace(state, healed=(job.incarnation, self.ticks))
         self.nodes = job.nodes
-        self.shared.on_healed()
+        self.context.on_healed()
         if self.rules.recover:  # the next node may die before we look again
             state = decisions.note_all_running(state, job.incarnation, self.rules.recover, self.ticks)
         return state
@@ -407,9 +407,9 @@ class JobSupervisor:
         other_reasons = [] if named_spares else reasons_by_node(unavailable)
         unfit |= await self._unhealthy(job, idle)
 
-        async with self.shared.choosing:
-            unfit |= dict.fromkeys(sorted(self.shared.reserved), "is about to get a job")
-            for supervisor in self.shared.supervisors.values():
+        async with self.context.choosing:
+            unfit |= dict.fromkeys(sorted(self.context.reserved), "is about to get a job")
+            for supervisor in self.context.supervisors.values():
                 if supervisor._needs_nodes(asked_at):
                     unfit |= {
                         node: f"belongs to job {supervisor.job}" for node in supervisor.nodes if node in idle
@@ -465,7 +465,7 @@ class JobSupervisor:
     async def _unhealthy(self, job: ClusterJob, nodes: Sequence[str]) -> dict[str, str]:
         """Return, by node, why it is no healthy target: it is sick, can't be examined, or is quarantined."""
         unfit: dict[str, str] = {}
-        for supervisor in self.shared.supervisors.values():
+        for supervisor in self.context.supervisors.values():
             quarantined = decisions.quarantined_nodes(supervisor.state, self.ticks)
             unfit |= dict.fromkeys(sorted(quarantined), "was found sick within the last hour")
         if self.rules.migrate:
@@ -492,10 +492,10 @@ class JobSupervisor:
     @contextmanager
     def reserve(self, spares: Collection[str]) -> Iterator[None]:
         """Mark a recovery or migration as in progress, and keep other jobs off its spares meanwhile."""
-        self.shared.reserved.update(spares)
+        self.context.reserved.update(spares)
         self.acting += 1
         try:
             yield
         finally:
             self.acting -= 1
-            self.shared.reserved.difference_update(spares)
+            self.context.reserved.difference_update(spares)

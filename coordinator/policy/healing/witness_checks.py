@@ -22,7 +22,7 @@ class _WitnessCheckRequest(NamedTuple):
     """Whether the job ran on all its nodes."""
 
 
-class SharedWitnessCheck:
+class BatchedWitnessCheck:
     """The newest check of one list of witnesses."""
 
     def __init__(self) -> None:

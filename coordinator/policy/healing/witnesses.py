@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.healing.outages import STORE_FAULTS
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor, blocker_from_error
-from cw_snapshot.coordinator.policy.healing.witness_checks import SharedWitnessCheck
+from cw_snapshot.coordinator.policy.healing.witness_checks import BatchedWitnessCheck
 from cw_snapshot.coordinator.protocol.lease_rules import remaining
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError
@@ -77,10 +77,10 @@ class WitnessWatch:
         try:
             if not job.lease:
                 # This raises if another runner leads by now.
-                await supervisor.in_thread(supervisor.shared.state_store.documents.confirm)
+                await supervisor.in_thread(supervisor.context.state_store.documents.confirm)
                 await supervisor.in_thread(supervisor.checker.arm_lease, job, rules.lease)
-                if supervisor.listed:  # or the new lease goes unwatched until the record is next read
-                    supervisor.listed = await supervisor.in_thread(supervisor.checker.find_job, job.id)
+                if supervisor.listed_record:  # or the new lease goes unwatched until the record is next read
+                    supervisor.listed_record = await supervisor.in_thread(supervisor.checker.find_job, job.id)
         except CwError as error:
             if error.code == "lease-held":
                 is_transient = self._track_old_lease(rules.lease.total_seconds())
@@ -134,7 +134,7 @@ class WitnessWatch:
 
     async def _check(self, job: ClusterJob) -> WitnessHealth | None:
         supervisor = self._supervisor
-        check = supervisor.shared.witness_checks.setdefault(tuple(job.witnesses), SharedWitnessCheck())
+        check = supervisor.context.witness_checks.setdefault(tuple(job.witnesses), BatchedWitnessCheck())
         health = await check.health(
             job,
             lambda jobs: supervisor.in_thread(supervisor.checker.witness_health, jobs),

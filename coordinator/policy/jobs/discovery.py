@@ -1,7 +1,7 @@
 """Finds the jobs that this node's policy runner serves.
 
 `running_jobs` lists those to take, and may ask their nodes. `healable_jobs` lists those to recover or
-migrate, from their records alone. Records are `shared` if they are in a cluster store; the runners then elect
+migrate, from their records alone. If the records are in a cluster store, the runners elect
 a leader (see `election.py`). A job runs in pods if its owner is a Kubernetes namespace.
 """
 
@@ -98,7 +98,7 @@ def running_jobs(
     local_ids = {job.id for job in running}
     try:
         served = (
-            _shared_records(store, settings, local_ids, log, leads=leads())
+            _served_in_store(store, settings, local_ids, log, leads=leads())
             if store.shared
             else store.active(log)
         )
@@ -146,9 +146,11 @@ def healable_jobs(
                 running_job = RunningJob(
                     job.id, job.incarnation, begun=0.0, labels=job.labels, hosts=tuple(job.nodes)
                 )
-                shared = job if store.shared else None
+                record = job if store.shared else None
                 healable.append(
-                    sanitize_job(replace(running_job, namespace=namespace_of(job.owner), shared=shared))
+                    sanitize_job(
+                        replace(running_job, namespace=namespace_of(job.owner), leaders_record=record)
+                    )
                 )
     return healable
 
@@ -166,7 +168,7 @@ def _local_jobs(store: JobStore, log: Log) -> Iterator[RunningJob]:
                 yield sanitize_job(replace(job, in_container=bool(record.standby), refusals=codes))
 
 
-def _shared_records(
+def _served_in_store(
     store: ClusterJobStore, settings: Settings, local_ids: Collection[str], log: Log, *, leads: bool
 ) -> list[ClusterJob]:
     """Return the records in a cluster's store that this runner serves. Only the leader lists the store: in
@@ -247,7 +249,7 @@ def _cluster_jobs(
                 hosts=tuple(job.nodes),
                 from_caches=job.restored_from in only_in_caches,
                 owner=owner_of(job),
-                shared=job if store.shared and not namespace_of(job.owner) else None,
+                leaders_record=job if store.shared and not namespace_of(job.owner) else None,
                 in_container=job.in_containers,
                 unskippable_step=unskippable,
                 no_replay=no_replay,

@@ -42,11 +42,11 @@ class SlurmFleet(AllocationEndTimes):
         :raises UsageError: a policy has `unchanged_jobs`, and the cluster has no store.
         """
         is_needed = any(policy.is_for_slurms_plugin for policy in document.policies)
-        if is_needed and not self._election.status.shared:
+        if is_needed and not self._election.status.has_store:
             raise UsageError(
                 what="`unchanged_jobs` needs a cluster with a store; see docs/guides/slurm-cluster.md"
             )
-        has_slurm = self._election.status.shared and settings.ask_slurm and slurm_queue.is_configured()
+        has_slurm = self._election.status.has_store and settings.ask_slurm and slurm_queue.is_configured()
         needs_watcher = is_needed or has_slurm
         if self._watcher is None and needs_watcher:
             from cw_snapshot.coordinator.policy.slurm.watcher import SlurmWatcher  # it imports gRPC
@@ -73,7 +73,7 @@ class SlurmFleet(AllocationEndTimes):
             if JOB_LABEL not in job.labels or job.id not in states:
                 continue
             stats = states[job.id].stats
-            has_snapshot = bool(stats.newest or (job.shared and job.shared.restored_from))
+            has_snapshot = bool(stats.newest or (job.leaders_record and job.leaders_record.restored_from))
             failure = stats.public_failure(PolicyTask.TAKE.value)
             self._statuses.append(
                 JobSnapshotStatus(

@@ -80,7 +80,7 @@ class ContainerEffects(Effects):
         standby_pids = {tree: standby.target.placeholder.pid for tree, standby in replacements.items()}
         # A surviving tree has no replacement standby, and gets the pid 0.
         places = [(node, standby_pids.get(tree, 0)) for tree, node in enumerate(nodes)]
-        command.check_files(partial(command.refused_files, places, self._file_choices))
+        command.drop_refused_snapshots(partial(command.refused_files, places, self._file_choices))
         command.note_trees(nodes, nodes)
         command.timer.lap("spares")
         return replace(knowledge, needs_rescue=knowledge.has_hook and bool(replacements))

@@ -214,7 +214,7 @@ class RecoverCommand(Party):
         repository = self.offered.repository
         return refused_files(commit, repository, self.cluster, places, choices, self.settings)
 
-    def check_files(self, refused_files_of: Callable[[Commit], list[str]]) -> None:
+    def drop_refused_snapshots(self, refused_files_of: Callable[[Commit], list[str]]) -> None:
         """Drop the newest snapshots until one fits the job's files as they are now.
 
         :raises FilesDifferError: none is left. The survivors may hold the only good state of the job.

@@ -102,7 +102,7 @@ class ProcessEffects(Effects):
         self._nodes = [spares.get(node, node) for node in self._job.nodes]
         if spares and choice.uses_gpus(self._job.labels):
             self._check_nvlink_domains()
-        command.check_files(self._refused_files)
+        command.drop_refused_snapshots(self._refused_files)
         command.note_trees(self._preferred_nodes(command.commits[0]), self._nodes)
         if request.plan_only and knowledge.has_hook:
             command.report.notes.append(

@@ -69,12 +69,12 @@ class Ward:
         return Instant(1e9 + self.time + self.clock_error, self.time - self.booted)
 
     def restart(self) -> None:
-        shared, us = (
+        context, us = (
             HealingContext(HealingStateStore(self.place, str(self.booted)), self.log.append, self.now),
             cast(Any, self),
         )
-        self.supervisor = shared.supervisors["j"] = JobSupervisor(
-            "j", self.rules, us, us, shared, shared.state_store.load("j", self.now())
+        self.supervisor = context.supervisors["j"] = JobSupervisor(
+            "j", self.rules, us, us, context, context.state_store.load("j", self.now())
         )
         self._parts = AutoRecovery(self.supervisor), AutoMigration(self.supervisor)
 

@@ -105,7 +105,12 @@ def test_one_leads_and_another_takes_over(join: Join, store: ClusterStore) -> No
 def test_without_a_store_there_is_no_election(tmp_path: Path) -> None:
     alone = Candidate(Settings(tmp_path), "a")
     alone.vote()
-    assert (alone.leads, alone.status.shared, alone.told, list(tmp_path.iterdir())) == (True, False, [], [])
+    assert (alone.leads, alone.status.has_store, alone.told, list(tmp_path.iterdir())) == (
+        True,
+        False,
+        [],
+        [],
+    )
 
 
 def test_a_damaged_term_is_replaced(join: Join, store: ClusterStore) -> None:
@@ -242,7 +247,7 @@ def test_only_a_leader_that_reaches_the_store_heals(
     ward.supervisor.events.put_nowait(("error", "node loss", {}))
     ward.wait()
     asyncio.run(_send_events(ward.supervisor))  # the ward can't send any
-    assert (ward.commands, ward.supervisor.open, store.list(HEALING)) == ([], False, before)
+    assert (ward.commands, ward.supervisor.is_active, store.list(HEALING)) == ([], False, before)
     serve(ward, b)
     ward.wait()
     assert ward.events() == ["healed"]
@@ -254,7 +259,7 @@ def test_a_runner_takes_shared_jobs_and_prunes_only_as_the_leader(
     world, a = World(tmp_path), join("a")
     world.election = b = join("b")
     world.file.write_text(f"{POLICY}    retention: {{keep_last: 1}}\n")
-    world.jobs = [RunningJob("own", 0, 0.0), RunningJob("j", 0, 0.0, shared=RECORD)]
+    world.jobs = [RunningJob("own", 0, 0.0), RunningJob("j", 0, 0.0, leaders_record=RECORD)]
 
     async def test(runner: PolicyRunner) -> None:
         await world.until(lambda: world.begun and world.looks > 2)
@@ -299,7 +304,9 @@ def test_which_jobs_a_runner_serves(settings: Settings, leads: bool, served: str
         seen_running=lambda _: True,
         leads=lambda: leads,
     )
-    assert [(job.id, bool(job.shared)) for job in found] == [(n, n == "nodes") for n in served.split()]
+    assert [(job.id, bool(job.leaders_record)) for job in found] == [
+        (n, n == "nodes") for n in served.split()
+    ]
     assert any("has the same id" in line for line in told) == leads
 
 

@@ -31,20 +31,20 @@ NOW = timedelta()
 def ward_with(folder: Path, network, straggler=None, nic=None) -> Ward:
     ward = Ward(folder)
     ward.job, ward.verdict = replace(ward.job, nodes=["n1", "n2"]), straggler or ward.verdict
-    ward.supervisor.shared.fabric = Mock(**{"fresh.return_value": LatestVerdict(network)})
+    ward.supervisor.context.fabric = Mock(**{"fresh.return_value": LatestVerdict(network)})
     issues = list(issues_from_readings("n2", SensorReadings(nics=[nic] if nic else []), ward.rules.migrate))
     ward.check_health = lambda _, nodes, *__, **___: HealthReport([*issues] if "n2" in nodes else [])
     return ward
 
 
 def repair(ward: Ward) -> None:
-    ward.supervisor.shared.fabric.fresh.return_value = LatestVerdict(verdict())
+    ward.supervisor.context.fabric.fresh.return_value = LatestVerdict(verdict())
 
 
 def test_a_job_stays_while_a_spine_explains_its_slow_link(tmp_path):
     ward = ward_with(tmp_path, SPINE, SLOW_LINK)
     ward.wait(times=10)
-    ward.supervisor.shared.fabric.fresh.return_value = LatestVerdict(verdict(["leaf2 -> spine2"]))
+    ward.supervisor.context.fabric.fresh.return_value = LatestVerdict(verdict(["leaf2 -> spine2"]))
     ward.wait(times=10)
     [said] = [line for line in ward.log if "not migrating from n2 (slow)" in line]
     assert "spine2 -> leaf2: 50 of 1,000" in said
@@ -115,7 +115,7 @@ def test_metrics_follow_the_readings():
         ("links", "unknown"): 1,
         ("read_timestamp_seconds",): reading.at,
     }
-    assert samples(monitor, Mock(leads=False, **{"status.shared": False})) == {}
+    assert samples(monitor, Mock(leads=False, **{"status.has_store": False})) == {}
     for _ in range(2):
         monitor.fresh(NOW)
         assert [key for key, value in samples(monitor).items() if value] == [("verdict", "unread")]

@@ -26,7 +26,7 @@ def ward(tmp_path):
 
 @pytest.fixture
 def healer(ward, tmp_path):
-    healer = Healer(Settings(state_dir=tmp_path), ward.supervisor.shared)
+    healer = Healer(Settings(state_dir=tmp_path), ward.supervisor.context)
     policy = "{version: 1, policies: [{name: p, selector: {job_id: other}, schedule: {every: 1h}}]}"
     healer.set_policy(parse_policy(policy, Path("p.yaml")), Mock())
     return healer
@@ -34,7 +34,7 @@ def healer(ward, tmp_path):
 
 def test_a_job_that_no_policy_selects_is_released_and_then_forgotten(ward, healer):
     asyncio.run(healer._update_supervisors())
-    assert (ward.supervisor.open, ward.supervisor.released) == (False, True)
+    assert (ward.supervisor.is_active, ward.supervisor.released) == (False, True)
     ward.close = Mock()
     asyncio.run(healer._supervise(ward.supervisor))
     ward.close.assert_called_once()
@@ -57,7 +57,7 @@ def test_a_recovery_under_way_outlasts_the_runners_end(ward, healer, monkeypatch
         return recovery.done()
 
     assert asyncio.run(end_runner())
-    assert not ward.supervisor.open
+    assert not ward.supervisor.is_active
 
 
 @pytest.mark.parametrize("damage", [("policy-healing/1", "policy-healing/9"), ('"chart"', '"other"')])
@@ -94,7 +94,7 @@ def test_a_loop_outlives_its_errors_and_announces_them_again_after_a_calm_hour(w
         obstacles.append([obstacle.action for obstacle in ward.supervisor.obstacles])
         seconds, error = script.pop(0)
         ward.time += seconds
-        ward.supervisor.open = bool(script)
+        ward.supervisor.is_active = bool(script)
         wake.set()
         if error:
             raise error
@@ -110,7 +110,7 @@ def test_a_former_leader_sends_neither_a_loss_nor_its_end(ward):
     supervisor = ward.supervisor
     supervisor.lost = ["b"]
     supervisor.announce_loss(["b"], [])
-    supervisor.shared.state_store.documents = Mock(
+    supervisor.context.state_store.documents = Mock(
         **{"confirm.side_effect": NotLeaderError.__new__(NotLeaderError)}
     )
     ward.send_event = AsyncMock()

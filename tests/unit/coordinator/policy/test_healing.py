@@ -376,7 +376,7 @@ def test_the_next_runner_sends_an_event_that_was_only_queued(ward: Ward) -> None
     ward.wait()
     executor = AsyncMock()
     for _ in range(2):
-        shared = replace(ward.supervisor.shared, supervisors={})
+        shared = replace(ward.supervisor.context, supervisors={})
         supervisor = healer.Healer(Settings(ward.folder), shared)._new_supervisor("j", ward.rules, executor)
         asyncio.run(healer._send_events(supervisor))
     [(_, _, event, why, more)] = [call.args for call in executor.send_event.await_args_list]
@@ -439,7 +439,7 @@ def test_healing_that_is_held_up_is_announced(
     supervisor.whole, supervisor.state = whole, HealingState()
 
     async def step() -> None:
-        supervisor.open = (call := next(calls)) < 3
+        supervisor.is_active = (call := next(calls)) < 3
         ward.time += 4000 * (call == 3)
         raise NoClusterError
 
@@ -453,7 +453,7 @@ def test_healing_that_is_held_up_is_announced(
 def test_a_job_that_has_ended_is_not_asked_for_ever(tmp_path: Path, seen_running: bool) -> None:
     ward, jobs, settings = Ward(tmp_path), ClusterJobStore(tmp_path), Settings(tmp_path)
     ward.wait(times=seen_running)
-    ward.ended, over = True, ward.supervisor.shared.over
+    ward.ended, over = True, ward.supervisor.context.over
     ward.wait(times=2)
     assert bool(over) != seen_running, "its nodes may yet tell why it ended"
     ward.wait(4000)

@@ -166,7 +166,7 @@ def test_an_error_that_holds_up_the_watch(tmp_path: Path, monkeypatch: pytest.Mo
 
     async def step() -> None:
         seen.append(shown(ward))
-        ward.supervisor.open = len(seen) < 4
+        ward.supervisor.is_active = len(seen) < 4
         if len(seen) < 3:
             raise NoClusterError
 

@@ -61,7 +61,7 @@ def test_the_job_is_stopped_while_no_runner_runs(ward: Ward, monkeypatch: pytest
     job = replace(ward.job, started="2026-01-01T00:00:00+00:00", stopped=True)
     ClusterJobStore(ward.folder).save(job)
     monkeypatch.setattr(HealthChecker, "liveness", lambda *_: Liveness())
-    healer = Healer(Settings(ward.folder), replace(ward.supervisor.shared, supervisors={}))
+    healer = Healer(Settings(ward.folder), replace(ward.supervisor.context, supervisors={}))
     executor = AsyncMock()
     policy = "{name: p, selector: {job_id: j}, schedule: {every: 1h}, on_node_loss: recover}"
     healer.set_policy(parse_policy(f"{{version: 1, policies: [{policy}]}}", Path("p.yaml")), executor)

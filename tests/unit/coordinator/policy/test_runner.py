@@ -341,7 +341,7 @@ def test_alerts_and_dashboard_name_metrics_that_there_are(tmp_path: Path) -> Non
     supervisor.witness_margin = 0
     supervisor.alert("sick node", "not migrated", Blocker("no-spares", "none"), ())
     election = Election(Settings(tmp_path), print)
-    election.status, election.documents = ElectionStatus(shared=True), LocalPolicyState(tmp_path)
+    election.status, election.documents = ElectionStatus(has_store=True), LocalPolicyState(tmp_path)
     (fabric := FabricMonitor(lambda: verdict(["spine2 -> leaf1"]))).fresh(timedelta())
     nodes = NodeMetrics(lambda: [NodeOverview("n1")], lambda: True, print)
     nodes.renew()

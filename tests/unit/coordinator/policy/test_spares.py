@@ -22,8 +22,8 @@ def neighbours(folder: Path, fields: str) -> tuple[Ward, Ward]:
     """Jobs on a, b and on c, d under one runner. To each, the other's nodes look idle."""
     first, second = Ward(folder, RECOVERS), Ward(folder / "other", fields)
     second.job = replace(second.job, id="k", nodes=["c", "d"])
-    second.supervisor.job, second.supervisor.shared = "k", first.supervisor.shared
-    first.supervisor.shared.supervisors["k"] = second.supervisor
+    second.supervisor.job, second.supervisor.context = "k", first.supervisor.context
+    first.supervisor.context.supervisors["k"] = second.supervisor
     first.wait()
     second.wait()
     return first, second

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.diagnostics.witness_health import WitnessHealth
 from cw_snapshot.coordinator.policy.healing.health_checker import Liveness
-from cw_snapshot.coordinator.policy.healing.witness_checks import SharedWitnessCheck
+from cw_snapshot.coordinator.policy.healing.witness_checks import BatchedWitnessCheck
 from cw_snapshot.coordinator.policy.metrics import _healing_samples
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from tests.support.coordinator.ward import Ward
@@ -67,7 +67,7 @@ def test_a_witness_that_is_back_gets_the_lease_and_counts_only_then(tmp_path: Pa
 
 
 def test_jobs_share_a_check_unless_it_is_old_or_from_before_a_recovery() -> None:
-    check = SharedWitnessCheck()
+    check = BatchedWitnessCheck()
     jobs = [ClusterJob(name, 0, ["a"], [], "", lease=30) for name in "xyz"]
     asked = []
 
