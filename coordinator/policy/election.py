@@ -25,6 +25,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from hashlib import sha256
+from typing import TypedDict
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
@@ -56,6 +57,14 @@ _LONG_INTERVAL = 20.0
 """The same without a store, and in a pod whose policies heal nothing: there, each of thousands of nodes has a
 runner, and the leader only prunes.
 """
+
+
+class _LeaderDocument(TypedDict):
+    schema: str
+    term: str
+    who: str
+    policy: str
+    """A digest of the parsed policy file and the repository."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,27 +184,24 @@ class Election:
 
     def _lead(self, store: ClusterStore, document: Document, version: str | None) -> None:
         """Publish this runner as the leader. Begin a new term unless the document still has its term."""
-        documents = self.documents
-        if not isinstance(documents, SharedPolicyState) or document.get("term") != documents.term:
-            documents = SharedPolicyState(store, runtime.token_hex(16))
+        storage = self.documents
+        if not isinstance(storage, SharedPolicyState) or document.get("term") != storage.term:
+            storage = SharedPolicyState(store, runtime.token_hex(16))
             self._has_deleted_old_state = False
 
-        own_document = {
-            "schema": SCHEMA,
-            "term": documents.term,
-            "who": self._who,
-            "policy": self._policy_digest,
-        }
+        own_document = _LeaderDocument(
+            schema=SCHEMA, term=storage.term, who=self._who, policy=self._policy_digest
+        )
         if own_document != document:
-            store.put(KEY, own_document, version)
-        documents.away = None
-        is_new_term = documents is not self.documents
+            store.put(KEY, dict(own_document), version)
+        storage.away = None
+        is_new_term = storage is not self.documents
         if is_new_term:
-            self.documents = documents
+            self.documents = storage
             with dropping(OSError):
-                write_json(self._term_file, {"term": documents.term})
+                write_json(self._term_file, {"term": storage.term})
         elif not self._has_deleted_old_state:  # not in the first round: a job may be waiting for its recovery
-            documents.delete_old()
+            storage.delete_old()
             self._has_deleted_old_state = True
         if self.status.leader != self._who:
             self._log(f"this runner leads ({self._who}): it serves the jobs on several nodes, and prunes")

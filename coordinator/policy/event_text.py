@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
 from cw_snapshot._text import first_lines
+from cw_snapshot.coordinator.policy.messages import PolicyEvent
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 
@@ -14,13 +12,13 @@ _ESCAPES = str.maketrans({"&": "&amp;", "<": "&lt;", ">": "&gt;"})
 """Slack reads `<!channel>` as a mention, and a message may quote what a user has typed."""
 
 
-def event_text(event: Mapping[str, Any]) -> str:
+def event_text(event: PolicyEvent) -> str:
     """Return one line that says what has happened to which job."""
     line = f"cw-snapshot: job {event['job']}: {_description(event)}"
     return " ".join(line.split()).translate(_ESCAPES)
 
 
-def _description(event: Mapping[str, Any]) -> str:
+def _description(event: PolicyEvent) -> str:
     kind = event["event"]
     if kind == "lost":
         causes = first_lines(merge_lines(event["evidence"]), _MOST_CAUSES)

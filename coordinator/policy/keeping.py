@@ -11,7 +11,6 @@ import json
 import os
 import sys
 from collections.abc import Sequence
-from typing import Any
 
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.config.settings import load_settings
@@ -21,6 +20,7 @@ from cw_snapshot.coordinator.host.logs.setup import set_up_logging
 from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps
 from cw_snapshot.coordinator.policy.config.model import RetentionConfig
 from cw_snapshot.coordinator.policy.config.rules import retention_policy
+from cw_snapshot.coordinator.policy.messages import RetentionRequest
 from cw_snapshot.coordinator.records import audit, leader
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.catalog.pins import delete_unless_pinned
@@ -57,7 +57,7 @@ def main(arguments: Sequence[str]) -> int:
     """Apply retention to the job named in `arguments`, and print the result as JSON."""
     try:
         settings = load_settings(os.environ, {})
-        request: dict[str, Any] = json.load(sys.stdin)
+        request: RetentionRequest = json.load(sys.stdin)
         policy = retention_policy(RetentionConfig.model_validate(request["retention"]), request["timezone"])
         repository = audit.audit_deletions(settings, open_repository(settings))
         leader.require_leader(settings)

@@ -34,6 +34,7 @@ from cw_snapshot.coordinator.policy.config.parser import read_policy
 from cw_snapshot.coordinator.policy.config.rules import (
     JobRules,
     RunningJob,
+    ScheduleSummary,
     assign_rules,
     grace_of,
     job_timing,
@@ -145,7 +146,7 @@ class RunnerDeps:
 class _TaskPlan:
     """The tasks that one poll of the running jobs has planned, by job id."""
 
-    schedules: dict[str, dict[str, Any]]
+    schedules: dict[str, ScheduleSummary]
     """What the status page shows; empty for a job that is no longer protected."""
     jobs: dict[PolicyTask, dict[str, ScheduledJob]] = field(
         default_factory=lambda: {task: {} for task in PolicyTask}

@@ -113,7 +113,7 @@ async def run(
     words: Sequence[str],
     environment: Mapping[str, str],
     limit: timedelta,
-    given: Mapping[str, Any] | None = None,
+    given: Mapping[str, object] | None = None,
     patience: timedelta = _KILL_DELAY,
 ) -> CommandResult:
     """Run a command, and return its exit status and output. If it exceeds the time `limit` or the call is

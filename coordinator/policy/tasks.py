@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, Unpack
 
 from cw_snapshot._system.launcher import python_module
 from cw_snapshot.coordinator.config.settings import Settings
@@ -27,6 +27,12 @@ from cw_snapshot.coordinator.policy.config.model import HookCommand, RetentionCo
 from cw_snapshot.coordinator.policy.config.rules import JobRules
 from cw_snapshot.coordinator.policy.event_text import event_text
 from cw_snapshot.coordinator.policy.jobs.state import HOOK_FAILED, JobStats, PolicyTask
+from cw_snapshot.coordinator.policy.messages import (
+    EventDetails,
+    PolicyEvent,
+    RetentionRequest,
+    WebhookDelivery,
+)
 from cw_snapshot.coordinator.policy.schedule.due import REPEATS_IN_SAVE, URGENT_REASONS, RunOutcome, RunReason
 from cw_snapshot.coordinator.policy.subprocesses import CLI_ARGV, LOW_PRIORITY_CLI_ARGV, CommandResult
 from cw_snapshot.coordinator.protocol import deadlines
@@ -83,10 +89,16 @@ class _TaskRun:
     why: str
     stats: JobStats
 
-    def event(self, event: str, **more: Any) -> dict[str, Any]:
+    def event(self, event: str, **more: Unpack[EventDetails]) -> PolicyEvent:
         """Build the JSON document that tells the policy's hooks and webhook about an event of this task."""
-        common_fields = {"job": self.job, "policy": self.rules.policy, "why": self.why}
-        return {"schema": SCHEMA, "event": event, **common_fields, **more}
+        return {
+            "schema": SCHEMA,
+            "event": event,
+            "job": self.job,
+            "policy": self.rules.policy,
+            "why": self.why,
+            **more,
+        }
 
 
 class TaskExecutor(ABC):
@@ -155,16 +167,16 @@ class CommandTaskExecutor(TaskExecutor):
         """
         return {**self._environment, TERM: rules.term} if rules.term else self._environment
 
-    async def run_hook(self, hook: HookCommand, rules: JobRules, given: Mapping[str, Any]) -> CommandResult:
+    async def run_hook(
+        self, hook: HookCommand, rules: JobRules, given: Mapping[str, object]
+    ) -> CommandResult:
         """Run a user's command from the policy file, a hook or a health check, with `given` as JSON on its
         stdin.
         """
         argv = ["/bin/sh", "-c", hook] if isinstance(hook, str) else hook
         return await subprocesses.run(argv, self._environment, rules.hooks.deadline, given, _HOOK_KILL_DELAY)
 
-    async def send_event(
-        self, job: str, rules: JobRules, event: str, why: str, more: Mapping[str, Any]
-    ) -> None:
+    async def send_event(self, job: str, rules: JobRules, event: str, why: str, more: EventDetails) -> None:
         """Send an event about a job to its policy's webhook. For an error event, also run the policy's
         `on_error` hooks.
         """
@@ -255,8 +267,9 @@ class CommandTaskExecutor(TaskExecutor):
 
     async def _apply_retention(self, run: _TaskRun, retention: RetentionConfig) -> None:
         run = replace(run, task=_RETENTION, why=_RETENTION)
-        request = {"retention": retention.model_dump(mode="json"), "timezone": run.rules.zone}
-        request["owner"] = run.stats.owner
+        request = RetentionRequest(
+            retention=retention.model_dump(mode="json"), timezone=run.rules.zone, owner=run.stats.owner
+        )
         completed = await subprocesses.run(
             [*_RETENTION_ARGV, run.job], self._environment_for(run.rules), _RETENTION_TIMEOUT, request
         )
@@ -354,12 +367,12 @@ class CommandTaskExecutor(TaskExecutor):
                 run.stats.told.append(run.task)
         return RunOutcome.FAILED
 
-    async def _on_error(self, run: _TaskRun, event: Mapping[str, Any]) -> None:
+    async def _on_error(self, run: _TaskRun, event: PolicyEvent) -> None:
         hook_error = await self._hooks(run.rules.hooks.on_error, run, event)
         if hook_error:
             self._log(f"{run.job}: {hook_error}")
 
-    async def _report_success(self, run: _TaskRun, **more: Any) -> None:
+    async def _report_success(self, run: _TaskRun, **more: Unpack[EventDetails]) -> None:
         """Note that a task, such as a take, has succeeded. If the webhook was told that it was failing, tell
         it that it works again.
 
@@ -367,15 +380,14 @@ class CommandTaskExecutor(TaskExecutor):
         """
         run.stats.record_success(run.task)
         always = run.rules.notify is not None and run.rules.notify.always
-        is_take = bool(more)
         if run.task in run.stats.told:
             is_delivered = await self._notify(run, run.event("recovered", **more))
             if is_delivered:
                 run.stats.told.remove(run.task)
-        elif is_take and always:
+        elif always and run.task == PolicyTask.TAKE.value:
             await self._notify(run, run.event("after", **more))
 
-    async def _hooks(self, hooks: Sequence[HookCommand], run: _TaskRun, event: Mapping[str, Any]) -> str:
+    async def _hooks(self, hooks: Sequence[HookCommand], run: _TaskRun, event: PolicyEvent) -> str:
         """Run the policy's hook commands in order, each with `event` as JSON on its stdin. Stop at the first
         that fails and return its error message; return "" if all succeed.
         """
@@ -388,13 +400,16 @@ class CommandTaskExecutor(TaskExecutor):
                 return f"hook {hook!r} failed: {how}"
         return ""
 
-    async def _notify(self, run: _TaskRun, event: Mapping[str, Any]) -> bool:
+    async def _notify(self, run: _TaskRun, event: PolicyEvent) -> bool:
         """Post an event to the webhook of the job's policy, and return whether that worked. Return False if
         the policy has no webhook.
         """
         if run.rules.notify is None:
             return False
-        request = {"url": run.rules.notify.webhook, "event": {**event, "text": event_text(event)}}
+        request: WebhookDelivery = {
+            "url": run.rules.notify.webhook,
+            "event": {**event, "text": event_text(event)},
+        }
         completed = await subprocesses.run(
             _WEBHOOK_ARGV, self._environment, _WEBHOOK_TIMEOUT, request, _HOOK_KILL_DELAY
         )

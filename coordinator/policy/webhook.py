@@ -8,11 +8,15 @@ from __future__ import annotations
 import json
 import sys
 import urllib.request
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.policy.messages import WebhookDelivery
 
 
 def main() -> None:
     """Post the event from stdin to its URL. Errors go to stderr."""
-    delivery = json.load(sys.stdin)  # not in argv: a URL may hold a secret
+    delivery: WebhookDelivery = json.load(sys.stdin)  # not in argv: a URL may hold a secret
     request = urllib.request.Request(  # noqa: S310  # the policy file allows only http and https
         delivery["url"], json.dumps(delivery["event"]).encode(), {"Content-Type": "application/json"}
     )

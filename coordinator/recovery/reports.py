@@ -14,7 +14,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any
+from typing import NotRequired, TypedDict
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.host import runtime
@@ -26,6 +26,10 @@ from cw_snapshot.coordinator.recovery import step_numbers
 from cw_snapshot.coordinator.recovery.failure_detector import NodeLossReport
 from cw_snapshot.coordinator.recovery.same_step import SameStepReport
 from cw_snapshot.storage.format.commit import Commit
+
+RecoveredTree = TypedDict(
+    "RecoveredTree", {"tree": int, "from": str, "to": str, "source_bytes": NotRequired[dict[str, int] | None]}
+)
 
 
 @dataclass(slots=True)
@@ -41,7 +45,7 @@ class RecoverReport:
     snapshot: str | None = None
     level: str | None = None
     incarnation: int | None = None
-    trees: list[dict[str, Any]] = field(default_factory=list)
+    trees: list[RecoveredTree] = field(default_factory=list)
     redone_seconds: float | None = None
     redone_steps: int | None = None
     death_timed_by: str | None = None

@@ -259,7 +259,7 @@ def _next_snapshot_deadline(stats: JobStats, started: float, saved_until: float 
     if schedule["cron"]:
         take_begins = Cron(schedule["cron"], schedule["timezone"]).next_after(since)
     else:
-        take_begins = since + schedule["every"]
+        take_begins = since + (schedule["every"] or 0.0)
     take_begins = max(take_begins, started + schedule["start_after"])
     longest_take = max(stats.durables, default=0.0)
     return take_begins + float(schedule["jitter"]) + 2 * longest_take + _SLACK

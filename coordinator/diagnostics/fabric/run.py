@@ -21,6 +21,7 @@ from datetime import timedelta
 from functools import cache
 from ipaddress import ip_address
 from itertools import chain
+from typing import TypedDict
 
 from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster
@@ -52,6 +53,7 @@ from cw_snapshot.coordinator.protocol.messages.probes import (
 )
 from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, NoAnswer, QuestionT, Topic
 from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.records.store.typed import get_as
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.network.netns import matches_ifname
 
@@ -68,6 +70,12 @@ _GRACE_SECONDS = 60
 _READ_TIMEOUT = timedelta(seconds=5)
 _PER_NODE = timedelta(milliseconds=5)
 _DNS_SECONDS = 0.5
+
+
+class _AlwaysOnRecord(TypedDict, total=False):
+    schema: str
+    nodes: list[str]
+    left_out: dict[str, str]
 
 
 class NothingToProbeError(CwError):
@@ -350,16 +358,16 @@ def _always_on(settings: Settings) -> tuple[list[str], dict[str, str]]:
     """Return the run's nodes that the cluster still has, and what was left out at its start."""
     if settings.cluster is None:
         return [], {}
-    entry = open_store(settings).get(ALWAYS_ON_KEY)
-    if entry is None:
+    record = get_as(open_store(settings), ALWAYS_ON_KEY, _AlwaysOnRecord)
+    if record is None:
         return [], {}
     cluster_nodes = ClusterFile.load(settings.cluster).nodes
-    nodes = [node for node in entry.document.get("nodes", ()) if node in cluster_nodes]
-    return nodes, entry.document.get("left_out", {})
+    nodes = [node for node in record.get("nodes", ()) if node in cluster_nodes]
+    return nodes, record.get("left_out", {})
 
 
 def _record(settings: Settings, nodes: Sequence[str], left_out: Mapping[str, str]) -> None:
     """Store the nodes of the run that is always on. Without nodes, delete that record."""
     reasons = {name: why[:100] for name, why in left_out.items()}
-    document = {"schema": _SCHEMA, "nodes": list(nodes), "left_out": reasons} if nodes else None
-    open_store(settings).update(ALWAYS_ON_KEY, lambda _: document)
+    record = _AlwaysOnRecord(schema=_SCHEMA, nodes=list(nodes), left_out=reasons)
+    open_store(settings).update(ALWAYS_ON_KEY, lambda _: dict(record) if nodes else None)

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from fnmatch import fnmatchcase
-from typing import Any, TypeVar
+from typing import TypedDict, TypeVar
 from zoneinfo import ZoneInfo
 
 from cw_snapshot.coordinator.host import slurm_allocation
@@ -382,10 +382,17 @@ def grace_of(rules: JobRules, job: RunningJob) -> float:
     return math.inf if "on_eviction" in job.notices & rules.pod_triggers else rules.grace.total_seconds()
 
 
-def schedule_summary(rules: JobRules, timing: JobTiming) -> dict[str, Any]:
-    """Return a job's schedule of takes as a dict, which is saved for the status page. Empty if it
-    has none.
-    """
+class ScheduleSummary(TypedDict, total=False):
+    """A job's schedule of takes, as saved for the status page; empty if it has none. Times are in seconds."""
+
+    every: float | None
+    cron: str | None
+    timezone: str
+    start_after: float
+    jitter: float
+
+
+def schedule_summary(rules: JobRules, timing: JobTiming) -> ScheduleSummary:
     if rules.paused or rules.schedule is None:
         return {}
     return {

@@ -17,12 +17,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig, RecoverConfig
 from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue
 from cw_snapshot.coordinator.policy.healing.outages import Outage
 from cw_snapshot.coordinator.policy.jobs.obstacles import Obstacle
+from cw_snapshot.coordinator.policy.messages import EventDetails
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_argument
 
@@ -106,7 +106,7 @@ class HealingState:
     """The job's incarnation after the last recovery or migration, and when that was, on the monotonic
     clock.
     """
-    unsent: tuple[str, dict[str, Any]] | None = None
+    unsent: tuple[str, EventDetails] | None = None
     """The cause and the fields of an event `healed` or `resolved` that the webhook may not have got yet."""
     obstacles: list[Obstacle] = field(default_factory=list)
     """What keeps the runner from healing the job at present, for `status` and the status page."""

@@ -41,6 +41,7 @@ from cw_snapshot.coordinator.policy.healing.supervisor import (
 )
 from cw_snapshot.coordinator.policy.jobs.discovery import RecentRecords, healable_jobs
 from cw_snapshot.coordinator.policy.jobs.obstacles import actions_of
+from cw_snapshot.coordinator.policy.messages import EventDetails
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
 from cw_snapshot.coordinator.records.directory import NoStateDirError, StateDamagedError
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
@@ -374,7 +375,7 @@ async def _resolve_unrecorded_loss(supervisor: JobSupervisor) -> None:
             return
         liveness = await supervisor.in_thread(supervisor.checker.liveness, job)
         if liveness.whole or liveness.ended:
-            fields = {"nodes": list(supervisor.unrecorded_loss), "running": liveness.whole}
+            fields: EventDetails = {"nodes": list(supervisor.unrecorded_loss), "running": liveness.whole}
             await supervisor.executor.send_event(
                 supervisor.job, supervisor.rules, "resolved", "node loss", fields
             )

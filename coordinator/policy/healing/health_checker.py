@@ -41,14 +41,13 @@ from cw_snapshot.coordinator.node.monitoring.nic_usage import NicUse
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig
 from cw_snapshot.coordinator.policy.healing.health_issues import (
     HealthIssue,
-    SensorReadings,
     issues_from_readings,
     unchecked_warnings,
 )
 from cw_snapshot.coordinator.policy.healing.leftovers import CommandLeftovers
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import topics
-from cw_snapshot.coordinator.protocol.messages.topics import HealthQuestion, JobQuestion
+from cw_snapshot.coordinator.protocol.messages.topics import HealthAnswer, HealthQuestion, JobQuestion
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.jobs import lost_work
@@ -335,25 +334,26 @@ class HealthChecker:
         report = HealthReport()
         for node, answer in self._read_sensors(nodes, rules, listen=job.nodes).items():
             readings = (
-                SensorReadings(problems=[answer.message], complete=False)
+                HealthAnswer(problems=[answer.message], complete=False)
                 if isinstance(answer, CwError)
                 else answer
             )
             report.issues += issues_from_readings(
                 node, readings, rules, spare=node not in job.nodes, failed=failed
             )
+            problems = readings.get("problems", [])
             report.problems += [
-                f"{node}: {problem}" for problem in (*readings.problems, *unchecked_warnings(readings, rules))
+                f"{node}: {problem}" for problem in (*problems, *unchecked_warnings(readings, rules))
             ]
             # Problems in complete readings mean that NVIDIA's management library (NVML) does not work there.
             # Without it, a spare can't show that its GPUs are healthy.
             is_spare_for_gpus = node not in job.nodes and self._has_gpus
-            has_unchecked_gpus = readings.problems and is_spare_for_gpus
-            if not readings.complete or has_unchecked_gpus:
+            has_unchecked_gpus = problems and is_spare_for_gpus
+            if not readings.get("complete", True) or has_unchecked_gpus:
                 report.unknown.add(node)
-            elif readings.problems:
+            elif problems:
                 report.without_nvml.add(node)
-            self._has_gpus |= bool(readings.gpus) and node in job.nodes
+            self._has_gpus |= bool(readings.get("gpus")) and node in job.nodes
         if "drain" in rules.on and nodes:
             self._add_drains(report, job, nodes)
         return report
@@ -374,7 +374,7 @@ class HealthChecker:
 
     def _read_sensors(
         self, nodes: Sequence[str], rules: MigrateConfig, listen: Collection[str] = ()
-    ) -> dict[str, SensorReadings | CwError]:
+    ) -> dict[str, HealthAnswer | CwError]:
         """Return each node's readings. The agents in `listen` collect GPU error events between readings."""
         sensors = [sign for sign in rules.on if sign in ("nic", "gpu")]
         if not sensors:
@@ -393,11 +393,7 @@ class HealthChecker:
         cluster = self._own_cluster() if set(nodes).issubset(listen) else self._cluster()
         with cluster.connect(nodes) as clients:
             questions = {node: (client, question_for(node)) for node, client in clients.items()}
-            answers = ask_each(topics.HEALTH, questions, only_reads=True)
-        return {
-            node: answer if isinstance(answer, CwError) else SensorReadings.model_validate(answer)
-            for node, answer in answers.items()
-        }
+            return ask_each(topics.HEALTH, questions, only_reads=True)
 
     def read_spares(self, named: Sequence[str], rules: MigrateConfig) -> None:
         """Have the agents of spare nodes read their NIC and GPU error counters, unless they did so recently.

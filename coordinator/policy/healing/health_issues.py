@@ -9,9 +9,8 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
-from pydantic import BaseModel
-
 from cw_snapshot.coordinator.policy.config.model import HealthSignal, MigrateConfig
+from cw_snapshot.coordinator.protocol.messages.topics import GpuHealthJson, HealthAnswer
 
 # From NVIDIA's Xid catalog of 2025-10. Most other codes, such as 13, 31 and 43, are the application's faults.
 _WARNING_XIDS = {63: "a memory row is to be remapped", 92: "many single-bit errors"}
@@ -62,46 +61,6 @@ _MIN_SLOW_REPORTS = 3
 _BOM = "\ufeff"
 
 
-class NicReading(BaseModel):
-    name: str
-    flaps: int = 0
-    errors: int = 0
-    """How many errors the network interface had within the policy's recent period (`migrate.window`). `flaps`
-    counts its carrier losses in the same period.
-    """
-    down_for: float | None = None
-
-
-class GpuReading(BaseModel):
-    index: int
-    lost: bool = False
-    remap_pending: bool = False
-    remap_failed: bool = False
-    ecc_errors: int = 0
-    """How many corrected ECC errors the GPU had within the policy's recent period (`migrate.window`)."""
-    temperature: int = 0
-    """The lowest of the GPU's last three temperature readings, in °C, so that a brief peak does not count."""
-    no_temperature: bool = False
-    slowdown: int = 0
-    """The temperature in °C at which the GPU throttles itself; 0 if unknown."""
-    action: int = 0
-    """The remedy that the driver asks for: a key of `_ACTIONS`."""
-    xids: list[int] = []
-    """The error codes (Xids) that NVIDIA's driver has reported for this GPU in the last hour."""
-
-
-class SensorReadings(BaseModel):
-    """The state of a node's NICs and GPUs, as its agent answers a `health` query. Durations are in
-    seconds.
-    """
-
-    nics: list[NicReading] = []
-    gpus: list[GpuReading] = []
-    driver_silent_for: float = 0.0
-    problems: list[str] = []
-    complete: bool = True
-
-
 @dataclass(frozen=True, slots=True)
 class HealthIssue:
     """One reason to consider a node unhealthy."""
@@ -123,7 +82,7 @@ class HealthIssue:
 
 
 def issues_from_readings(
-    node: str, readings: SensorReadings, rules: MigrateConfig, *, spare: bool = False, failed: bool = False
+    node: str, readings: HealthAnswer, rules: MigrateConfig, *, spare: bool = False, failed: bool = False
 ) -> Iterator[HealthIssue]:
     """Yield the health issues that a node's NIC and GPU readings show.
 
@@ -132,35 +91,37 @@ def issues_from_readings(
         fatal issue.
     """
     window = f"{rules.window.total_seconds() / 60:g} min"
-    for nic in readings.nics:
-        if not _is_monitored(nic.name, rules):
+    for nic in readings.get("nics", ()):
+        name = nic["name"]
+        if not _is_monitored(name, rules):
             continue
-        if nic.flaps >= rules.nic_flaps:
-            yield HealthIssue(node, "nic", f"{nic.name} lost its carrier {nic.flaps} times within {window}")
-        if nic.errors >= rules.nic_errors:
-            evidence = f"{nic.name} had {nic.errors} errors within {window}"
+        if nic["flaps"] >= rules.nic_flaps:
+            yield HealthIssue(node, "nic", f"{name} lost its carrier {nic['flaps']} times within {window}")
+        if nic["errors"] >= rules.nic_errors:
+            evidence = f"{name} had {nic['errors']} errors within {window}"
             yield HealthIssue(node, "nic", evidence, counts_bad_frames=True)
-        if nic.down_for is None:
+        if nic["down_for"] is None:
             continue
-        if spare or nic.down_for >= _PERSISTENT_SECONDS:
-            yield HealthIssue(node, "nic", f"{nic.name} has had no carrier for {nic.down_for:.0f} s")
-    if readings.driver_silent_for >= _PERSISTENT_SECONDS:
-        yield HealthIssue(node, "gpu", f"NVML has hung for {readings.driver_silent_for:.0f} s", fatal=True)
-    for gpu in readings.gpus:
+        if spare or nic["down_for"] >= _PERSISTENT_SECONDS:
+            yield HealthIssue(node, "nic", f"{name} has had no carrier for {nic['down_for']:.0f} s")
+    driver_silent_for = readings.get("driver_silent_for", 0.0)
+    if driver_silent_for >= _PERSISTENT_SECONDS:
+        yield HealthIssue(node, "gpu", f"NVML has hung for {driver_silent_for:.0f} s", fatal=True)
+    for gpu in readings.get("gpus", ()):
         for what, fatal in _gpu_issues(gpu, rules, window, failed):
-            yield HealthIssue(node, "gpu", f"GPU {gpu.index}: {what}", fatal)
+            yield HealthIssue(node, "gpu", f"GPU {gpu['index']}: {what}", fatal)
 
 
-def unchecked_warnings(readings: SensorReadings, rules: MigrateConfig) -> Iterator[str]:
+def unchecked_warnings(readings: HealthAnswer, rules: MigrateConfig) -> Iterator[str]:
     """Yield warnings about the GPUs that can't be checked for overheating, because the driver reports no
     temperature or no temperature limit for them.
     """
-    gpus = [gpu for gpu in readings.gpus if not gpu.lost]
-    without_temperature = ", ".join(str(gpu.index) for gpu in gpus if gpu.no_temperature)
+    gpus = [gpu for gpu in readings.get("gpus", ()) if not gpu.get("lost")]
+    without_temperature = ", ".join(str(gpu["index"]) for gpu in gpus if gpu.get("no_temperature"))
     if without_temperature:
         yield f"the heat of GPU {without_temperature} is not checked: NVML gives no temperature"
-    with_temperature = [gpu for gpu in gpus if not gpu.no_temperature]
-    without_limit = ", ".join(str(gpu.index) for gpu in with_temperature if not gpu.slowdown)
+    with_temperature = [gpu for gpu in gpus if not gpu.get("no_temperature")]
+    without_limit = ", ".join(str(gpu["index"]) for gpu in with_temperature if not gpu.get("slowdown", 0))
     if without_limit and not rules.gpu_temperature:
         yield f"the heat of GPU {without_limit} is not checked: NVML gives no limit; set `gpu_temperature`"
 
@@ -172,16 +133,17 @@ def _is_monitored(name: str, rules: MigrateConfig) -> bool:
 
 
 def _gpu_issues(
-    gpu: GpuReading, rules: MigrateConfig, window: str, job_has_failed: bool
+    gpu: GpuHealthJson, rules: MigrateConfig, window: str, job_has_failed: bool
 ) -> Iterator[tuple[str, bool]]:
     """Yield the evidence of each issue of a GPU, and whether the issue is fatal.
 
     :param job_has_failed: a fault that needs a reset then counts as fatal.
     """
-    if gpu.lost:
+    if gpu.get("lost"):
         yield "the driver has lost the GPU", True
-    nvlink_faults_matter = job_has_failed or gpu.action in _ACTIONS
-    for xid in gpu.xids:
+    action = gpu.get("action", 0)
+    nvlink_faults_matter = job_has_failed or action in _ACTIONS
+    for xid in gpu.get("xids", ()):
         if xid in _FATAL_XIDS:
             yield f"Xid {xid}, {_FATAL_XIDS[xid]}", True
         elif xid in _WARNING_XIDS:
@@ -190,17 +152,17 @@ def _gpu_issues(
             yield f"Xid {xid}, {_RESET_XIDS[xid]}", job_has_failed
         elif xid in _NVLINK_XIDS and nvlink_faults_matter:
             yield f"Xid {xid}, {_NVLINK_XIDS[xid]}", job_has_failed
-    if gpu.remap_pending or gpu.remap_failed:
-        yield f"a row remap {'has failed' if gpu.remap_failed else 'is pending'}", False
-    if gpu.ecc_errors >= rules.gpu_ecc_errors:
-        yield f"{gpu.ecc_errors} corrected ECC errors within {window}", False
-    limit = rules.gpu_temperature or gpu.slowdown  # 0 if unknown
-    if 0 < limit <= gpu.temperature:
-        yield f"{gpu.temperature} °C, the limit is {limit} °C", False
-    if gpu.action in _ACTIONS:
+    if gpu.get("remap_pending") or gpu.get("remap_failed"):
+        yield f"a row remap {'has failed' if gpu.get('remap_failed') else 'is pending'}", False
+    if gpu.get("ecc_errors", 0) >= rules.gpu_ecc_errors:
+        yield f"{gpu['ecc_errors']} corrected ECC errors within {window}", False
+    limit = rules.gpu_temperature or gpu.get("slowdown", 0)  # 0 if unknown
+    if 0 < limit <= gpu.get("temperature", 0):
+        yield f"{gpu['temperature']} °C, the limit is {limit} °C", False
+    if action in _ACTIONS:
         yield (
-            f"the driver asks for {_ACTIONS[gpu.action]}",
-            job_has_failed and gpu.action != _END_PEER_TRAFFIC,
+            f"the driver asks for {_ACTIONS[action]}",
+            job_has_failed and action != _END_PEER_TRAFFIC,
         )
 
 

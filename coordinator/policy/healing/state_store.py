@@ -4,25 +4,28 @@ docs/internals/policy.md.
 
 from __future__ import annotations
 
-from dataclasses import asdict
-from functools import cache
+from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
-
-from pydantic import TypeAdapter
+from typing import Final, Literal
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.healing.decisions import HealingState
 from cw_snapshot.coordinator.policy.jobs.documents import HEALING, PolicyStateStorage, documents_in
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.records.directory import StateDamagedError
+from cw_snapshot.coordinator.records.store.typed import parse_as
 
-SCHEMA = "cw-snapshot/policy-healing/1"
+SCHEMA: Final = "cw-snapshot/policy-healing/1"
 
 
-@cache
-def _types() -> TypeAdapter[HealingState]:
-    return TypeAdapter(HealingState)
+@dataclass(frozen=True, slots=True)
+class _HealingDocument:
+    schema: Literal["cw-snapshot/policy-healing/1"]
+    boot: str
+    wall: float
+    ticks: float
+    """With `boot` and `wall`: when the document was written."""
+    chart: HealingState  # released name
 
 
 class HealingStateStore:
@@ -53,19 +56,13 @@ class HealingStateStore:
         document = self.documents.read(HEALING, job)
         return HealingState() if document is None else self._parse(job, document, now)
 
-    def _parse(self, job: str, document: Any, now: Instant) -> HealingState:
-        try:
-            if document["schema"] != SCHEMA:
-                raise ValueError(f"its schema is {document['schema']}")
-            # The stored format calls the history "chart".
-            state = _types().validate_python(document["chart"])
-            if document["boot"] == self.boot:
-                return state
-            # When it was saved, on this boot's monotonic clock; never in the future.
-            saved_at = min(now.ticks, now.ticks_at(document["wall"]))
-            return state.shifted(saved_at - document["ticks"])
-        except (KeyError, TypeError, ValueError, OverflowError) as error:
-            raise StateDamagedError(path=self.documents.place(HEALING, job), why=str(error)) from error
+    def _parse(self, job: str, document: object, now: Instant) -> HealingState:
+        saved = parse_as(self.documents.place(HEALING, job), document, _HealingDocument)
+        if saved.boot == self.boot:
+            return saved.chart
+        # When it was saved, on this boot's monotonic clock; never in the future.
+        saved_at = min(now.ticks, now.ticks_at(saved.wall))
+        return saved.chart.shifted(saved_at - saved.ticks)
 
     def save(self, job: str, state: HealingState, now: Instant) -> None:
         document = {"schema": SCHEMA, "boot": self.boot, **now._asdict(), "chart": asdict(state)}

@@ -19,7 +19,7 @@ from concurrent.futures import Executor
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar
 
 from cw_snapshot.coordinator.diagnostics.fabric.monitor import FabricMonitor
 from cw_snapshot.coordinator.host import runtime
@@ -37,6 +37,7 @@ from cw_snapshot.coordinator.policy.healing.pods import PodHealing
 from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
 from cw_snapshot.coordinator.policy.healing.witness_checks import BatchedWitnessCheck
 from cw_snapshot.coordinator.policy.jobs.obstacles import MIGRATE, RECOVER, Obstacle
+from cw_snapshot.coordinator.policy.messages import EventDetails
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
@@ -152,7 +153,7 @@ class JobSupervisor:
     """For each spare node, when a recovery or migration to it last failed. Such nodes are chosen last."""
 
     # What has been reported, or is yet to be.
-    events: asyncio.Queue[tuple[str, str, dict[str, Any]]] = field(default_factory=asyncio.Queue)
+    events: asyncio.Queue[tuple[str, str, EventDetails]] = field(default_factory=asyncio.Queue)
     """The queue of this job's recovery and migration events that are yet to be sent to the policy's hooks and
     webhook, each as (event name, cause, further fields). A separate loop sends them, so that this never
     delays a recovery.
@@ -287,7 +288,7 @@ class JobSupervisor:
         )
 
     def announce_error(self, why: str, blocker: Blocker, evidence: Sequence[str]) -> None:
-        fields = {"code": blocker.code, "message": blocker.text, "evidence": list(evidence)}
+        fields: EventDetails = {"code": blocker.code, "message": blocker.text, "evidence": list(evidence)}
         self.events.put_nowait(("error", why, fields))
 
     def announce_loss(self, nodes: Sequence[str], evidence: Sequence[str]) -> None:
@@ -315,7 +316,7 @@ class JobSupervisor:
             return state
         if self.state.outage_is_unannounced:
             return state
-        fields = {"nodes": outage.nodes, "running": state.watched is not None}
+        fields: EventDetails = {"nodes": outage.nodes, "running": state.watched is not None}
         self.events.put_nowait(("resolved", "node loss", fields))
         return replace(state, unsent=("node loss", fields))
 
@@ -338,7 +339,12 @@ class JobSupervisor:
         return state
 
     def report_success(
-        self, state: HealingState, why: str, evidence: Sequence[str], command: str, report: Mapping[str, Any]
+        self,
+        state: HealingState,
+        why: str,
+        evidence: Sequence[str],
+        command: Literal["recover", "migrate"],
+        report: Mapping[str, Any],
     ) -> None:
         """Save a successful recovery or migration, and queue its event.
 
@@ -353,10 +359,12 @@ class JobSupervisor:
             job = self.checker.find_job(self.job)
             if job:
                 state = self.note_healed(state, job)
-        fields = {"evidence": list(evidence), command: report}
+        fields = EventDetails(evidence=list(evidence))
+        fields[command] = report
         moved = [tree for tree in report.get("trees", ()) if tree["from"] != tree["to"]]
         # A job may have thousands of trees, so the saved event lists only those that have moved.
-        brief_fields = fields | {command: {**report, "trees": moved, "notes": []}}
+        brief_fields = fields.copy()
+        brief_fields[command] = {**report, "trees": moved, "notes": []}
         self.save_state(replace(state, outage=None, unsent=(why, brief_fields)))
         self.events.put_nowait(("healed", why, fields))
 

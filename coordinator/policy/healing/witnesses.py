@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.healing.outages import STORE_FAULTS
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor, blocker_from_error
 from cw_snapshot.coordinator.policy.healing.witness_checks import BatchedWitnessCheck
+from cw_snapshot.coordinator.policy.messages import EventDetails
 from cw_snapshot.coordinator.protocol.lease_rules import remaining
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError
@@ -124,7 +125,7 @@ class WitnessWatch:
             code = "no-majority" if health.margin < 0 else "last-witnesses"
             is_new = supervisor.log_once(_TOPIC, f"warning: {warning}", gist=code)
             if is_new:
-                fields = {"code": code, "message": warning, "evidence": list(health.failing)}
+                fields: EventDetails = {"code": code, "message": warning, "evidence": list(health.failing)}
                 supervisor.events.put_nowait(("warning", "lease", fields))
         elif self._warned:
             self._warned = False

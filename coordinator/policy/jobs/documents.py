@@ -184,7 +184,7 @@ def cluster_documents(settings: Settings) -> PolicyStateStorage:
 def noted_outage(settings: Settings, job: str) -> tuple[str, float] | None:
     """Return the `started` and `since` of the outage that a runner has noted for a job, if that can be read.
 
-    This reads the raw document, so that a recovery need not import pydantic.
+    This reads the raw document, so that a recovery need not import the policy file's model.
     """
     with dropping(CwError, LookupError, TypeError, ValueError):
         outage = cluster_documents(settings).read(HEALING, job)["chart"]["outage"]

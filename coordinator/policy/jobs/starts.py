@@ -8,8 +8,9 @@ The runner saves its policies' selectors with its state, where `run` and the age
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, NotRequired, TypedDict
 
+from cw_snapshot._system.json_types import checked
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.jobs.documents import PolicyStateStorage, cluster_documents
@@ -21,6 +22,20 @@ if TYPE_CHECKING:  # it imports pydantic, which most starts can do without
 
 _FOLDER = "policy/starts"
 _NAME = "same-step"
+
+
+class _SavedPolicy(TypedDict):
+    name: str
+    selector: dict[str, object]
+    """As in the policy file."""
+    on: bool
+    """Whether the policy has `same_step`."""
+    mirror: NotRequired[int]
+
+
+class _SavedSelectors(TypedDict, total=False):
+    policies: list[_SavedPolicy]
+    """In the order of the policy file. Missing if none has `same_step`."""
 
 
 def save_selectors(documents: PolicyStateStorage, document: PolicyDocument) -> None:
@@ -36,7 +51,7 @@ def save_selectors(documents: PolicyStateStorage, document: PolicyDocument) -> N
     policies = []
     for policy in document.policies:
         policy_rules = rules[policy.name]
-        entry: dict[str, Any] = {
+        entry: _SavedPolicy = {
             "name": policy.name,
             "selector": policy.selector.model_dump(exclude_none=True),
             "on": policy_rules.same_step,
@@ -45,11 +60,11 @@ def save_selectors(documents: PolicyStateStorage, document: PolicyDocument) -> N
             entry["mirror"] = policy_rules.mirror
         policies.append(entry)
 
-    selectors = {"policies": policies} if any(entry["on"] for entry in policies) else {}
+    selectors: _SavedSelectors = {"policies": policies} if any(entry["on"] for entry in policies) else {}
     with dropping(StateDamagedError):
         if selectors == (documents.read(_FOLDER, _NAME) or {}):
             return
-    documents.write(_FOLDER, _NAME, selectors)
+    documents.write(_FOLDER, _NAME, dict(selectors))
 
 
 def same_step_policy(settings: Settings, job: str, labels: Mapping[str, str], namespace: str = "") -> str:
@@ -58,29 +73,31 @@ def same_step_policy(settings: Settings, job: str, labels: Mapping[str, str], na
     Errors are dropped, so that they can't keep a job from starting. The runner later reports a job that lacks
     the hook.
     """
-    return str(_policy_with_hook(settings, job, labels, namespace).get("name", ""))
+    policy = _policy_with_hook(settings, job, labels, namespace)
+    return policy["name"] if policy else ""
 
 
 def mirror_policy(settings: Settings, job: str, labels: Mapping[str, str], namespace: str = "") -> int:
     """Return the budget of the mirror that a policy asks for in a job that is about to start, or 0."""
-    budget = _policy_with_hook(settings, job, labels, namespace).get("mirror")
-    return budget if isinstance(budget, int) else 0
+    policy = _policy_with_hook(settings, job, labels, namespace)
+    return policy.get("mirror", 0) if policy else 0
 
 
 def _policy_with_hook(
     settings: Settings, job: str, labels: Mapping[str, str], namespace: str
-) -> Mapping[str, Any]:
-    """Return the saved entry of the job's policy if that policy asks for the hook, or else an empty one."""
-    with dropping(CwError, LookupError, TypeError, ValueError):
-        for policy in cluster_documents(settings).read(_FOLDER, _NAME)["policies"]:
+) -> _SavedPolicy | None:
+    """Return the saved entry of the job's policy if that policy asks for the hook, or else None."""
+    with dropping(CwError, ValueError):
+        selectors = checked(cluster_documents(settings).read(_FOLDER, _NAME) or {}, _SavedSelectors)
+        for policy in selectors.get("policies", ()):
             # Imported only if a policy is saved, since they load pydantic.
             from cw_snapshot.coordinator.policy.config.model import JobSelector
             from cw_snapshot.coordinator.policy.config.rules import RunningJob, selects
 
             starting_job = RunningJob(job, 0, 0.0, labels, namespace=namespace)
-            selected = selects(JobSelector(**policy["selector"]), starting_job)
+            selected = selects(JobSelector.model_validate(policy["selector"]), starting_job)
             if selected is None:  # it depends on the job's pod, which is not known here
-                return {}
+                return None
             if selected:
-                return policy if policy["on"] else {}
-    return {}
+                return policy if policy["on"] else None
+    return None

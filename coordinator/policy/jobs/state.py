@@ -1,25 +1,21 @@
 """The policy runner's saved state: one small JSON document for each job, replaced whenever a take,
 verification or drill begins or ends.
-
-A document has a `LastRun` for each task under the key "runs", and the `JobStats` under "story".
-docs/internals/policy.md has the format.
 """
 
 from __future__ import annotations
 
+import json
 import sys
-from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import dataclass, field
 from enum import Enum
-from functools import cache
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import Any, Final, Literal
 
-from pydantic import ConfigDict, TypeAdapter
+import msgspec
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
-from cw_snapshot.coordinator.policy.config.rules import TakeTimes
+from cw_snapshot.coordinator.policy.config.rules import ScheduleSummary, TakeTimes
 from cw_snapshot.coordinator.policy.jobs.documents import SCHEDULES, PolicyStateStorage, documents_in
 from cw_snapshot.coordinator.policy.jobs.obstacles import Obstacle
 from cw_snapshot.coordinator.policy.schedule import due
@@ -27,9 +23,10 @@ from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.schedule.due import LastRun
 from cw_snapshot.coordinator.records.directory import StateDamagedError
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.records.store.typed import parse_as
 from cw_snapshot.legacy.failure_texts import is_hook_failure
 
-SCHEMA = "cw-snapshot/policy-job/1"
+SCHEMA: Final = "cw-snapshot/policy-job/1"
 REPOSITORY = "_repository"
 """A placeholder job id, under which the policy runner saves when it last pruned the repository (deleted
 unused data). No real job can have this id.
@@ -101,10 +98,7 @@ class JobStats:
     verified_at: float = 0.0
     drilled_at: float = 0.0
     """When a drill of one of the job's snapshots last succeeded, in seconds since 1970; 0 if none has."""
-    schedule: dict[str, Any] = field(default_factory=dict)
-    """The job's schedule of takes, for the status page: the policy's fields `cron` and `timezone`, and
-    `every`, `start_after` and `jitter` in seconds. Empty if no takes are scheduled.
-    """
+    schedule: ScheduleSummary = field(default_factory=ScheduleSummary)
     obstacles: list[Obstacle] = field(default_factory=list)
     """Why a job of this kind is not healed, although its policy asks for that."""
 
@@ -163,10 +157,17 @@ class JobStats:
         return "a hook failed; see the runner's log" if hook_failed else message
 
 
-_STATS_FIELDS = {part.name for part in fields(JobStats)}
-"""The names of the fields of `JobStats`. Other fields in a saved file come from another release, and are
-ignored.
-"""
+@dataclass(frozen=True, slots=True)
+class _JobStateDocument:
+    schema: Literal["cw-snapshot/policy-job/1"]
+    job: str
+    boot: str
+    wall: float
+    ticks: float
+    """With `boot` and `wall`: when the document was written."""
+    runs: dict[str, dict[str, Any]]
+    """The fields of each task's `LastRun`. msgspec would expect that named tuple as an array."""
+    story: JobStats  # released name
 
 
 def read_stats(place: Path | PolicyStateStorage, job: str) -> JobStats:
@@ -177,21 +178,10 @@ def read_stats(place: Path | PolicyStateStorage, job: str) -> JobStats:
     :raises StateDamagedError, ClusterStoreUnreachableError: their document is unreadable.
     """
     documents = documents_in(place)
-    stats = JobStats()
     document = documents.read(SCHEDULES, job)
     if document is None:
-        return stats
-    try:
-        if document["schema"] != SCHEMA:
-            raise ValueError(f"its schema is {document['schema']}")
-        for name in _STATS_FIELDS & set(document["story"]):
-            field_type = type(getattr(stats, name))  # that of the default value
-            setattr(stats, name, field_type(document["story"][name]))
-        stats.obstacles = [Obstacle(**obstacle) for obstacle in document["story"].get("obstacles", ())]
-    except (KeyError, TypeError, ValueError) as error:
-        raise StateDamagedError(path=documents.place(SCHEDULES, job), why=str(error)) from error
-    stats.failing = {task: str(why) for task, why in stats.failing.items()}
-    return stats
+        return JobStats()
+    return parse_as(documents.place(SCHEDULES, job), document, _JobStateDocument).story
 
 
 @dataclass(slots=True)
@@ -214,12 +204,14 @@ class PolicyJobState:
         return job_state
 
 
-@cache
-def _types() -> TypeAdapter[tuple[dict[PolicyTask, LastRun], JobStats]]:
-    """Return the pydantic validator for the runner's saved state of a job. Validating on load keeps one job's
-    damaged file from raising later, in code that handles all jobs.
-    """
-    return TypeAdapter(tuple[dict[PolicyTask, LastRun], JobStats], config=ConfigDict(allow_inf_nan=False))
+def _require_fit_for_metrics(stats: JobStats, last_runs: list[LastRun]) -> None:
+    """Raise ValueError for a value that has the right type, but would break the metrics of all jobs."""
+    json.dumps(msgspec.to_builtins((stats, last_runs)), allow_nan=False)  # raises unless all are finite
+    counts = [stats.good, stats.deleted, stats.seen_bytes, stats.stored_bytes, *stats.failed.values()]
+    counts += [last_run.failures for last_run in last_runs]
+    if any(abs(count) > sys.maxsize for count in counts):
+        raise ValueError("a count is too large for a metric")
+    "".join([*stats.failed, *stats.phases]).encode()  # raises unless these labels are valid UTF-8
 
 
 class StateStore:
@@ -241,38 +233,29 @@ class StateStore:
         :param runs: whether a runner is active. If not, a take, verification or drill that the file shows as
             in progress was interrupted, and becomes due again.
         """
-        damage_errors = StateDamagedError, KeyError, TypeError, ValueError, AttributeError, OverflowError
-        with dropping(ClusterStoreUnreachableError, *damage_errors):
-            return self._parse(self.documents.read(SCHEDULES, job), now, runs=runs)
+        with dropping(ClusterStoreUnreachableError, StateDamagedError, TypeError, ValueError):
+            return self._read(job, now, has_runner=runs)
         return PolicyJobState()
 
     def save(self, job: str, job_state: PolicyJobState, now: Instant) -> None:
         """Write the runner's state of a job, replacing the old one."""
-        document = {
-            "schema": SCHEMA,
-            "job": job,
-            "boot": self.boot,
-            "wall": now.wall,
-            "ticks": now.ticks,
-            "runs": {task.value: last_run._asdict() for task, last_run in job_state.last_runs.items()},
-            "story": asdict(job_state.stats),
-        }
-        self.documents.write(SCHEDULES, job, document)
+        runs = {task.value: last_run._asdict() for task, last_run in job_state.last_runs.items()}
+        document = _JobStateDocument(SCHEMA, job, self.boot, now.wall, now.ticks, runs, job_state.stats)
+        self.documents.write(SCHEDULES, job, msgspec.to_builtins(document))
 
-    def _parse(self, document: Mapping[str, Any], now: Instant, *, runs: bool) -> PolicyJobState:
-        if document["schema"] != SCHEMA:
-            raise ValueError(document["schema"])
-        known_stats = {name: value for name, value in document["story"].items() if name in _STATS_FIELDS}
-        last_runs, stats = _types().validate_python((document["runs"], known_stats))
-        counts = stats.good, stats.deleted, stats.seen_bytes, stats.stored_bytes, *stats.failed.values()
-        failure_counts = [last_run.failures for last_run in last_runs.values()]
-        if any(abs(count) > sys.maxsize for count in (*counts, *failure_counts)):
-            raise ValueError("a count is too large for a metric")
-        # These keys become labels of metrics. Encoding them raises ValueError unless they are valid UTF-8.
-        "".join([*stats.failed, *stats.phases]).encode()
-        saved_at = Instant(document["wall"], document["ticks"])
+    def _read(self, job: str, now: Instant, *, has_runner: bool) -> PolicyJobState:
+        document = self.documents.read(SCHEDULES, job)
+        if document is None:
+            return PolicyJobState()
+        place = self.documents.place(SCHEDULES, job)
+        saved = parse_as(place, document, _JobStateDocument)
+        unchecked_runs = {task: list(LastRun(**fields)) for task, fields in saved.runs.items()}
+        last_runs = parse_as(place, unchecked_runs, dict[PolicyTask, LastRun])
+        _require_fit_for_metrics(saved.story, list(last_runs.values()))
+
+        saved_at = Instant(saved.wall, saved.ticks)
         for task, last_run in last_runs.items():
-            if document["boot"] != self.boot:
+            if saved.boot != self.boot:
                 last_run = due.after_boot(last_run, now, saved_at.wall_at(last_run.begun or saved_at.ticks))
-            last_runs[task] = last_run if runs else due.after_runner_death(last_run, now)
-        return PolicyJobState(last_runs, stats)
+            last_runs[task] = last_run if has_runner else due.after_runner_death(last_run, now)
+        return PolicyJobState(last_runs, saved.story)

@@ -412,6 +412,7 @@ class NicHealthJson(TypedDict):
     name: str
     flaps: int
     errors: int
+    """Within the question's `window`, as is `flaps`, the number of carrier losses."""
     down_for: float | None
 
 
@@ -423,17 +424,20 @@ class GpuHealthJson(TypedDict, total=False):
     remap_pending: bool
     remap_failed: bool
     ecc_errors: int
+    """The corrected ones within the question's `window`."""
     temperature: int
+    """The lowest of the last three readings, in °C, so that a brief peak does not count."""
     no_temperature: bool
     slowdown: int
+    """The temperature at which the GPU throttles itself; 0 if unknown."""
     action: int
+    """The remedy that the driver asks for, as nvmlDeviceGpuRecoveryAction_t."""
     xids: list[int]
+    """The driver's error codes of the last hour."""
 
 
 class HealthAnswer(TypedDict, total=False):
-    """A node's GPU and NIC sensor readings. Policies validate this as `SensorReadings`, which explains the
-    fields.
-    """
+    """A node's GPU and NIC sensor readings. Durations are in seconds."""
 
     problems: list[str]
     complete: bool

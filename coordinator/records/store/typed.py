@@ -8,16 +8,16 @@ import msgspec
 
 from cw_snapshot.coordinator.host.trusted_paths import warn_once
 from cw_snapshot.coordinator.records.directory import StateDamagedError
-from cw_snapshot.coordinator.records.store.interface import ClusterStore, Document
+from cw_snapshot.coordinator.records.store.interface import ClusterStore
 
 _T = TypeVar("_T")
 
 
-def parse_as(key: str, document: Document, form: type[_T]) -> _T:
+def parse_as(key: str, document: object, form: type[_T]) -> _T:
     """Convert a document to the dataclass `form`, or raise StateDamagedError if it does not fit."""
     try:
         return msgspec.convert(document, form)
-    except msgspec.ValidationError as error:
+    except (msgspec.ValidationError, UnicodeError) as error:  # JSON may hold a lone surrogate
         raise StateDamagedError(path=key, why=str(error)) from error
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NotRequired, TypedDict
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.jobs.ids import is_named_for
@@ -72,6 +72,14 @@ class OtherOwnersSnapshotsError(CwError):
     exit_code = ExitCode.NOT_PERMITTED
 
 
+class UnrestorableSnapshot(TypedDict):
+    snapshot: str
+    code: NotRequired[str]
+    message: str
+    marked: NotRequired[bool]
+    """Whether it was marked as bad. This and `code` are missing for a snapshot in the caches."""
+
+
 @dataclass(slots=True)
 class ResumeResult:
     """The result of :func:`resume`: which snapshot was restored, and which failed before it."""
@@ -80,10 +88,8 @@ class ResumeResult:
     snapshot: str | None = None
     """The snapshot that the job resumed from; None if it started from scratch."""
     why: str = ""
-    failed: list[dict[str, Any]] = field(default_factory=list)
-    """The newer snapshots that could not be restored. Each has its id (`snapshot`), the error's `code` and
-    `message`, and whether it was `marked` as damaged.
-    """
+    failed: list[UnrestorableSnapshot] = field(default_factory=list)
+    """The newer snapshots that could not be restored."""
 
     def to_json(self) -> dict[str, Any]:
         return {"job": self.job, "snapshot": self.snapshot, "why": self.why, "failed": self.failed}
@@ -152,11 +158,11 @@ class _Failures:
     job: str
     log: Callable[[str], None]
     strict: bool
-    entries: list[dict[str, Any]] = field(default_factory=list)
+    entries: list[UnrestorableSnapshot] = field(default_factory=list)
     """As `ResumeResult.failed`."""
     of_undamaged: list[str] = field(default_factory=list)
     """The errors of the snapshots that may be good. Any of them forbids a start from scratch."""
-    _suspects: dict[SnapshotRef, dict[str, Any]] = field(default_factory=dict)
+    _suspects: dict[SnapshotRef, UnrestorableSnapshot] = field(default_factory=dict)
     """The entries of the snapshots that are marked as bad only if an older one can be restored."""
 
     def add(self, ref: SnapshotRef, error: CwError) -> None:
@@ -166,7 +172,12 @@ class _Failures:
         if self.strict:
             evidence = [error.message, *error.evidence]
             raise StrictlyNotResumedError(job=self.job, snapshot=ref.snapshot, evidence=evidence) from error
-        entry = {"snapshot": ref.snapshot, "code": error.code, "message": error.message, "marked": False}
+        entry: UnrestorableSnapshot = {
+            "snapshot": ref.snapshot,
+            "code": error.code,
+            "message": error.message,
+            "marked": False,
+        }
         self.entries.append(entry)
         if error.blames == Blame.SNAPSHOT:
             with dropping(CwError):  # a full store, for example: an older one may be good all the same

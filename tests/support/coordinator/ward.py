@@ -20,6 +20,7 @@ from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
 from cw_snapshot.coordinator.policy.healing.supervisor import HealingContext, JobSupervisor
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.subprocesses import CommandResult
+from cw_snapshot.coordinator.protocol.messages.topics import NicHealthJson
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 
@@ -32,6 +33,10 @@ RECOVERED = {
 def rules_with(fields: str) -> JobRules:
     policy = f"name: p, selector: {{job_id: j}}, schedule: {{every: 1h}}, {fields}"
     return rules_of(parse_policy(f"version: 1\npolicies: [{{{policy}}}]", Path("p.yaml")))["p"]
+
+
+def nic_reading(name: str, flaps: int = 0, errors: int = 0, down_for: float | None = None) -> NicHealthJson:
+    return NicHealthJson(name=name, flaps=flaps, errors=errors, down_for=down_for)
 
 
 class RunnerKilledError(Exception):

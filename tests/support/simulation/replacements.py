@@ -152,8 +152,6 @@ def _import_the_product() -> None:
     ]
     for name in (*(f"cw_snapshot.{name}" for name in late), "_strptime", "encodings.idna", "grpc._utilities"):
         importlib.import_module(name)
-    for module in ("healing.state_store", "jobs.state"):
-        _product(f"coordinator.policy.{module}:_types")()
 
 
 def _rebind(replacements: dict[object, object]) -> None:

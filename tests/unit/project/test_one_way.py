@@ -1,4 +1,4 @@
-"""Helper processes have one launcher, and keyed TCP ports one server."""
+"""Helper processes have one launcher, keyed TCP ports one server, and documents one kind of declaration."""
 
 from __future__ import annotations
 
@@ -43,3 +43,10 @@ def test_only_the_launcher_starts_helpers() -> None:
 
 def test_only_the_keyed_server_trusts_clients() -> None:
     assert files_with(".trust(") == {"coordinator/protocol/keyed_server.py"}
+
+
+def test_pydantic_is_only_for_the_policy_file() -> None:
+    assert files_with("import pydantic", "from pydantic") == {
+        "coordinator/policy/config/model.py",
+        "coordinator/policy/config/parser.py",
+    }

@@ -15,10 +15,10 @@ from cw_snapshot.coordinator.node.monitoring.health import NodeSensors, SensorHi
 from cw_snapshot.coordinator.node.monitoring.nic_counters import rdma_ports
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig
 from cw_snapshot.coordinator.policy.healing.health_issues import (
-    SensorReadings,
     issues_from_readings,
     unchecked_warnings,
 )
+from cw_snapshot.coordinator.protocol.messages.topics import HealthAnswer
 from tests.support.coordinator.health_issues import build_nvml
 
 RULES = MigrateConfig(on=["gpu", "nic"])
@@ -39,11 +39,11 @@ def sensors(library: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> I
     made.driver.close()
 
 
-def read(sensors: NodeSensors, stay: float = 600) -> SensorReadings:
-    return SensorReadings.model_validate(sensors.read(["gpu"], 600, stay))
+def read(sensors: NodeSensors, stay: float = 600) -> HealthAnswer:
+    return sensors.read(["gpu"], 600, stay)
 
 
-def judge(readings: SensorReadings, failed: bool = False) -> str:
+def judge(readings: HealthAnswer, failed: bool = False) -> str:
     found = issues_from_readings("n", readings, RULES, failed=failed)
     return "; ".join("fatal " * s.fatal + s.evidence for s in found)
 
@@ -91,7 +91,7 @@ def test_a_heat_check_without_numbers_says_so(
     readings = read(sensors)
     lines = list(unchecked_warnings(readings, MigrateConfig(on=["gpu"], gpu_temperature=limit)))
     assert ["GPU 1 " in line and warning in line for line in lines] == [True] * bool(warning)
-    assert not readings.problems, "that would rule the node out as a spare"
+    assert not readings["problems"], "that would rule the node out as a spare"
 
 
 @pytest.mark.parametrize("era", [0, 1], ids=["threshold", "margin"])
@@ -107,20 +107,20 @@ def test_heat_must_last(sensors: NodeSensors, tmp_path: Path, era: int) -> None:
 def test_a_driver_that_hangs_or_crashes_spares_the_agent(sensors: NodeSensors, tmp_path: Path) -> None:
     (tmp_path / "hang").write_text("1")
     sensors.limit = timedelta(milliseconds=50)
-    assert not read(sensors).complete
+    assert not read(sensors)["complete"]
     assert sensors.driver.asked is not None
     sensors.driver.asked -= 30
     assert judge(read(sensors)).startswith("fatal NVML has hung")
     (tmp_path / "hang").rename(tmp_path / "crash")
     sensors.limit = PATIENT
-    assert read(sensors).problems == ["NVML crashes its caller"]
+    assert read(sensors)["problems"] == ["NVML crashes its caller"]
     (tmp_path / "crash").unlink()
-    assert len(read(sensors).gpus) == 2
+    assert len(read(sensors)["gpus"]) == 2
 
 
 def test_without_nvml(sensors: NodeSensors, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(LIBRARY, str(tmp_path / "none.so"))
-    assert "NVML can't be loaded" in read(sensors).problems[0]
+    assert "NVML can't be loaded" in read(sensors)["problems"][0]
 
 
 def test_infiniband(tmp_path: Path) -> None:
@@ -136,7 +136,7 @@ def test_infiniband(tmp_path: Path) -> None:
         ):
             (port / name).write_text(f"{value}\n")
         nics = [history.nic(nic, now, 600) for nic in rdma_ports(tmp_path)]
-        return judge(SensorReadings.model_validate({"nics": nics}))
+        return judge({"nics": nics})
 
     assert at(0, "1: DOWN", 50, 9000) == at(100, "1: DOWN", 50, 9000) == "", "unused, with an old past"
     assert at(110, "4: ACTIVE", 52, 9000) == at(120, "4: ACTIVE", 0, 0) == ""
@@ -154,8 +154,8 @@ def test_a_nic_that_loses_its_address_with_its_carrier(monkeypatch: pytest.Monke
         links = [{"ifname": "eth1", "flags": flags, "addr_info": addresses, "stats64": stats}]
         done = subprocess.CompletedProcess([], 0, json.dumps(links).encode())
         monkeypatch.setattr(subprocess, "run", lambda *_, **__: done)
-        nics = SensorReadings.model_validate(sensors.read(["nic"], 600, 0)).nics
-        return [nic.down_for is not None for nic in nics if nic.name == "eth1"]
+        nics = sensors.read(["nic"], 600, 0)["nics"]
+        return [nic["down_for"] is not None for nic in nics if nic["name"] == "eth1"]
 
     assert down(["UP"], []) == [], "never used"
     assert down(["UP", "LOWER_UP"], [{"scope": "global"}]) == [False]

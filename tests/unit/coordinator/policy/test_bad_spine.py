@@ -14,13 +14,12 @@ from cw_snapshot.coordinator.diagnostics.fabric.monitor import FabricMonitor, La
 from cw_snapshot.coordinator.diagnostics.links.stragglers import Straggler
 from cw_snapshot.coordinator.policy.healing.health_checker import HealthReport
 from cw_snapshot.coordinator.policy.healing.health_issues import (
-    NicReading,
-    SensorReadings,
     issues_from_readings,
 )
 from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
+from cw_snapshot.coordinator.protocol.messages.topics import HealthAnswer
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
-from tests.support.coordinator.ward import Ward
+from tests.support.coordinator.ward import Ward, nic_reading
 from tests.support.fabric_verdicts import verdict
 
 SPINE = verdict(["spine2 -> leaf2"])
@@ -32,7 +31,7 @@ def ward_with(folder: Path, network, straggler=None, nic=None) -> Ward:
     ward = Ward(folder)
     ward.job, ward.verdict = replace(ward.job, nodes=["n1", "n2"]), straggler or ward.verdict
     ward.supervisor.context.fabric = Mock(**{"fresh.return_value": LatestVerdict(network)})
-    issues = list(issues_from_readings("n2", SensorReadings(nics=[nic] if nic else []), ward.rules.migrate))
+    issues = list(issues_from_readings("n2", HealthAnswer(nics=[nic] if nic else []), ward.rules.migrate))
     ward.check_health = lambda _, nodes, *__, **___: HealthReport([*issues] if "n2" in nodes else [])
     return ward
 
@@ -75,7 +74,7 @@ def test_a_job_moves_unless_the_probes_clear_the_node(tmp_path, network, straggl
 
 
 def test_a_lossy_spine_explains_errors_until_they_have_left_the_window(tmp_path):
-    ward = ward_with(tmp_path, SPINE, nic=NicReading(name="eth0", errors=10**6))
+    ward = ward_with(tmp_path, SPINE, nic=nic_reading(name="eth0", errors=10**6))
     ward.wait(times=20)
     repair(ward)
     ward.wait(ward.rules.migrate.window.total_seconds())
@@ -88,7 +87,7 @@ def test_a_lossy_spine_explains_errors_until_they_have_left_the_window(tmp_path)
 @pytest.mark.parametrize(("symptom", "counts"), [("loss", {"flaps": 99}), ("queue", {"errors": 10**6})])
 def test_no_spine_explains_a_lost_carrier_and_no_queue_errors(tmp_path, symptom, counts):
     network = replace(SPINE, faults=[replace(SPINE.faults[0], symptom=symptom)])
-    ward = ward_with(tmp_path, network, nic=NicReading(name="eth0", **counts))
+    ward = ward_with(tmp_path, network, nic=nic_reading(name="eth0", **counts))
     ward.wait()
     assert ward.job.nodes == ["n1", "a"]
 

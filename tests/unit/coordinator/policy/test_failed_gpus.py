@@ -10,7 +10,7 @@ import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker, Liveness
-from cw_snapshot.coordinator.policy.healing.health_issues import GpuReading, SensorReadings
+from cw_snapshot.coordinator.protocol.messages.topics import GpuHealthJson, HealthAnswer
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from tests.support.coordinator.scripted_agents import preparing
@@ -42,9 +42,9 @@ def test_only_once_the_job_has_failed(ward: Ward) -> None:
 def test_a_gpu_that_needs_a_reset_is_the_cause_of_a_failure(
     ward: Ward, tmp_path: Path, action: int, nodes: list[str]
 ) -> None:
-    def read(asked: list[str], *_: object, **__: object) -> dict[str, SensorReadings]:
+    def read(asked: list[str], *_: object, **__: object) -> dict[str, HealthAnswer]:
         return {
-            node: SensorReadings(gpus=[GpuReading(index=0, action=action * (node == "b"))]) for node in asked
+            node: HealthAnswer(gpus=[GpuHealthJson(index=0, action=action * (node == "b"))]) for node in asked
         }
 
     real = HealthChecker(Settings(tmp_path), {})

@@ -15,6 +15,7 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobS
 from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
 from cw_snapshot.errors import CwError, UsageError
 from tests.support.coordinator.scripted_agents import preparing
+from tests.support.coordinator.ward import nic_reading
 
 JOB = ClusterJob("j", 0, ["a", "b"], [], "2026-05", should_run=False)
 SENSORS = MigrateConfig(on=["nic", "gpu"])
@@ -77,7 +78,7 @@ def test_only_a_gpu_job_needs_spares_with_nvml(checker, agents, with_gpus, unkno
 def test_spares_are_judged_more_strictly_and_keep_no_listener(checker, agents):
     agents["b"].ask.side_effect = AWAY
     for node in "ac":
-        agents[node].ask.return_value = {"nics": [{"name": "eth0", "down_for": 1}]}
+        agents[node].ask.return_value = {"nics": [nic_reading("eth0", down_for=1)]}
     report = checker.check_health(JOB, list("abc"), SENSORS)
     assert ([issue.node for issue in report.issues], report.unknown) == (["c"], {"b"})
     assert [agents[node].ask.call_args.args[1]["stay"] for node in "ac"] == [310, 0]

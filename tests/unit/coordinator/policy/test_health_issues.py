@@ -6,13 +6,12 @@ import pytest
 
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig
 from cw_snapshot.coordinator.policy.healing.health_issues import (
-    GpuReading,
-    NicReading,
-    SensorReadings,
     SlowStreak,
     issues_from_readings,
     unchecked_warnings,
 )
+from cw_snapshot.coordinator.protocol.messages.topics import GpuHealthJson, HealthAnswer
+from tests.support.coordinator.ward import nic_reading
 
 RULES = MigrateConfig(on=["gpu", "nic"])
 
@@ -32,7 +31,7 @@ def test_what_is_fatal_while_the_job_runs_and_once_it_has_failed(
     xids: list[int], actions: list[int], running: set[bool], failed: set[bool]
 ) -> None:
     for xid, action in product(xids, actions):
-        readings = SensorReadings(gpus=[GpuReading(index=0, xids=[xid], action=action)])
+        readings = HealthAnswer(gpus=[GpuHealthJson(index=0, xids=[xid], action=action)])
         assert {s.fatal for s in issues_from_readings("n", readings, RULES)} == running, (xid, action)
         assert {s.fatal for s in issues_from_readings("n", readings, RULES, failed=True)} == failed, (
             xid,
@@ -41,9 +40,7 @@ def test_what_is_fatal_while_the_job_runs_and_once_it_has_failed(
 
 
 def fatality(rules=RULES, *, spare=False, **readings) -> list[bool]:
-    return [
-        issue.fatal for issue in issues_from_readings("n", SensorReadings(**readings), rules, spare=spare)
-    ]
+    return [issue.fatal for issue in issues_from_readings("n", HealthAnswer(**readings), rules, spare=spare)]
 
 
 @pytest.mark.parametrize(
@@ -59,25 +56,25 @@ def fatality(rules=RULES, *, spare=False, **readings) -> list[bool]:
     ],
 )
 def test_only_a_gpu_that_is_gone_is_too_late_to_migrate(reading, expected):
-    assert fatality(gpus=[GpuReading(index=0, **reading)]) == expected
+    assert fatality(gpus=[GpuHealthJson(index=0, **reading)]) == expected
 
 
 def test_a_fault_must_last_unless_the_node_is_a_spare():
-    assert fatality(driver_silent_for=29, nics=[NicReading(name="eth0", down_for=29)]) == []
-    assert fatality(driver_silent_for=30, nics=[NicReading(name="eth0", down_for=30)]) == [False, True]
-    assert fatality(nics=[NicReading(name="eth0", down_for=1)], spare=True) == [False]
+    assert fatality(driver_silent_for=29, nics=[nic_reading(name="eth0", down_for=29)]) == []
+    assert fatality(driver_silent_for=30, nics=[nic_reading(name="eth0", down_for=30)]) == [False, True]
+    assert fatality(nics=[nic_reading(name="eth0", down_for=1)], spare=True) == [False]
 
 
 @pytest.mark.parametrize(("patterns", "count"), [(None, 2), (["ib*", "other"], 1)])
 def test_which_nics_count(patterns, count):
-    nics = [NicReading(name=name, flaps=3) for name in ("mgmt0", "eth0", "ib0")]
+    nics = [nic_reading(name=name, flaps=3) for name in ("mgmt0", "eth0", "ib0")]
     assert len(fatality(MigrateConfig(on=["nic"], nics=patterns), nics=nics)) == count
 
 
 @pytest.mark.parametrize(("limit", "named"), [(None, ["1", "2"]), (85, ["1"])])
 def test_gpus_whose_heat_is_not_checked_are_named(limit, named):
     kinds = [{"slowdown": 89}, {"no_temperature": True}, {}, {"lost": True}]
-    readings = SensorReadings(gpus=[GpuReading(index=index, **kind) for index, kind in enumerate(kinds)])
+    readings = HealthAnswer(gpus=[GpuHealthJson(index=index, **kind) for index, kind in enumerate(kinds)])
     warnings = unchecked_warnings(readings, MigrateConfig(on=["gpu"], gpu_temperature=limit))
     assert [warning.split()[4] for warning in warnings] == named
 
