@@ -21,7 +21,7 @@ keep the whole plan. The others get an *excerpt* with their own ranks, unless th
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -44,10 +44,16 @@ from cw_snapshot.coordinator.protocol.messages.same_step import (
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, JobQuestion, QuestionT, Topic
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.recovery.replay_steps import ReplayStepCounter
 from cw_snapshot.coordinator.recovery.rescue_holders import RescueHolders
+from cw_snapshot.coordinator.recovery.rescue_plans import (
+    RefusedBeforeError,
+    choose_plan,
+    plan_from_survivors,
+    stored_rescues,
+)
 from cw_snapshot.errors import CwError
-from cw_snapshot.same_step.plan import RollbackNeededError, make_plan
-from cw_snapshot.same_step.slot import VersionStamp
+from cw_snapshot.same_step.plan import RollbackNeededError
 from cw_snapshot.storage.format.commit import Commit
 
 _QUICK_LIMIT = timedelta(seconds=30)
@@ -58,13 +64,8 @@ _STALL = timedelta(minutes=15)
 """How long a replay may make no step before `recover` stops watching it."""
 _POLL_SECONDS = 0.2
 _QUESTIONS_PER_SECOND = 200
-_MAX_REASON_LENGTH = 1000
 _WHOLE_PLANS = 3
 """How many nodes keep the whole plan, for a later `recover`. The others get an excerpt with their ranks."""
-_TOLERANT = (
-    "the job was seen not to be deterministic: its installed state is exact, but recomputed values were "
-    "compared within a tolerance"
-)
 TRAFFIC_FIELDS = ("network_bytes", "disk_bytes", "lost_state_bytes", "short_of_memory")
 """The fields of a `SameStepReport` that the release 56b7c01c lacks."""
 
@@ -75,10 +76,6 @@ class ReplayBrokenError(Exception):
 
 class ReplayRefusedError(ReplayBrokenError):
     """A rank has refused the replay, or has failed in it."""
-
-
-class _RefusedBeforeError(RollbackNeededError):
-    """The replay of the same rescue has been refused."""
 
 
 @dataclass(slots=True)
@@ -139,9 +136,7 @@ class SameStepRecovery:
         # From the restored job.
         self._ranks: dict[str, list[int]] = defaultdict(list)
         """The ranks of each node after the restore. A node may have several containers of the job."""
-        self._snapshot_step = 0
-        self._reached_step = 0
-        """The last step that all restored ranks were seen to finish."""
+        self._steps = ReplayStepCounter()
 
     @property
     def target(self) -> int | None:
@@ -160,7 +155,7 @@ class SameStepRecovery:
         """Make this recovery a rollback, with `error` as its reason."""
         if isinstance(error, CwError) and causing_signal(error):
             raise error
-        if isinstance(error, _RefusedBeforeError):
+        if isinstance(error, RefusedBeforeError):
             self._refusal = str(error)
         self._stored_plan = None
         self.report.reason = error.message if isinstance(error, CwError) else str(error)
@@ -179,7 +174,7 @@ class SameStepRecovery:
             trees.setdefault(node, []).append(tree)
         try:
             answers, new_plan = self._stop_and_plan(trees, rescue_number, snapshot)
-            stored = _choose_plan(answers, trees, new_plan, snapshot)
+            stored = choose_plan(answers, trees, new_plan, snapshot)
             self._stored_plan = stored
             rescue_answers = {
                 node: answer for node, answer in answers.items() if not isinstance(answer, CwError)
@@ -203,7 +198,7 @@ class SameStepRecovery:
         # An older agent omits the key `excerpts`.
         self._excerpt_readers = {node for node, answer in rescue_answers.items() if "excerpts" in answer}
         for node, answer in rescue_answers.items():
-            for rescue in _stored_rescues(answer):
+            for rescue in stored_rescues(answer):
                 if rescue["number"] == stored["number"]:
                     self._holders.note_offered(node, rescue["files"])
 
@@ -224,7 +219,7 @@ class SameStepRecovery:
             }
             answers = self._ask(messages.RESCUE, questions, _STOP_LIMIT)
             rescue_answers = [answer for answer in answers.values() if not isinstance(answer, CwError)]
-            new_plan = _new_plan(rescue_answers, number, snapshot)
+            new_plan = plan_from_survivors(rescue_answers, number, snapshot)
             if not any(answer["reports"] for answer in rescue_answers):  # no rank has survived
                 break
             # A plan with `sources` takes single parameters from other ranks, which needs their fingerprints.
@@ -372,10 +367,8 @@ class SameStepRecovery:
             self.give_up(error)
 
     def _poll_hooks(self, job: ClusterJob) -> dict[int, HookAnswer]:
-        """Ask the hooks, and keep their steps: a job that has ended no longer tells them."""
         states = answers_of(hook_states(job, self._cluster))
-        self._snapshot_step = max(self._snapshot_step, *(state["taken_at"] for state in states.values()))
-        self._reached_step = max(self._reached_step, min(state["step"] for state in states.values()))
+        self._steps.note(states.values())
         return states
 
     def _track_proof(self, states: Sequence[HookAnswer]) -> bool:
@@ -449,100 +442,9 @@ class SameStepRecovery:
             )
 
     def _note_outcome(self, stored: StoredReplayPlan, states: Sequence[HookAnswer]) -> None:
-        """Report how many steps the replay has skipped, computed and lost, and why it did not skip more."""
-        plan = stored["plan"]
-        report = self.report
-        report.step = plan["target"]
-        first_skipped = max(state["first_skipped"] for state in states)
-        if first_skipped:  # 0 if no step was skipped
-            report.skipped_steps = plan["target"] - first_skipped + 1
-            if plan["start"] > self._snapshot_step:
-                report.reason = f"step {plan['start']} can't be skipped: {plan['why_start']}"
-            if any(state.get("tolerant") for state in states):
-                # Part of `reason`: an older `recover` would refuse a standby's report with a new field.
-                doubt = max(state.get("doubt", "") for state in states)
-                report.reason = "; ".join(filter(None, [report.reason, _TOLERANT, doubt]))
-        else:
-            # A rank also ends its replay as `computed` when its hook turns off, at any step.
-            if self._reached_step < plan["target"]:
-                obstacle = max(state["obstacle"] for state in states)
-                if obstacle:
-                    report.reason = f"the restored job has skipped no step: {obstacle}"
-                    return
-            report.reason = f"the job had reached step {plan['target']} before it could skip any step"
-
-        steps_after_target = max(0, stored["newest_step"] - plan["target"])
-        # Survivors may have been ahead of the plan's target. With the mirror that is expected, since its
-        # versions lag behind the job, so those steps count as computed again. Otherwise they count as lost.
-        steps_after_version = steps_after_target if plan.get("mirrored") else 0
-        report.steps_lost = steps_after_target - steps_after_version
-        report.computed_steps = (
-            max(0, plan["target"] - report.skipped_steps - self._snapshot_step) + steps_after_version
-        )
-
-
-def _stored_rescues(answer: RescueAnswer) -> list[messages.StoredRescue]:
-    return [*answer["kept"], *answer.get("excerpts", ())]
-
-
-def _earlier_plans(answers: Sequence[RescueAnswer], snapshot: str) -> list[StoredReplayPlan]:
-    """Return the plans of unfinished recoveries from this snapshot.
-
-    :raises _RefusedBeforeError: a rank has refused one, and would again.
-    """
-    earlier = []
-    for answer in answers:
-        earlier += [stored for stored in _stored_rescues(answer) if stored["snapshot"] == snapshot]
-    for stored in earlier:
-        if stored["refusal"]:
-            raise _RefusedBeforeError(stored["refusal"])
-    return [
-        StoredReplayPlan(
-            number=stored["number"],
-            snapshot=snapshot,
-            plan=stored["plan"],
-            newest_step=stored["newest_step"],
-            restore_bytes=stored.get("restore_bytes", 0),
-        )
-        for stored in earlier
-        if "parts" not in stored  # an excerpt is no whole plan
-    ]
-
-
-def _new_plan(
-    rescue_answers: Sequence[RescueAnswer], number: int, snapshot: str
-) -> StoredReplayPlan | Exception:
-    """Return the plan that the survivors' reports and the mirror's versions allow, or why there is none."""
-    reports = [report for answer in rescue_answers for report in answer["reports"]]
-    if not reports:
-        return RollbackNeededError("no rank survived whose state could be saved")
-    try:
-        versions = {VersionStamp(*stamp) for answer in rescue_answers for stamp in answer.get("versions", ())}
-        plan = make_plan(reports, versions)
-        newest = max(int(report["step"]) for report in reports)
-    except (RollbackNeededError, LookupError, TypeError, ValueError) as error:  # a job can answer anything
-        return error
-    return StoredReplayPlan(number=number, snapshot=snapshot, plan=plan, newest_step=newest)
-
-
-def _choose_plan(
-    answers: Mapping[str, RescueAnswer | CwError],
-    surviving_nodes: Collection[str],
-    new_plan: StoredReplayPlan | Exception,
-    snapshot: str,
-) -> StoredReplayPlan:
-    """Return the plan that reaches furthest: the new one, or that of a recovery which did not finish."""
-    rescue_answers = [answer for answer in answers.values() if not isinstance(answer, CwError)]
-    plans = _earlier_plans(rescue_answers, snapshot)
-    if not isinstance(new_plan, Exception):
-        plans.append(new_plan)
-    elif not plans:
-        problems = [why for answer in rescue_answers for why in answer["problems"]]
-        problems += [
-            answer.message
-            for node, answer in answers.items()
-            if isinstance(answer, CwError) and node in surviving_nodes
-        ]
-        reason = "; ".join([str(new_plan), *problems[:1]])
-        raise RollbackNeededError(reason[:_MAX_REASON_LENGTH]) from new_plan
-    return max(plans, key=lambda stored: stored["plan"]["target"])
+        counts = self._steps.count(stored, states)
+        self.report.step = stored["plan"]["target"]
+        self.report.skipped_steps = counts.skipped
+        self.report.computed_steps = counts.computed
+        self.report.steps_lost = counts.lost
+        self.report.reason = counts.reason

@@ -28,12 +28,12 @@ from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cl
 from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_at_once
 from cw_snapshot.coordinator.config.cluster_file import ClusterFile, KubernetesConfig
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.diagnostics.fabric.analysis import FabricAnalysis
 from cw_snapshot.coordinator.diagnostics.fabric.clocks import one_way_delays, pair_lines
 from cw_snapshot.coordinator.diagnostics.fabric.links import find_links
 from cw_snapshot.coordinator.diagnostics.fabric.plan import plan_flows, routed_networks
 from cw_snapshot.coordinator.diagnostics.fabric.readings import join_readings, opposite_ages
 from cw_snapshot.coordinator.diagnostics.fabric.verdict import (
-    FabricAnalysis,
     NetworkVerdict,
     OneWayDelay,
     Symptom,

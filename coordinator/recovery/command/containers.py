@@ -21,6 +21,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import RollbackOrder
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.owners import owner_of
 from cw_snapshot.coordinator.recovery.command.party import RecoverCommand
+from cw_snapshot.coordinator.recovery.command.standby_waits import StandbyWaits
 from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback
 from cw_snapshot.coordinator.recovery.decision import Knowledge
 from cw_snapshot.coordinator.recovery.driver import Effects
@@ -50,6 +51,7 @@ class ContainerEffects(Effects):
         self._rollback = ContainerRollback(
             job.id, owner_of(job), len(job.nodes), command.settings, command.jobs, command.cluster, order
         )
+        self._waits = StandbyWaits(self._rollback)
         self._first_survey = self._rollback.survey(without=order["dead"])
         """What the nodes said of the job's containers before this command changed anything."""
         self._latest_survey = self._first_survey
@@ -89,7 +91,7 @@ class ContainerEffects(Effects):
         self._command.begin_operation()
         if not knowledge.needs_rescue:
             return knowledge
-        new_survey = self._rollback.leave_rescue_to_standby(self._first_survey)
+        new_survey = self._waits.leave_rescue_to_standby(self._first_survey)
         standby_has_rescued = new_survey is None
         self._latest_survey = new_survey or self._first_survey
         if standby_has_rescued:
@@ -107,7 +109,7 @@ class ContainerEffects(Effects):
         command = self._command
         command.timer.lap("stop")
         command.phase("restore")
-        self._trees = self._rollback.await_restore(self._first_survey, command.report.trees[0]["to"])
+        self._trees = self._waits.await_restore(self._first_survey, command.report.trees[0]["to"])
         command.timer.time_running()
         command.timer.time_redone(self._job, command.commits[0])
         if not knowledge.has_hook:
@@ -116,7 +118,7 @@ class ContainerEffects(Effects):
     def replay(self, knowledge: Knowledge) -> None:
         command = self._command
         command.phase("first-step")
-        self._trees, replay_report = self._rollback.await_replay(self._first_survey, self._trees)
+        self._trees, replay_report = self._waits.await_replay(self._first_survey, self._trees)
         command.report.same_step = replay_report
         self._finish()
         if replay_report.skipped_steps:

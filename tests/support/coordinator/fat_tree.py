@@ -8,11 +8,11 @@ from itertools import pairwise
 
 import numpy as np
 
+from cw_snapshot.coordinator.diagnostics.fabric.analysis import FabricAnalysis
 from cw_snapshot.coordinator.diagnostics.fabric.clocks import pair_lines
 from cw_snapshot.coordinator.diagnostics.fabric.links import find_links
 from cw_snapshot.coordinator.diagnostics.fabric.plan import plan_flows, routed_networks
 from cw_snapshot.coordinator.diagnostics.fabric.readings import join_readings
-from cw_snapshot.coordinator.diagnostics.fabric.verdict import FabricAnalysis
 from cw_snapshot.coordinator.diagnostics.links.rounds import NicUnderTest
 
 

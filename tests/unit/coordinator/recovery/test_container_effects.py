@@ -46,6 +46,7 @@ def command(monkeypatch):
     command.rollback.plan.return_value = {1: MagicMock(node="n3")}
     command.rollback.await_restore.return_value = RESTORED
     monkeypatch.setattr(containers, "ContainerRollback", MagicMock(return_value=command.rollback))
+    monkeypatch.setattr(containers, "StandbyWaits", lambda rollback: rollback)
     monkeypatch.setattr(containers, "require_no_other_job", command.require_no_other_job)
     monkeypatch.setattr(containers.Membership, "of", lambda _: command.membership)
     return command

@@ -17,6 +17,8 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.jobs.standbys import Standby, StandbyRegistry, TargetContainer
 from cw_snapshot.coordinator.recovery import container_rollback
+from cw_snapshot.coordinator.recovery.command import standby_waits
+from cw_snapshot.coordinator.recovery.command.standby_waits import StandbyWaits
 from cw_snapshot.coordinator.recovery.container_rollback import (
     ContainerRollback,
     ContainerSurvey,
@@ -78,21 +80,21 @@ def nodes(monkeypatch):
 def test_a_standby_that_rescues_is_left_alone(nodes):
     ended = survey(replace(SURVIVOR, state="ended", order={}), LOST)
     nodes.answers = lambda now: {0: UNHEARD, 900: ended}.get(now, replace(BEFORE, rescuing=True))
-    assert nodes.rollback.leave_rescue_to_standby(BEFORE) is None
+    assert StandbyWaits(nodes.rollback).leave_rescue_to_standby(BEFORE) is None
     assert (nodes.done, nodes.now) == ([("mark", 0)], 900)
 
 
 @pytest.mark.parametrize("gives_up", [0, 100])
 def test_recover_rescues_if_no_standby_does(nodes, gives_up):
     nodes.answers = lambda now: replace(BEFORE, rescuing=now <= gives_up)
-    assert nodes.rollback.leave_rescue_to_standby(BEFORE) == BEFORE
+    assert StandbyWaits(nodes.rollback).leave_rescue_to_standby(BEFORE) == BEFORE
     assert (nodes.done, nodes.now) == ([("mark", 0)], gives_up + 32)
 
 
 def test_the_survivors_run_on_if_the_spare_has_gone(nodes):
     nodes.answers = lambda _: replace(BEFORE, waiting=[])
     with pytest.raises(NoReplacementContainerError, match="were not ended"):
-        nodes.rollback.leave_rescue_to_standby(BEFORE)
+        StandbyWaits(nodes.rollback).leave_rescue_to_standby(BEFORE)
     assert nodes.done == [("mark", 0)]
 
 
@@ -106,7 +108,7 @@ def test_a_rescue_is_noted_only_while_it_lasts(tmp_path):
 
 def test_one_silence_of_the_survivors_node_fails_no_restore(nodes):
     nodes.answers = lambda now: survey(*RESTORED) if now else UNHEARD
-    assert nodes.rollback.await_restore(BEFORE, "n1") == RESTORED
+    assert StandbyWaits(nodes.rollback).await_restore(BEFORE, "n1") == RESTORED
 
 
 def test_a_large_job_is_surveyed_less_often(nodes, monkeypatch):
@@ -114,9 +116,9 @@ def test_a_large_job_is_surveyed_less_often(nodes, monkeypatch):
     monkeypatch.setattr(runtime, "sleep", pauses.append)
     nodes.rollback.cluster.nodes = range(2000)
     nodes.answers = lambda _: survey(*RESTORED) if pauses else BEFORE
-    nodes.rollback.await_restore(BEFORE, "n1")
+    StandbyWaits(nodes.rollback).await_restore(BEFORE, "n1")
     assert pauses.pop() == 10
-    nodes.rollback.leave_rescue_to_standby(BEFORE)
+    StandbyWaits(nodes.rollback).leave_rescue_to_standby(BEFORE)
     assert pauses == [10]
 
 
@@ -124,23 +126,23 @@ def test_the_first_node_may_be_silent_in_a_replay_but_not_for_ever(nodes):
     nodes.answers = lambda _: survey(*RESTORED)
     ask = nodes.rollback.cluster.connect().__enter__()["n1"].ask
     ask.side_effect = [*[{"report": None}] * 500, SILENT, {"report": {"steps_lost": 0}}]
-    trees, report = nodes.rollback.await_replay(BEFORE, RESTORED)
+    trees, report = StandbyWaits(nodes.rollback).await_replay(BEFORE, RESTORED)
     assert (trees, report.steps_lost) == (RESTORED, 0)
     ask.side_effect = SILENT
     with pytest.raises(NodeUnreachableError, match="the job was restored"):
-        nodes.rollback.await_replay(BEFORE, RESTORED)
+        StandbyWaits(nodes.rollback).await_replay(BEFORE, RESTORED)
 
 
 def test_a_job_that_is_restored_already_needs_no_rescue(nodes):
     nodes.answers = lambda _: survey(SURVIVOR, *RESTORED)
-    assert (nodes.rollback.leave_rescue_to_standby(BEFORE), nodes.now) == (None, 0)
+    assert (StandbyWaits(nodes.rollback).leave_rescue_to_standby(BEFORE), nodes.now) == (None, 0)
 
 
 def test_a_standby_may_not_rescue_for_ever(nodes):
     rescuing = replace(BEFORE, rescuing=True)
-    limit = container_rollback.RESCUE_LIMIT.total_seconds()
+    limit = standby_waits.RESCUE_LIMIT.total_seconds()
     nodes.answers = lambda now: rescuing if now < 2 * limit else BEFORE
-    assert nodes.rollback.leave_rescue_to_standby(BEFORE) == rescuing
+    assert StandbyWaits(nodes.rollback).leave_rescue_to_standby(BEFORE) == rescuing
     assert limit < nodes.now < limit + 40
 
 
@@ -148,14 +150,14 @@ def test_a_restore_is_awaited_for_as_long_as_it_is_under_way(nodes, monkeypatch)
     lasts = 3 * deadlines.ROLLBACK.total_seconds()
     monkeypatch.setattr(ContainerRollback, "is_restoring", lambda *_: nodes.now < lasts)
     nodes.answers = lambda _: survey(*reversed(RESTORED))
-    assert (nodes.rollback.await_restore(BEFORE, "n1"), nodes.now) == (RESTORED, lasts)
+    assert (StandbyWaits(nodes.rollback).await_restore(BEFORE, "n1"), nodes.now) == (RESTORED, lasts)
 
 
 @pytest.mark.parametrize("left", [BEFORE, survey(RESTORED[0], LOST), survey(LOST)])
 def test_a_rollback_fails_without_a_restore_and_at_once_without_containers(nodes, left):
     nodes.answers = lambda _: left
     with pytest.raises(container_rollback.RollbackFailedError):
-        nodes.rollback.await_restore(BEFORE, "n1")
+        StandbyWaits(nodes.rollback).await_restore(BEFORE, "n1")
     assert nodes.now == (deadlines.ROLLBACK.total_seconds() if left.loss else 0)
 
 
@@ -163,7 +165,7 @@ def test_trees_of_a_restore_that_has_just_been_undone_are_no_success(nodes):
     surveys = iter([survey(*RESTORED)])
     nodes.answers = lambda _: next(surveys, BEFORE)
     with pytest.raises(container_rollback.RollbackFailedError):
-        nodes.rollback.await_restore(BEFORE, "n1")
+        StandbyWaits(nodes.rollback).await_restore(BEFORE, "n1")
 
 
 @pytest.mark.parametrize("restored_at", [0, 5])
@@ -173,20 +175,20 @@ def test_a_replay_that_ends_in_another_rollback_gives_its_trees(nodes, restored_
     nodes.answers = lambda now: survey(*(marked if now < restored_at else again))
     ask = nodes.rollback.cluster.connect().__enter__()["n1"].ask
     ask.side_effect = [{"report": {"reason": why}, "traffic": {"disk_bytes": 3}} for why in ("a", "b")]
-    trees, report = nodes.rollback.await_replay(BEFORE, RESTORED)
+    trees, report = StandbyWaits(nodes.rollback).await_replay(BEFORE, RESTORED)
     assert (trees, report.reason, report.disk_bytes) == (again, "b", 3)
 
 
 def test_a_job_may_finish_right_after_its_replay(nodes):
     nodes.answers = lambda _: survey(LOST)
     nodes.rollback.cluster.connect().__enter__()["n1"].ask.return_value = {"report": {"steps_lost": 0}}
-    assert nodes.rollback.await_replay(BEFORE, RESTORED)[0] == RESTORED
+    assert StandbyWaits(nodes.rollback).await_replay(BEFORE, RESTORED)[0] == RESTORED
 
 
 def test_a_signal_ends_the_waits_for_a_rescue_and_a_replay(nodes, monkeypatch):
-    monkeypatch.setattr(container_rollback, "raise_if_interrupted", MagicMock(side_effect=InterruptedError))
+    monkeypatch.setattr(standby_waits, "raise_if_interrupted", MagicMock(side_effect=InterruptedError))
     nodes.rollback.cluster.connect().__enter__()["n1"].ask.side_effect = [{"report": None}]
     with pytest.raises(InterruptedError):
-        nodes.rollback.leave_rescue_to_standby(BEFORE)
+        StandbyWaits(nodes.rollback).leave_rescue_to_standby(BEFORE)
     with pytest.raises(InterruptedError):
-        nodes.rollback.await_replay(BEFORE, RESTORED)
+        StandbyWaits(nodes.rollback).await_replay(BEFORE, RESTORED)

@@ -219,7 +219,7 @@ def test_an_older_agent_gets_the_whole_plan():
 def test_steps_after_the_mirrors_version_are_computed_again_and_not_lost():
     recovery = same_step.SameStepRecovery("a", None, [])
     kept = stored_plan(2, mirrored=True) | {"newest_step": 12}
-    recovery._snapshot_step = 4
+    recovery._steps._snapshot_step = 4
     recovery._note_outcome(kept, [{"first_skipped": 6}])
     report = recovery.report
     assert (report.step, report.steps_lost, report.skipped_steps, report.computed_steps) == (9, 0, 4, 4)
