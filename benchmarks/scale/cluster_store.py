@@ -29,7 +29,8 @@ from unittest.mock import patch
 from benchmarks.report import Row, at_most
 from cw_snapshot.cli.main import main
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker, Liveness
+from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker
+from cw_snapshot.coordinator.policy.healing.liveness import Liveness
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.local import now_text
 from cw_snapshot.coordinator.records.operations.recording import operation

@@ -1,7 +1,7 @@
 """Policies: automatic takes, retention, verification and drills, and automatic recovery and migration.
 
 Start with `runner`, the main loop. `config` reads the policy file, `schedule` computes when a job is due,
-`jobs` finds the running jobs, `tasks` runs the commands, and `healing` decides to recover or migrate a job.
+`jobs` finds the running jobs, `planner` plans their `tasks`, and `healing` recovers or migrates a job.
 `election` chooses the leader among a cluster's runners, and `goodput` estimates what a policy saves.
 See docs/internals/policy.md.
 """

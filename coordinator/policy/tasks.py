@@ -3,8 +3,7 @@
 Every command is a separate process (:mod:`subprocesses`). Nothing here raises: failures are logged, counted
 in the job's statistics and returned as an outcome.
 
-A take runs the `before` hooks, the command, the `after` hooks, and then retention. When a task begins to
-fail, the webhook gets the event `error`, and `stats.told` notes that. Its next success sends `recovered`.
+A take runs the `before` hooks, the command, the `after` hooks, and then retention.
 """
 
 from __future__ import annotations
@@ -13,10 +12,10 @@ import asyncio
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, Unpack
+from typing import Any
 
 from cw_snapshot._system.launcher import python_module
 from cw_snapshot.coordinator.config.settings import Settings
@@ -25,14 +24,12 @@ from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.policy import subprocesses
 from cw_snapshot.coordinator.policy.config.model import HookCommand, RetentionConfig
 from cw_snapshot.coordinator.policy.config.rules import JobRules
-from cw_snapshot.coordinator.policy.event_text import event_text
 from cw_snapshot.coordinator.policy.jobs.state import HOOK_FAILED, JobStats, PolicyTask
 from cw_snapshot.coordinator.policy.messages import (
     EventDetails,
-    PolicyEvent,
     RetentionRequest,
-    WebhookDelivery,
 )
+from cw_snapshot.coordinator.policy.notifications import PolicyTaskRun, TaskNotifier
 from cw_snapshot.coordinator.policy.schedule.due import REPEATS_IN_SAVE, URGENT_REASONS, RunOutcome, RunReason
 from cw_snapshot.coordinator.policy.subprocesses import CLI_ARGV, LOW_PRIORITY_CLI_ARGV, CommandResult
 from cw_snapshot.coordinator.protocol import deadlines
@@ -43,9 +40,7 @@ from cw_snapshot.snapshot.findings import HALF_WRITTEN, Finding, label, merge_si
 from cw_snapshot.storage.catalog.owners import latest
 from cw_snapshot.storage.format.commit import snapshot_time
 
-SCHEMA = "cw-snapshot/policy-event/1"
 _RETENTION_ARGV = python_module("cw_snapshot.coordinator.policy.keeping")
-_WEBHOOK_ARGV = python_module("cw_snapshot.coordinator.policy.webhook")
 _RETENTION = "retention"
 _SNAPSHOT_FAULTS = (ExitCode.INTEGRITY, ExitCode.ABORTED, ExitCode.REFUSED)
 """The exit codes of a verification or drill that mean that the snapshot itself is bad, as opposed to, say, an
@@ -65,40 +60,10 @@ snapshots, plus one deletion for each expired one.
 """
 _MAINTENANCE_TIMEOUT = timedelta(days=1)
 """The time limit for a verification, drill or prune, which read snapshot contents."""
-_WEBHOOK_TIMEOUT = timedelta(seconds=10)
-_HOOK_KILL_DELAY = timedelta(seconds=3)
-"""How long a timed-out hook gets between SIGTERM and SIGKILL. It is short: unlike a take, a hook has no job
-to resume, and the node may be about to be preempted.
-"""
 _JOB_GONE = {"job-ended", "job-not-running", "job-not-found", "tree-gone", NotLeaderError.code}
 """The error codes of a take which say that this runner has no such job to serve any more."""
 
 Log = Callable[[str], None]
-
-
-@dataclass(frozen=True, slots=True)
-class _TaskRun:
-    """One execution of a policy task, such as a take or a drill, with the job's rules and statistics."""
-
-    task: str
-    """The name of the policy task: "take", "verify", "drill" or "retention". When this object only serves to
-    report an automatic recovery or migration, it is the cause of that instead, such as "node loss".
-    """
-    job: str
-    rules: JobRules
-    why: str
-    stats: JobStats
-
-    def event(self, event: str, **more: Unpack[EventDetails]) -> PolicyEvent:
-        """Build the JSON document that tells the policy's hooks and webhook about an event of this task."""
-        return {
-            "schema": SCHEMA,
-            "event": event,
-            "job": self.job,
-            "policy": self.rules.policy,
-            "why": self.why,
-            **more,
-        }
 
 
 class TaskExecutor(ABC):
@@ -130,6 +95,7 @@ class CommandTaskExecutor(TaskExecutor):
             self._environment["CW_SNAPSHOT_CONFIG"] = str(config.absolute())
         self._urgent_step_wait = deadlines.step_wait(settings.step_wait, stop=True)
         self._log = log
+        self._notifier = TaskNotifier(self._environment, log)
         self._warned: dict[str, set[str]] = {}
         self._takes_in_saves: dict[str, int] = {}
         """How many takes in a row have caught each job in the middle of saving its own files."""
@@ -138,10 +104,10 @@ class CommandTaskExecutor(TaskExecutor):
         self, task: PolicyTask, job: str, rules: JobRules, why: RunReason, stats: JobStats
     ) -> RunOutcome:
         if task is PolicyTask.TAKE:
-            return await self._take(_TaskRun(task.value, job, rules, why.value, stats), why)
+            return await self._take(PolicyTaskRun(task.value, job, rules, why.value, stats), why)
         if task is PolicyTask.PRUNE:
             return await self._prune(stats, rules)
-        return await self._verify_or_drill(_TaskRun(task.value, job, rules, task.value, stats))
+        return await self._verify_or_drill(PolicyTaskRun(task.value, job, rules, task.value, stats))
 
     async def run_command(
         self, words: Sequence[str], rules: JobRules, *, urgent: bool = False
@@ -170,29 +136,25 @@ class CommandTaskExecutor(TaskExecutor):
     async def run_hook(
         self, hook: HookCommand, rules: JobRules, given: Mapping[str, object]
     ) -> CommandResult:
-        """Run a user's command from the policy file, a hook or a health check, with `given` as JSON on its
-        stdin.
-        """
-        argv = ["/bin/sh", "-c", hook] if isinstance(hook, str) else hook
-        return await subprocesses.run(argv, self._environment, rules.hooks.deadline, given, _HOOK_KILL_DELAY)
+        return await self._notifier.run_hook(hook, rules, given)
 
     async def send_event(self, job: str, rules: JobRules, event: str, why: str, more: EventDetails) -> None:
         """Send an event about a job to its policy's webhook. For an error event, also run the policy's
         `on_error` hooks.
         """
-        run = _TaskRun(task=why, job=job, rules=rules, why=why, stats=JobStats())
-        await self._notify(run, run.event(event, **more))
+        run = PolicyTaskRun(task=why, job=job, rules=rules, why=why, stats=JobStats())
+        await self._notifier.post_event(run, run.event(event, **more))
         if event == "error":
-            await self._on_error(run, run.event(event, **more))
+            await self._notifier.run_error_hooks(run, run.event(event, **more))
 
     # -- takes -------------------------------------------------------------------------------
 
-    async def _take(self, run: _TaskRun, why: RunReason) -> RunOutcome:
+    async def _take(self, run: PolicyTaskRun, why: RunReason) -> RunOutcome:
         job = run.job
         rules = run.rules
-        hook_error = await self._hooks(rules.hooks.before, run, run.event("before"))
+        hook_error = await self._notifier.run_hooks(rules.hooks.before, run, run.event("before"))
         if hook_error:
-            return await self._report_failure(run, HOOK_FAILED, hook_error)
+            return await self._notifier.report_failure(run, HOOK_FAILED, hook_error)
         is_urgent = why in URGENT_REASONS
         arguments = ["take", job, "--json"]
         stops_job = rules.stop_on_notice if is_urgent else rules.stop
@@ -216,16 +178,18 @@ class CommandTaskExecutor(TaskExecutor):
             await self._apply_retention(run, rules.retention)
         return RunOutcome.GOOD
 
-    async def _after_failed_take(self, run: _TaskRun, completed: CommandResult) -> RunOutcome:
+    async def _after_failed_take(self, run: PolicyTaskRun, completed: CommandResult) -> RunOutcome:
         """Report a take that has made no snapshot. A job that is busy or gone counts as no failure."""
         busy = completed.error == "busy"
         if busy or completed.error in _JOB_GONE:
             what = "another operation is under way; trying again soon" if busy else completed.message
             self._log(f"{run.job}: {what}")
             if run.rules.hooks.before:  # what these hooks started still has to be ended
-                await self._on_error(run, run.event("error", code=completed.error, message=completed.message))
+                await self._notifier.run_error_hooks(
+                    run, run.event("error", code=completed.error, message=completed.message)
+                )
             return RunOutcome.BUSY if busy else RunOutcome.GONE
-        await self._report_failure(run, completed.error, completed.message)
+        await self._notifier.report_failure(run, completed.error, completed.message)
         return RunOutcome.HARMED if completed.code == ExitCode.HARMED else RunOutcome.FAILED
 
     def _count_takes_in_saves(self, job: str, report: Mapping[str, Any]) -> None:
@@ -234,7 +198,7 @@ class CommandTaskExecutor(TaskExecutor):
         if any(finding["code"] == HALF_WRITTEN for finding in report.get("findings", [])):
             self._takes_in_saves[job] = earlier_count + 1
 
-    async def _after_take(self, run: _TaskRun, report: Mapping[str, Any], begun: float) -> None:
+    async def _after_take(self, run: PolicyTaskRun, report: Mapping[str, Any], begun: float) -> None:
         stats = run.stats
         pause = report.get("pause_seconds")
         pages = report.get("pages") or {}
@@ -250,10 +214,12 @@ class CommandTaskExecutor(TaskExecutor):
         paused = "" if pause is None else f", paused {pause * 1e3:.0f} ms"
         self._log(f"{run.job}: took {report['snapshot']} ({run.why}{paused})")
         self._warn(run.job, report)
-        hook_error = await self._hooks(run.rules.hooks.after, run, run.event("after", take=report))
+        hook_error = await self._notifier.run_hooks(
+            run.rules.hooks.after, run, run.event("after", take=report)
+        )
         if hook_error:
             self._log(f"{run.job}: {hook_error}")
-        await self._report_success(run, take=report)
+        await self._notifier.report_success(run, take=report)
 
     def _warn(self, job: str, report: Mapping[str, Any]) -> None:
         """Log the preflight findings in a take's report. Those whose code the job's previous take also
@@ -265,7 +231,7 @@ class CommandTaskExecutor(TaskExecutor):
                 self._log(f"{job}: {label(finding)}: {finding}")
         self._warned[job] = {finding.code for finding in findings}
 
-    async def _apply_retention(self, run: _TaskRun, retention: RetentionConfig) -> None:
+    async def _apply_retention(self, run: PolicyTaskRun, retention: RetentionConfig) -> None:
         run = replace(run, task=_RETENTION, why=_RETENTION)
         request = RetentionRequest(
             retention=retention.model_dump(mode="json"), timezone=run.rules.zone, owner=run.stats.owner
@@ -276,17 +242,17 @@ class CommandTaskExecutor(TaskExecutor):
         if completed.error == NotLeaderError.code:
             return
         if completed.code != ExitCode.OK:
-            await self._report_failure(run, completed.error, completed.message)
+            await self._notifier.report_failure(run, completed.error, completed.message)
             return
         deleted = completed.document.get("deleted", [])
         run.stats.deleted += len(deleted)
         if deleted:
             self._log(f"{run.job}: deleted {', '.join(deleted)}")
-        await self._report_success(run)
+        await self._notifier.report_success(run)
 
     # -- looking after snapshots --------------------------------------------------------------
 
-    async def _verify_or_drill(self, run: _TaskRun) -> RunOutcome:
+    async def _verify_or_drill(self, run: PolicyTaskRun) -> RunOutcome:
         stats = run.stats
         rules = run.rules
         argv = [*LOW_PRIORITY_CLI_ARGV, run.task, latest(run.job, stats.owner), "--json"]
@@ -309,7 +275,7 @@ class CommandTaskExecutor(TaskExecutor):
             else:
                 stats.drilled_at = runtime.time()
             self._log(f"{run.job}: {run.task} of {snapshot} succeeded")
-            await self._report_success(run)
+            await self._notifier.report_success(run)
             return RunOutcome.GOOD
         message = "; ".join(completed.document.get("problems", [])) or completed.message
         is_newest = snapshot and snapshot == stats.newest
@@ -323,7 +289,7 @@ class CommandTaskExecutor(TaskExecutor):
             and completed.error not in _MACHINE_FAULTS
         )
         code = f"{run.task}-failed" if is_snapshot_bad else completed.error
-        return await self._report_failure(run, code, message)
+        return await self._notifier.report_failure(run, code, message)
 
     async def _prune(self, stats: JobStats, rules: JobRules) -> RunOutcome:
         arguments = [
@@ -350,71 +316,3 @@ class CommandTaskExecutor(TaskExecutor):
         if behind:
             self._log(f"repository: warning: {behind}")
         return RunOutcome.GOOD
-
-    # -- telling others ----------------------------------------------------------------------
-
-    async def _report_failure(self, run: _TaskRun, code: str, message: str) -> RunOutcome:
-        run.stats.record_failure(run.task, code, message)
-        what = "no snapshot" if run.task == PolicyTask.TAKE.value else f"{run.task} failed"
-        self._log(f"{run.job}: {what} ({code}): {message}")
-        event = run.event("error", code=code, message=message)
-        await self._on_error(run, event)
-        was_reported = run.task in run.stats.told
-        always = run.rules.notify is not None and run.rules.notify.always
-        if always or not was_reported:
-            is_delivered = await self._notify(run, event)
-            if is_delivered and not was_reported:
-                run.stats.told.append(run.task)
-        return RunOutcome.FAILED
-
-    async def _on_error(self, run: _TaskRun, event: PolicyEvent) -> None:
-        hook_error = await self._hooks(run.rules.hooks.on_error, run, event)
-        if hook_error:
-            self._log(f"{run.job}: {hook_error}")
-
-    async def _report_success(self, run: _TaskRun, **more: Unpack[EventDetails]) -> None:
-        """Note that a task, such as a take, has succeeded. If the webhook was told that it was failing, tell
-        it that it works again.
-
-        :param more: extra fields for the webhook's event; only a take has any.
-        """
-        run.stats.record_success(run.task)
-        always = run.rules.notify is not None and run.rules.notify.always
-        if run.task in run.stats.told:
-            is_delivered = await self._notify(run, run.event("recovered", **more))
-            if is_delivered:
-                run.stats.told.remove(run.task)
-        elif always and run.task == PolicyTask.TAKE.value:
-            await self._notify(run, run.event("after", **more))
-
-    async def _hooks(self, hooks: Sequence[HookCommand], run: _TaskRun, event: PolicyEvent) -> str:
-        """Run the policy's hook commands in order, each with `event` as JSON on its stdin. Stop at the first
-        that fails and return its error message; return "" if all succeed.
-        """
-        deadline = run.rules.hooks.deadline
-        for hook in hooks:
-            completed = await self.run_hook(hook, run.rules, event)
-            if completed.timed_out or completed.code:
-                how = f"took longer than {deadline}" if completed.timed_out else completed.message
-                # Older releases hide this message from users only if it begins with "hook ".
-                return f"hook {hook!r} failed: {how}"
-        return ""
-
-    async def _notify(self, run: _TaskRun, event: PolicyEvent) -> bool:
-        """Post an event to the webhook of the job's policy, and return whether that worked. Return False if
-        the policy has no webhook.
-        """
-        if run.rules.notify is None:
-            return False
-        request: WebhookDelivery = {
-            "url": run.rules.notify.webhook,
-            "event": {**event, "text": event_text(event)},
-        }
-        completed = await subprocesses.run(
-            _WEBHOOK_ARGV, self._environment, _WEBHOOK_TIMEOUT, request, _HOOK_KILL_DELAY
-        )
-        if completed.timed_out or completed.code:
-            how = "it did not answer" if completed.timed_out else completed.message
-            self._log(f"{run.job}: the webhook was not notified: {how}")
-            return False
-        return True

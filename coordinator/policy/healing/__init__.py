@@ -1,6 +1,9 @@
 """Healing: a policy's automatic recovery after a node loss, and its migration away from unhealthy nodes.
 
-`migration` and `recovery` are the loops that decide to act, within the limits in `decisions`.
-`health_checker` asks the nodes, `health_issues` interprets their sensors, and `healer` runs the loops for
-each job.
+`healer` gives each job a `supervisor`, and runs two loops that act within the limits in `decisions`:
+
+- `recovery` follows the job's `liveness`. After a loss, `recovery_tries` runs `recover`.
+- `migration` looks for `health_issues` and `network_signs`, and runs `migrate`.
+
+Both ask the nodes through `health_checker`, and choose new nodes with `targets`.
 """

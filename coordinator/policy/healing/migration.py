@@ -18,11 +18,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.config.settings import GPU_PAUSE_LIMIT
-from cw_snapshot.coordinator.diagnostics.fabric.monitor import RUNNER_INTERVAL
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig
-from cw_snapshot.coordinator.policy.healing import decisions
+from cw_snapshot.coordinator.policy.healing import decisions, targets
 from cw_snapshot.coordinator.policy.healing.decisions import Blocker, MigrationAttempt
-from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue, SlowStreak
+from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue
+from cw_snapshot.coordinator.policy.healing.network_signs import NetworkSigns
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
@@ -30,7 +30,6 @@ from cw_snapshot.coordinator.schedulers.kubernetes.pods import namespace_of
 from cw_snapshot.coordinator.schedulers.node_lines import merge_lines, moves_text
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.diagnostics.fabric.verdict import FabricFault
     from cw_snapshot.coordinator.policy.healing.health_checker import HealthReport
 
 UNEXAMINED = "unexamined"
@@ -47,11 +46,7 @@ class AutoMigration:
 
     def __init__(self, supervisor: JobSupervisor) -> None:
         self._supervisor = supervisor
-        self._streak = SlowStreak()
-        self._excused_at: dict[tuple[str, str], float] = {}
-        """By node and health signal: when a faulty link between switches last explained that signal. Such a
-        node is "excused": the job is not migrated away from it.
-        """
+        self._network = NetworkSigns(supervisor)
         self._poll_at = 0.0
         """When the next check is due."""
         self._sick_at = 0.0
@@ -74,7 +69,7 @@ class AutoMigration:
         self._waits_for_lock = False
         self._recheck_when_unlocked = False
         try:
-            await self._check_nodes()
+            await self._examine_and_migrate()
         finally:
             if not self._waits_for_lock:
                 supervisor.queued_at = None
@@ -91,8 +86,8 @@ class AutoMigration:
                 for node, taint in sorted(supervisor.context.pods.drained(job.id).items())
                 if node in nodes
             ]
-        issues = await self._excuse_fabric_errors(report.issues, rules)
-        supervisor.issues = [*issues, *await self._track_straggler(job, rules)]
+        issues = await self._network.excuse_fabric_errors(report.issues, rules)
+        supervisor.issues = [*issues, *await self._network.track_straggler(job, rules)]
 
         watches_network = "nic" in rules.on or "slow" in rules.on
         if supervisor.whole and watches_network:
@@ -108,13 +103,12 @@ class AutoMigration:
         supervisor = self._supervisor
         is_recent = rules and supervisor.ticks - self._sick_at < rules.window.total_seconds()
         supervisor.issues = [issue for issue in supervisor.issues if issue.fatal and is_recent]
-        supervisor.straggler = None
         supervisor.rails = ()
-        self._streak = SlowStreak()
+        self._network.forget_straggler()
 
-    async def _check_nodes(self) -> None:
+    async def _examine_and_migrate(self) -> None:
         supervisor = self._supervisor
-        rules = self._supervisor.rules.migrate
+        rules = supervisor.rules.migrate
         # One more check after the job's end, to report a fatal GPU error that caused it.
         was_whole = self._was_whole
         self._was_whole = supervisor.whole
@@ -156,73 +150,6 @@ class AutoMigration:
         else:
             supervisor.reset_log_topics(UNEXAMINED)
 
-    async def _track_straggler(self, job: ClusterJob, rules: MigrateConfig) -> list[HealthIssue]:
-        """Update the streak of checks that blame one node. Return an issue once it lasts `rules.slow_for`."""
-        supervisor = self._supervisor
-        if "slow" not in rules.on:
-            supervisor.straggler = None
-            return []
-        straggler = await supervisor.in_thread(supervisor.checker.straggler, job)
-        blamed_node = straggler.node if straggler.kind == "link" else None
-        fault = await self._fault_beyond(blamed_node, rules) if blamed_node else None
-        if blamed_node and fault:
-            self._excuse(blamed_node, "slow", f"the job waits for {straggler.link}", fault, rules)
-            supervisor.straggler = straggler
-            self._streak = SlowStreak()
-        elif straggler.kind != "unknown":
-            supervisor.straggler = straggler
-            self._streak = self._streak.extended(straggler.node, supervisor.ticks)
-        elif self._streak.count == 0 or supervisor.ticks - self._streak.last > rules.window.total_seconds():
-            # Checks without a verdict end a streak only once they have gone on for the whole window.
-            supervisor.straggler = straggler
-            self._streak = SlowStreak()
-
-        node = self._streak.node
-        if not node or node not in job.nodes:
-            return []
-        if supervisor.straggler and self._streak.is_persistent(rules):
-            return [HealthIssue(node, "slow", "; ".join(supervisor.straggler.evidence))]
-        return []
-
-    async def _excuse_fabric_errors(
-        self, issues: Sequence[HealthIssue], rules: MigrateConfig
-    ) -> list[HealthIssue]:
-        """Leave out the errors of NICs that a lossy link between switches explains.
-
-        Errors are counted over `rules.window`, so a node stays excused for that long after the link's repair.
-        """
-        own_issues = []
-        for issue in issues:
-            if issue.counts_bad_frames:
-                fault = await self._fault_beyond(issue.node, rules)
-                if fault and fault.symptom == "loss":
-                    self._excuse(issue.node, issue.sign, issue.evidence, fault, rules)
-                if self._is_excused(issue.node, issue.sign, rules):
-                    continue
-            own_issues.append(issue)
-        return own_issues
-
-    async def _fault_beyond(self, node: str, rules: MigrateConfig) -> FabricFault | None:
-        """Return the fault of a link between switches that explains this node's symptoms, or None."""
-        supervisor = self._supervisor
-        reading = await supervisor.in_thread(
-            supervisor.context.fabric.fresh, min(rules.every, RUNNER_INTERVAL)
-        )
-        return reading.verdict.fault_beyond(node) if reading.verdict else None
-
-    def _is_excused(self, node: str, sign: str, rules: MigrateConfig) -> bool:
-        excused_at = self._excused_at.get((node, sign))
-        return excused_at is not None and self._supervisor.ticks - excused_at <= rules.window.total_seconds()
-
-    def _excuse(self, node: str, sign: str, what: str, fault: FabricFault, rules: MigrateConfig) -> None:
-        supervisor = self._supervisor
-        topic = f"fabric {node} {sign}"
-        if not self._is_excused(node, sign, rules):
-            supervisor.reset_log_topics(topic)
-        self._excused_at[node, sign] = supervisor.ticks
-        why = f"the probes find no fault of that node, but a fault on the link {fault.link}: {fault.evidence}"
-        supervisor.log_once(topic, f"not migrating from {node} ({sign}): {what}, but {why}", gist=True)
-
     def _is_unchanged(self, job: ClusterJob) -> bool:
         """Return whether the job is still watched, runs on all its nodes, and has the same record. Any of
         that may change while the targets are chosen.
@@ -258,7 +185,7 @@ class AutoMigration:
     ) -> Blocker | None:
         """Migrate from as many of `sources` as there are spare nodes for."""
         supervisor = self._supervisor
-        spares, shortage = await supervisor.choose_spares(job, len(sources))
+        spares, shortage = await targets.choose_spares(supervisor, job, len(sources))
         if not self._is_unchanged(job):
             return None
         if not spares:
@@ -268,7 +195,7 @@ class AutoMigration:
             blocker = self._note_lock_wait()
             self._recheck_when_unlocked = True
             return blocker
-        with supervisor.reserve(spares):
+        with targets.reserve(supervisor, spares):
             return await self._migrate(job, dict(zip(sources, spares, strict=False)), rules)
 
     async def _migrate_containers(
@@ -294,12 +221,12 @@ class AutoMigration:
         target_by_source = dict.fromkeys(sources, _NEW_POD)
         blocker = None
         if not in_pods:
-            target_by_source, blocker = await supervisor.choose_standbys(job, sources)
+            target_by_source, blocker = await targets.choose_standbys(supervisor, job, sources)
         if not self._is_unchanged(job):
             return None
         if not target_by_source:
             return blocker
-        with supervisor.reserve(()):  # no spares to reserve, but takes must wait
+        with targets.reserve(supervisor, ()):  # no spares to reserve, but takes must wait
             return await self._migrate(job, target_by_source, rules)
 
     def _note_lock_wait(self) -> Blocker | None:
@@ -346,7 +273,7 @@ class AutoMigration:
     ) -> Blocker | None:
         """Run one migration, and count its result. Return why it has failed, if that needs an alert."""
         supervisor = self._supervisor
-        earlier_moves = self._supervisor.state.moves
+        earlier_moves = supervisor.state.moves
         issues = [issue for issue in supervisor.issues if issue.node in target_by_source]
         evidence = [str(issue) for issue in issues]
         arguments = await self._command(job, target_by_source, issues, rules)
@@ -380,8 +307,7 @@ class AutoMigration:
             return Blocker(outcome.error, outcome.message, outcome.fix)
 
         supervisor.issues = ()
-        supervisor.straggler = None
-        self._streak = SlowStreak()
+        self._network.forget_straggler()
         pause = outcome.document.get("pause_seconds")
         budget = decisions.migrations_left(state, rules, supervisor.ticks)
         paused = "" if pause is None else f", paused {pause:.2f} s"

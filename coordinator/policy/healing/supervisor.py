@@ -1,5 +1,4 @@
-"""The state and helpers that a job's automatic recovery and its automatic migration both use: the saved
-history of attempts, logging, and the choice of spare nodes.
+"""What a job's automatic recovery and migration have in common: its saved history, and their reports.
 
 The loops in `recovery.py` and `migration.py` write what they find into the job's `JobSupervisor`. They poll
 often, so it keeps them from repeating their reports, of which there are three kinds:
@@ -14,9 +13,8 @@ often, so it keeps them from repeating their reports, of which there are three k
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Executor
-from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar
@@ -44,7 +42,6 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.leader import NotLeaderError
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
-from cw_snapshot.coordinator.schedulers.scheduler import reasons_by_node
 from cw_snapshot.errors import CwError
 
 if TYPE_CHECKING:
@@ -72,10 +69,6 @@ def blocker_from_error(error: Exception) -> Blocker:
     return Blocker("internal", f"{type(error).__name__}: {error}")
 
 
-def _reasons(unfit: Mapping[str, str]) -> list[str]:
-    return merge_lines(f"{node} {what}" for node, what in unfit.items())
-
-
 @dataclass(slots=True)
 class HealingContext:
     """The state that a policy runner shares between the automatic recoveries and migrations of all
@@ -98,9 +91,6 @@ class HealingContext:
     background_queries: asyncio.Semaphore = field(
         default_factory=lambda: asyncio.Semaphore(_BACKGROUND_QUERIES)
     )
-    """A semaphore that limits for how many jobs at once the runner asks the agents whether they still run. It
-    applies only to jobs that the runner has not seen running, such as old ones.
-    """
     witness_checks: dict[tuple[str, ...], BatchedWitnessCheck] = field(default_factory=dict)
     """The check that all jobs with the same list of witnesses share, by that list."""
     choosing: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -110,9 +100,7 @@ class HealingContext:
 
 @dataclass(slots=True)
 class JobSupervisor:
-    """The state and helpers that one job's automatic recovery and automatic migration both use: its policy's
-    rules, the saved history of attempts, logging, and the choice of spare nodes.
-    """
+    """One healed job: its policy's rules, its saved history, and what its loops have found and reported."""
 
     job: str
     rules: JobRules
@@ -190,10 +178,16 @@ class JobSupervisor:
         """Replace the job's history of recoveries and migrations, and save it. If that fails, return why; the
         next call then tries again.
 
-        If the new state ends an outage, this may also queue the event `resolved`.
+        If the new state ends an outage that began with the event `lost`, this queues the event `resolved`.
         """
-        if self.state.outage and not state.outage:
-            state = self._announce_end_of_outage(state)
+        announced_outage = None if self.state.outage_is_unannounced else self.state.outage
+        if announced_outage and not state.outage:
+            fields = EventDetails(nodes=announced_outage.nodes, running=state.watched is not None)
+            self.events.put_nowait(("resolved", "node loss", fields))
+            state = replace(state, unsent=("node loss", fields))  # for the next runner, if this one dies
+        return self._write_state(state)
+
+    def _write_state(self, state: HealingState) -> Blocker | None:
         state = replace(state, obstacles=self.obstacles)
         if state != self.state or self._save_failure:
             self.state = state
@@ -279,7 +273,7 @@ class JobSupervisor:
             self._save_obstacles()
 
     def _save_obstacles(self) -> None:
-        self.save_state(self.state)  # each save includes the present obstacles
+        self._write_state(self.state)  # each save includes the present obstacles
 
     def keep_obstacles(self, actions: Collection[str]) -> None:
         """Keep only the obstacles to these kinds of healing. The policy no longer asks for the others."""
@@ -304,21 +298,6 @@ class JobSupervisor:
         if self.lost:
             self.unrecorded_loss = nodes
             self.events.put_nowait(("lost", "node loss", {"nodes": list(nodes), "evidence": list(evidence)}))
-
-    def _announce_end_of_outage(self, state: HealingState) -> HealingState:
-        """Queue the event `resolved`, unless the outage ends with the event `healed` or began without `lost`.
-        Return the new `state` with the event, so that another runner sends it if this one dies first.
-        """
-        outage = self.state.outage
-        # Only `report_success` passes a state with a new unsent event, and that event is `healed`.
-        is_healed = state.unsent is not None and state.unsent is not self.state.unsent
-        if outage is None or is_healed:
-            return state
-        if self.state.outage_is_unannounced:
-            return state
-        fields: EventDetails = {"nodes": outage.nodes, "running": state.watched is not None}
-        self.events.put_nowait(("resolved", "node loss", fields))
-        return replace(state, unsent=("node loss", fields))
 
     def queue_unsent(self) -> None:
         """Queue the event that an earlier runner may not have sent."""
@@ -365,7 +344,7 @@ class JobSupervisor:
         # A job may have thousands of trees, so the saved event lists only those that have moved.
         brief_fields = fields.copy()
         brief_fields[command] = {**report, "trees": moved, "notes": []}
-        self.save_state(replace(state, outage=None, unsent=(why, brief_fields)))
+        self._write_state(replace(state, outage=None, unsent=(why, brief_fields)))
         self.events.put_nowait(("healed", why, fields))
 
     async def check_health(self, job: ClusterJob, nodes: Sequence[str], rules: MigrateConfig) -> HealthReport:
@@ -387,123 +366,3 @@ class JobSupervisor:
                 report.problems += misspelled_node_warnings(outcome.printed, set(nodes))
             report.issues += [issue for issue in self._command_issues if issue.node in nodes]
         return report
-
-    async def check_spares(self, job: ClusterJob) -> None:
-        try:
-            mistakes = await self.in_thread(self.checker.check_spares, job, self.rules.spares)
-        except CwError as error:
-            mistakes = [blocker_from_error(error).message]
-        if mistakes:
-            self.log_once("mistakes", f"warning: {'; '.join(mistakes)}")
-        else:
-            self.reset_log_topics("mistakes")
-
-    async def choose_spares(self, job: ClusterJob, count: int) -> tuple[list[str], Blocker]:
-        """Choose up to `count` healthy spare nodes. Return them, and the reason to report if they are too
-        few.
-
-        The caller must :meth:`reserve` them before its next `await`, or they could be chosen for another job
-        too.
-        """
-        named_spares = self.rules.spares
-        asked_at = self.ticks
-        candidates = await self.in_thread(self.checker.spare_candidates, job, named_spares)
-        idle = [node for node, why in candidates.items() if not why]
-        unavailable = {node: why for node, why in candidates.items() if why}
-        # Each named spare that is passed over gets logged. Other busy nodes matter only in a shortage.
-        unfit = unavailable if named_spares else {}
-        other_reasons = [] if named_spares else reasons_by_node(unavailable)
-        unfit |= await self._unhealthy(job, idle)
-
-        async with self.context.choosing:
-            unfit |= dict.fromkeys(sorted(self.context.reserved), "is about to get a job")
-            for supervisor in self.context.supervisors.values():
-                if supervisor._needs_nodes(asked_at):
-                    unfit |= {
-                        node: f"belongs to job {supervisor.job}" for node in supervisor.nodes if node in idle
-                    }
-            healthy = [node for node in idle if node not in unfit]
-            healthy.sort(key=lambda node: self.failed_on.get(node, 0.0))
-            try:
-                chosen, out_of_service = await self.in_thread(
-                    self.checker.choose_spares, job, count, healthy, named=bool(named_spares)
-                )
-            except CwError as error:
-                return [], Blocker(
-                    error.code,
-                    "; ".join([blocker_from_error(error).message, *_reasons(unfit), *other_reasons]),
-                )
-        unfit |= out_of_service
-        reasons = _reasons(unfit)
-        if chosen and reasons:
-            self.log_once("spares", f"passing over spares: {'; '.join(reasons)}", sorted(unfit))
-        reasons = [*reasons, *other_reasons] or ["the cluster has no other node"]
-        return chosen, Blocker(
-            "no-spares", "; ".join([f"spares: {count} needed, {len(chosen)} healthy and free", *reasons])
-        )
-
-    async def choose_standbys(
-        self, job: ClusterJob, sources: Sequence[str]
-    ) -> tuple[dict[str, str], Blocker]:
-        """Choose a healthy node with waiting containers for as many of `sources` as have one. Return them by
-        source, and the reason to report if there is none.
-
-        Those containers are the job's own, so their nodes need not be idle, and no other job can take them.
-        """
-        waiting = await self.in_thread(self.checker.waiting_standbys, job)
-        named_spares = self.rules.spares
-        nodes = sorted({standby.node for standby in waiting})
-        unfit = {
-            node: "is not among the policy's spares"
-            for node in nodes
-            if named_spares and node not in named_spares
-        }
-        unfit |= {issue.node: f"is sick: {issue.evidence}" for issue in self.issues}
-        unfit |= await self.in_thread(self.checker.out_of_service, job, nodes)
-        unfit |= await self._unhealthy(job, [node for node in nodes if node not in unfit])
-        fit = [standby for standby in waiting if standby.node not in unfit]
-        # Prefer the nodes to which no migration or recovery has failed yet.
-        untried = [standby for standby in fit if standby.node not in self.failed_on]
-        pair = partial(decisions.pair_with_standbys, job.nodes, sources)
-        ranks = ", ".join(str(tree) for tree, node in enumerate(job.nodes) if node in sources)
-        reasons = [f"no container waits for rank {ranks} on a healthy node"]
-        reasons += _reasons({node: unfit[node] for node in nodes if node in unfit})
-        return pair(untried) or pair(fit), Blocker("no-standby", "; ".join(reasons))
-
-    async def _unhealthy(self, job: ClusterJob, nodes: Sequence[str]) -> dict[str, str]:
-        """Return, by node, why it is no healthy target: it is sick, can't be examined, or is quarantined."""
-        unfit: dict[str, str] = {}
-        for supervisor in self.context.supervisors.values():
-            quarantined = decisions.quarantined_nodes(supervisor.state, self.ticks)
-            unfit |= dict.fromkeys(sorted(quarantined), "was found sick within the last hour")
-        if self.rules.migrate:
-            report = await self.check_health(
-                job, [node for node in nodes if node not in unfit], self.rules.migrate
-            )
-            unfit |= dict.fromkeys(sorted(report.unknown), "can't be examined")
-            unfit |= {issue.node: f"is sick: {issue.evidence}" for issue in report.issues}
-        return unfit
-
-    def _needs_nodes(self, since: float) -> bool:
-        """Return whether this job's nodes must not become another job's spares, although they were found idle
-        at the monotonic time `since`.
-
-        That is so if this job has moved there since, if it is being recovered or migrated, or if it may yet
-        be recovered.
-        """
-        arrived = False
-        if self.healed is not None:
-            _, healed_at = self.healed
-            arrived = healed_at >= since
-        return self.acting > 0 or arrived or decisions.reserves_nodes(self.state, self.ticks)
-
-    @contextmanager
-    def reserve(self, spares: Collection[str]) -> Iterator[None]:
-        """Mark a recovery or migration as in progress, and keep other jobs off its spares meanwhile."""
-        self.context.reserved.update(spares)
-        self.acting += 1
-        try:
-            yield
-        finally:
-            self.acting -= 1
-            self.context.reserved.difference_update(spares)

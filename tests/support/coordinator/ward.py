@@ -12,8 +12,9 @@ from typing import Any, cast
 from cw_snapshot.coordinator.diagnostics.links.stragglers import Straggler
 from cw_snapshot.coordinator.policy.config.parser import parse_policy
 from cw_snapshot.coordinator.policy.config.rules import JobRules, rules_of
-from cw_snapshot.coordinator.policy.healing.health_checker import HealthReport, Liveness
+from cw_snapshot.coordinator.policy.healing.health_checker import HealthReport
 from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue
+from cw_snapshot.coordinator.policy.healing.liveness import Liveness
 from cw_snapshot.coordinator.policy.healing.migration import AutoMigration
 from cw_snapshot.coordinator.policy.healing.recovery import AutoRecovery
 from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore

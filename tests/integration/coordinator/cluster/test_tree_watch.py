@@ -17,8 +17,9 @@ from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node import server
 from cw_snapshot.coordinator.node.agent import Agent
-from cw_snapshot.coordinator.policy.healing import health_checker
-from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker, Liveness
+from cw_snapshot.coordinator.policy.healing import liveness
+from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker
+from cw_snapshot.coordinator.policy.healing.liveness import Liveness
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
@@ -90,12 +91,14 @@ class Scene:
         cluster = Cluster({"n1": f"127.0.0.1:{listener.getsockname()[1]}"}, ours)
         monkeypatch.setattr(HealthChecker, "_cluster", lambda _: cluster)
         down = Liveness(lost=["n1"], causes={"n1": "silent"})
-        monkeypatch.setattr(HealthChecker, "_if_down", lambda *_: down if self.silent.is_set() else None)
+        monkeypatch.setattr(
+            liveness.LivenessTracker, "_if_down", lambda *_: down if self.silent.is_set() else None
+        )
         # Only pings may reveal the silence, and a busy machine must not pass for it.
         for module, name in (
             (service, "WATCH_REPEAT"),
             (deadlines, "SILENCE"),
-            (health_checker, "_FAST_POLL_TIMEOUT"),
+            (liveness, "_FAST_POLL_TIMEOUT"),
         ):
             monkeypatch.setattr(module, name, 10 * PATIENCE * deadlines.NETWORK)
         slower = {name: 3000 if "timeout" in name else value for name, value in service.QUICK_KEEPALIVE}

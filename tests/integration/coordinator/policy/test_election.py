@@ -20,7 +20,8 @@ from cw_snapshot.coordinator.policy.config.parser import parse_policy
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.election import Election
 from cw_snapshot.coordinator.policy.healing.healer import Healer, _send_events
-from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker, Liveness
+from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker
+from cw_snapshot.coordinator.policy.healing.liveness import Liveness
 from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
 from cw_snapshot.coordinator.policy.healing.supervisor import HealingContext
 from cw_snapshot.coordinator.policy.jobs import discovery
@@ -276,7 +277,7 @@ def test_a_runner_takes_shared_jobs_and_prunes_only_as_the_leader(
             world.begun = []
             runner.notice()
             await world.until(lambda: world.begun)
-        await world.until(lambda: set(runner._job_states) == {"own"})
+        await world.until(lambda: set(runner._planner.job_states) == {"own"})
         assert world.begun == [("own", "notice")]
 
     world.run(test)

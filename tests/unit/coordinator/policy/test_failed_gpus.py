@@ -9,7 +9,8 @@ from unittest.mock import MagicMock, patch
 import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker, Liveness
+from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker
+from cw_snapshot.coordinator.policy.healing.liveness import Liveness
 from cw_snapshot.coordinator.protocol.messages.topics import GpuHealthJson, HealthAnswer
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore

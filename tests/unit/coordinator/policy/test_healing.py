@@ -22,8 +22,9 @@ from cw_snapshot.coordinator.diagnostics.links.stragglers import Straggler
 from cw_snapshot.coordinator.policy.config.parser import PolicyFileError, parse_policy
 from cw_snapshot.coordinator.policy.healing import healer
 from cw_snapshot.coordinator.policy.healing.decisions import HealingState
-from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker, Liveness
+from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker
 from cw_snapshot.coordinator.policy.healing.health_issues import issues_from_command
+from cw_snapshot.coordinator.policy.healing.liveness import Liveness
 from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
 from cw_snapshot.coordinator.policy.jobs.discovery import healable_jobs
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
@@ -474,8 +475,8 @@ def test_a_tree_that_may_have_moved_has_not_ended(tmp_path: Path, verdict: str) 
         HealthChecker(Settings(tmp_path), {}),
         wire.JobFacts(state=wire.JobFacts.ENDED, signal=9),
     )
-    checker._clients = {"a": preparing(Mock(job=lambda *_: killed))}
-    assert checker._poll_trees(job, timedelta()).ended == bool(verdict)
+    checker._liveness._clients = {"a": preparing(Mock(job=lambda *_: killed))}
+    assert checker._liveness._poll_trees(job, timedelta()).ended == bool(verdict)
 
 
 @pytest.mark.parametrize("loss", ["recover", "ignore"])

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator.policy.config.parser import PolicyFileError
-from cw_snapshot.coordinator.policy.healing.health_checker import Liveness
+from cw_snapshot.coordinator.policy.healing.liveness import Liveness
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from tests.support.coordinator.ward import Ward, rules_with
 

@@ -19,7 +19,8 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.healing import healer
-from cw_snapshot.coordinator.policy.healing.health_checker import HealthReport, Liveness
+from cw_snapshot.coordinator.policy.healing.health_checker import HealthReport
+from cw_snapshot.coordinator.policy.healing.liveness import Liveness
 from cw_snapshot.coordinator.policy.jobs.documents import SCHEDULES, LocalPolicyState
 from cw_snapshot.coordinator.policy.jobs.obstacles import obstacles_of_kind
 from cw_snapshot.coordinator.policy.metrics import PolicyMetrics

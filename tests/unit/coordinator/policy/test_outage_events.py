@@ -13,7 +13,8 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy.config.parser import parse_policy
 from cw_snapshot.coordinator.policy.event_text import event_text
 from cw_snapshot.coordinator.policy.healing.healer import Healer
-from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker, Liveness
+from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker
+from cw_snapshot.coordinator.policy.healing.liveness import Liveness
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from tests.support.coordinator.ward import Ward
 

@@ -261,12 +261,12 @@ def test_jobs_that_are_gone_are_forgotten(world: World) -> None:
 
     async def test(runner: PolicyRunner) -> None:
         await world.until(lambda: world.told and "protected" in world.told[0])
-        assert set(runner._job_states) == {"a"}
+        assert set(runner._planner.job_states) == {"a"}
         world.jobs = []
-        await world.until(lambda: not runner._job_states)
+        await world.until(lambda: not runner._planner.job_states)
         world.job("a")
-        await world.until(lambda: runner._job_states)
-        assert runner._job_states["a"].stats.good == 1
+        await world.until(lambda: runner._planner.job_states)
+        assert runner._planner.job_states["a"].stats.good == 1
 
     world.run(test)
     assert {path.stem for path in (world.folder / "policy" / "jobs").iterdir()} == {"a", "young"}
@@ -307,7 +307,7 @@ def test_a_recovery_from_the_caches_makes_nothing_durable(world: World, outcome:
 
     async def test(runner: PolicyRunner) -> None:
         await world.until(lambda: world.begun)
-        before, looks = (stats := runner._job_states["a"].stats).safe_at, world.looks
+        before, looks = (stats := runner._planner.job_states["a"].stats).safe_at, world.looks
         world.jobs = [
             RunningJob("a", 1, 500.0, from_caches="S" in RecoverableTakes(world.folder).not_durable())
         ]
@@ -321,10 +321,10 @@ def test_another_owners_snapshot_is_no_protection(world: World) -> None:
     world.jobs = [RunningJob("a", 0, 0.0, owner="uid:1")]
 
     async def test(runner: PolicyRunner) -> None:
-        await world.until(lambda: world.begun and runner._job_states["a"].stats.newest)
+        await world.until(lambda: world.begun and runner._planner.job_states["a"].stats.newest)
         world.jobs, world.holds = [RunningJob("a", 1, 0.0, owner="uid:2")], {"a"}
         await world.until(lambda: len(world.begun) == 2)
-        stats = runner._job_states["a"].stats
+        stats = runner._planner.job_states["a"].stats
         assert (stats.owner, stats.newest, stats.good) == ("uid:2", "", 0)
 
     world.run(test)

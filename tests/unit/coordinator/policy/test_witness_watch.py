@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from cw_snapshot.coordinator.diagnostics.witness_health import WitnessHealth
-from cw_snapshot.coordinator.policy.healing.health_checker import Liveness
+from cw_snapshot.coordinator.policy.healing.liveness import Liveness
 from cw_snapshot.coordinator.policy.healing.witness_checks import BatchedWitnessCheck
 from cw_snapshot.coordinator.policy.metrics import _healing_samples
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob

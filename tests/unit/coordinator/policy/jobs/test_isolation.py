@@ -110,7 +110,7 @@ def test_the_other_jobs_are_taken_counted_and_shown(place: tuple[str, ...], valu
             runner.deps.metrics = metrics.update
             for _ in range(3):
                 await runner._poll_once()
-            runner._tables[PolicyTask.TAKE].notice(Instant.now())
+            runner._planner.tables[PolicyTask.TAKE].notice(Instant.now())
             runner._woken.set()
             await world.until(lambda: {"first", "then"} <= {job for job, _ in world.begun})
 
