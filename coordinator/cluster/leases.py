@@ -11,9 +11,6 @@ Each newer lease of a job has a higher `serial`. A witness can be asked to:
 - `void` the leases: note that the job has since started without one, so that they prove nothing;
 - change nothing (`{}`).
 
-Each reply has the witness's record (`book`) of the leases and their guards (`holders`), the seconds since
-each guard's last renewal (`silence`), and the age of each lease by its serial (`ages`).
-
 A job that already runs gets a lease in three steps: the witnesses admit the lease, each tree gets a guard,
 and the lease is marked complete. Until then the lease proves nothing, and each step can be repeated.
 """
@@ -21,15 +18,24 @@ and the lease is marked complete. Until then the lease proves nothing, and each 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster
 from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_all, ask_each
-from cw_snapshot.coordinator.cluster.lease_quorum import NoMajorityError, Quorum, WitnessReply, quorum_of
+from cw_snapshot.coordinator.cluster.lease_quorum import NoMajorityError, Quorum, quorum_of
+from cw_snapshot.coordinator.cluster.lease_replies import LeaseStatus as LeaseStatus
+from cw_snapshot.coordinator.cluster.lease_replies import (
+    Replies,
+    combined_status,
+    is_void,
+    lease_of_job,
+    leases_in,
+    newest_lease,
+)
 from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
@@ -40,7 +46,6 @@ from cw_snapshot.coordinator.protocol.lease_rules import (
     SHORTEST_TERM,
     Lease,
     majority,
-    remaining,
 )
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.records import lease_json
@@ -65,7 +70,6 @@ _VOID_TIMEOUT = timedelta(seconds=2)
 _STRAGGLER_TIMEOUT = timedelta(seconds=0.2)
 _CATCH_UP_TIMEOUT = timedelta(seconds=3)
 """How long a witness that may have missed a lease gets to answer. It may have just started."""
-_Replies = Mapping[str, WitnessReply]
 
 
 class TooFewWitnessesError(CwError):
@@ -106,43 +110,6 @@ class NoLeaseError(CwError):
     blames = Blame.JOB
 
 
-@dataclass(frozen=True, slots=True)
-class LeaseStatus:
-    """What a majority of witnesses says of a job's lease. It lists only the trees that are known to have a
-    lease guard.
-    """
-
-    incarnation: int
-    term: timedelta
-    left: dict[int, float]
-    """By tree number: the seconds until the tree's lease runs out, unless it is renewed; 0 if it
-    has run out.
-    """
-    silent_for: dict[int, float]
-    """By tree number: the seconds since its last renewal. A tree is missing if none of these witnesses has
-    seen one since it started.
-    """
-    silent_witnesses: list[str]
-    """The witnesses that had not answered when the majority had. They may just be slower."""
-    started: str = ""
-    """The start time of the incarnation that holds the lease, as in the job's record. It tells apart two runs
-    with the same incarnation number.
-    """
-    nodes: dict[int, str] = field(default_factory=dict)
-    """By tree number: the node from which the witnesses last got a request to renew the tree's lease."""
-    left_on: dict[str, float] = field(default_factory=dict)
-    """By node that has had a lease guard: the seconds until the last of its guards runs out."""
-
-    def has_run_out_on(self, node: str, cluster: Cluster) -> bool:
-        """Return whether the lease shows that a node runs no tree of the job. Only :func:`fence` makes that
-        final.
-        """
-        covers_all_trees = bool(self.left)
-        # A guard that gives an unknown name may be on any node.
-        leased_nodes = [name for name, seconds_left in self.left_on.items() if seconds_left]
-        return covers_all_trees and all(name != node and name in cluster.nodes for name in leased_nodes)
-
-
 def lease_status(job_id: str, cluster: Cluster, incarnation: int | None = None) -> LeaseStatus | None:
     """Ask the witnesses how long each tree has left on the job's newest lease. Return None if the job has no
     lease, or no majority answers.
@@ -154,9 +121,9 @@ def lease_status(job_id: str, cluster: Cluster, incarnation: int | None = None) 
     """
     with dropping(NoMajorityError), quorum_of(job_id, cluster) as quorum:
         replies = _read_quorum(quorum)
-        lease = _newest(replies, incarnation)
-        if lease and not _is_void(lease, replies):
-            return _status(lease, replies)
+        lease = newest_lease(replies, incarnation)
+        if lease and not is_void(lease, replies):
+            return combined_status(lease, replies)
     return None
 
 
@@ -171,12 +138,12 @@ def fence(job_id: str, incarnation: int, cluster: Cluster, started: str = "") ->
     """
     with quorum_of(job_id, cluster) as quorum:
         replies = _read_quorum(quorum)
-        lease = _newest(replies, incarnation)
-        if lease is None or _is_void(lease, replies):
+        lease = newest_lease(replies, incarnation)
+        if lease is None or is_void(lease, replies):
             raise NoLeaseError(job=job_id, incarnation=incarnation)
         if started not in ("", lease.started):  # the lease is another run's, which fencing would kill
             raise NoLeaseError(job=job_id, incarnation=incarnation)
-        return _status(lease, quorum.ask(lease.witnesses, {"fence": lease.serial}))
+        return combined_status(lease, quorum.ask(lease.witnesses, {"fence": lease.serial}))
 
 
 def add_lease(
@@ -209,7 +176,7 @@ def add_lease(
         if witnesses != job.witnesses:
             job = jobs.update(job, witnesses=witnesses)
         with quorum_of(job.id, with_witnesses_of(job, cluster)) as quorum:
-            lease = _lease_of_job(job, _read_quorum(quorum))  # an earlier attempt may have acquired it
+            lease = lease_of_job(job, _read_quorum(quorum))  # an earlier attempt may have acquired it
             if lease is None:
                 lease = acquire(quorum, job, term)
             start_guards(quorum, lease, job, new=False)
@@ -226,7 +193,7 @@ def send_missed_lease(job: ClusterJob, cluster: Cluster) -> list[str]:
     :raises NoMajorityError: nothing was sent.
     """
     with quorum_of(job.id, with_witnesses_of(job, cluster)) as quorum:
-        lease = _lease_of_job(job, _read_quorum(quorum))
+        lease = lease_of_job(job, _read_quorum(quorum))
         if lease is None:
             return []
         replies = quorum.wait_for_rest(_CATCH_UP_TIMEOUT)
@@ -235,7 +202,7 @@ def send_missed_lease(job: ClusterJob, cluster: Cluster) -> list[str]:
             for node, address in lease.witnesses.items()
             if node in replies and not replies[node].book.renews(lease)
         }
-        if not lagging or _is_void(lease, replies):
+        if not lagging or is_void(lease, replies):
             return []
         earlier_guards = {guard for node in lagging for guard in replies[node].book.guards_before(lease)}
         ended_guards: set[str] = set()
@@ -250,7 +217,7 @@ def send_missed_lease(job: ClusterJob, cluster: Cluster) -> list[str]:
     return admitted
 
 
-def _fence_earlier(quorum: Quorum, lease: Lease, replies: _Replies) -> bool:
+def _fence_earlier(quorum: Quorum, lease: Lease, replies: Replies) -> bool:
     """Fence the leases before this one. Return whether that proves that their guards have ended."""
     needed = majority(lease.witnesses)
     # A lease that only a minority has admitted may have lost against one that runs, which must go on.
@@ -361,7 +328,7 @@ def void_leases(job_id: str, awake: Cluster, confirm: Callable[[], object] | Non
     with quorum_of(job_id, awake) as quorum:
         if confirm:
             quorum.send(witnesses, {})
-            lease = _newest(quorum.wait_for_rest(_VOID_TIMEOUT))
+            lease = newest_lease(quorum.wait_for_rest(_VOID_TIMEOUT))
             if lease is None:
                 return
             confirm()
@@ -412,7 +379,7 @@ def _vacant_nodes(quorum: Quorum, nodes: Collection[str], own_restore: str) -> s
 
 
 def _ended_guards(
-    quorum: Quorum, replies: _Replies, incarnation: int, restore: str, dead: Collection[str]
+    quorum: Quorum, replies: Replies, incarnation: int, restore: str, dead: Collection[str]
 ) -> set[str]:
     """Return the ids of the lease guards of the job's earlier leases whose trees have ended.
 
@@ -431,7 +398,7 @@ def _ended_guards(
     # `dead` is about earlier incarnations. It says nothing about a rival command's restore on those nodes.
     rival_serials = {
         lease.serial
-        for lease in _leases_in(replies)
+        for lease in leases_in(replies)
         if lease.incarnation >= incarnation and lease.serial > fenced_serial
     }
     ended_guards = {
@@ -454,82 +421,14 @@ def _ended_guards(
     return ended_guards
 
 
-def _read_quorum(quorum: Quorum) -> _Replies:
+def _read_quorum(quorum: Quorum) -> Replies:
     """Return replies from a majority of the newest lease's witnesses, which may differ from those in the
     cluster file.
     """
     replies = quorum.ask(quorum.cluster.witnesses, {})
-    lease = _newest(replies)
+    lease = newest_lease(replies)
     if lease is None:  # a slower witness may know one
-        lease = _newest(quorum.wait_for_rest(_STRAGGLER_TIMEOUT / 4))
+        lease = newest_lease(quorum.wait_for_rest(_STRAGGLER_TIMEOUT / 4))
     if lease and lease.witnesses.keys() != quorum.cluster.witnesses.keys():
         return quorum.ask(lease.witnesses, {})
     return replies
-
-
-def _leases_in(replies: _Replies) -> Iterator[Lease]:
-    for reply in replies.values():
-        yield from reply.book.leases
-
-
-def _newest(replies: _Replies, incarnation: int | None = None) -> Lease | None:
-    leases = [lease for lease in _leases_in(replies) if incarnation in (None, lease.incarnation)]
-    return max(leases, key=lambda lease: (lease.serial, lease.complete), default=None)
-
-
-def _lease_of_job(job: ClusterJob, replies: _Replies) -> Lease | None:
-    """Return the lease of this run of the job, unless it has none or a witness has fenced it."""
-    lease = _newest(replies, job.incarnation)
-    if lease is None or any(reply.book.fenced >= lease.serial for reply in replies.values()):
-        return None
-    return lease if lease.started == job.started else None
-
-
-def _is_void(lease: Lease, replies: _Replies) -> bool:
-    """Return whether a witness that has this lease was told that the job has since started without one."""
-    return any(reply.book.void and lease.serial in reply.ages for reply in replies.values())
-
-
-def _status(lease: Lease, replies: _Replies) -> LeaseStatus:
-    """Combine the witnesses' replies. A tree has the longest time left that any of them gives its guards."""
-    grants = []
-    for reply in replies.values():
-        for guard, holder in reply.book.holders.items():
-            if holder.serial <= lease.serial:
-                grants.append((reply.silence[guard], holder))
-
-    # A tree that no witness has heard from yet gets a term from the lease's beginning.
-    age = max(reply.ages.get(lease.serial, 0) for reply in replies.values())
-    # Until the lease is complete, a tree may run without a guard. So no tree is listed.
-    trees = range(lease.trees if lease.complete else 0)
-    left_by_tree = dict.fromkeys(trees, remaining(lease.term, age))
-    nodes: dict[int, str] = {}
-    left_on: dict[str, float] = {}
-    # Longest silence first, so that `nodes` ends up with the node of each tree's latest renewal.
-    for silence, holder in sorted(grants, key=lambda grant: -grant[0]):
-        left_on[holder.node] = max(left_on.get(holder.node, 0.0), remaining(holder.term, silence))
-        if holder.tree in trees:
-            left_by_tree[holder.tree] = max(left_by_tree[holder.tree], remaining(holder.term, silence))
-            if holder.serial == lease.serial:
-                nodes[holder.tree] = holder.node
-
-    return LeaseStatus(
-        incarnation=lease.incarnation,
-        term=timedelta(seconds=lease.term),
-        left=left_by_tree,
-        silent_for=_seconds_since_renewal(lease, replies, trees),
-        silent_witnesses=[node for node in lease.witnesses if node not in replies],
-        started=lease.started,
-        nodes=nodes,
-        left_on=left_on,
-    )
-
-
-def _seconds_since_renewal(lease: Lease, replies: _Replies, trees: range) -> dict[int, float]:
-    """Return by tree how long ago any of these witnesses last saw it renew the lease."""
-    silent_for: dict[int, float] = {}
-    for reply in replies.values():
-        for tree, silence in reply.book.by_tree(lease, reply.renewed).items():
-            if tree in trees:
-                silent_for[tree] = min(silence, silent_for.get(tree, silence))
-    return silent_for

@@ -259,16 +259,20 @@ class NodeReplacement:
         self, old: Sequence[str], named: Sequence[str], survey: NodeSurvey, held: ExitStack
     ) -> list[str]:
         """Choose spares until all of one choice can be held, and leave their holds in `held`."""
-        # `unfit` says why each node can't be used. For `_request_idle` it also lists the free nodes, best
-        # first, each with an empty reason.
+        preferred_order: list[str] = []
         if named:
             checked = choice.checked_abilities(self._job.labels)
             unfit = gpu_nodes.lacking_verdict(checked, self._cluster, named, self._settings)
         else:
             candidates = spare_candidates(self._job, self._jobs, survey, self._cluster.nodes)
-            unfit = for_gpus_of(self._job, candidates, self._cluster, self._settings)
+            reasons = for_gpus_of(self._job, candidates, self._cluster, self._settings)
+            preferred_order = list(reasons)
+            unfit = {node: why for node, why in reasons.items() if why}
         while True:
-            spares = self._pick_named(old, named, unfit) if named else self._request_idle(len(old), unfit)
+            if named:
+                spares = self._pick_named(old, named, unfit)
+            else:
+                spares = self._request_idle(len(old), preferred_order, unfit)
             # A named node that was busy before is shared on purpose.
             must_be_idle = [node for node in spares if self._if_idle or node in survey.idle]
             with ExitStack() as attempt_holds:
@@ -284,14 +288,14 @@ class NodeReplacement:
             raise self._too_few_named(old, unfit)
         return usable[: len(old)]
 
-    def _request_idle(self, count: int, unfit: Mapping[str, str]) -> list[str]:
-        idle = [node for node, why in unfit.items() if not why]
+    def _request_idle(self, count: int, nodes: Sequence[str], unfit: Mapping[str, str]) -> list[str]:
+        idle = [node for node in nodes if node not in unfit]
         try:
             spares = self._scheduler.spares(count, idle=idle, plan_only=self._plan_only)
         except NoSparesError as error:
             pool = self._members.pool()
             error.evidence[:0] = reasons_by_node(
-                {node: unfit[node] for node in unfit if pool is None or node in pool}
+                {node: unfit.get(node, "") for node in nodes if pool is None or node in pool}
             )
             error.evidence = error.evidence or ["the cluster has no other spare"]
             raise

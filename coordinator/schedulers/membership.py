@@ -13,6 +13,7 @@ from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from urllib.parse import quote
 
+from cw_snapshot._system.json_types import fits
 from cw_snapshot.coordinator.config.cluster_file import ClusterFile, ClusterFileError, EtcdConfig
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.trusted_paths import warn_once
@@ -192,14 +193,11 @@ class Membership:
         if stored is None:
             return None
         document = stored.document
-        nodes = document.get("nodes")
         spares = document.get("spares")
-        is_name_list = isinstance(spares, list) and all(isinstance(name, str) for name in spares)
-        are_spares_valid = is_name_list or spares is None
-        if not isinstance(nodes, dict) or not are_spares_valid:
+        if not fits(document.get("nodes"), dict[str, object]) or not fits(spares, list[str] | None):
             why = "it is not a list of nodes; `cw-snapshot cluster publish` replaces it"
             raise StateDamagedError(path=MEMBERS_KEY, why=why, version=stored.version)
-        return MemberList(nodes, spares, str(document.get("host")), str(document.get("at")))
+        return MemberList(document["nodes"], spares, str(document.get("host")), str(document.get("at")))
 
     def publish(self) -> None:
         """Replace the shared store's nodes and spares by those of this machine's cluster file."""

@@ -92,11 +92,11 @@ class SlurmScheduler(Scheduler):
     def release(self, nodes: Sequence[str]) -> None:
         added = [node for node in nodes if node in self._added]
         if added:
-            allocation, _ = self._allocation()
+            allocation, _ = self._verify_allocation()
             client.shrink(allocation, added)
 
     def leave(self, node: str, reason: str | None) -> None:
-        allocation, allocated_nodes = self._allocation()
+        allocation, allocated_nodes = self._verify_allocation()
         if node not in allocated_nodes:  # Slurm has dropped it
             return
         slurm_node = client.nodes().get(node)
@@ -119,7 +119,7 @@ class SlurmScheduler(Scheduler):
         if has_expanded or is_unhealthy:
             client.shrink(allocation, [node])
 
-    def _allocation(self) -> tuple[SlurmJob, list[str]]:
+    def _verify_allocation(self) -> tuple[SlurmJob, list[str]]:
         """Return the job's Slurm allocation and its nodes. The recorded Slurm job id comes from a user's
         environment, so check that the allocation runs, has the same owner, and has held a node of the job.
         """
@@ -154,7 +154,7 @@ class SlurmScheduler(Scheduler):
         self, count: int, offered: Sequence[str], pool: Sequence[str] | None, *, plan_only: bool
     ) -> list[str]:
         """Return `count` of the offered nodes. Expand the allocation if it has too few of them."""
-        allocation, allocated_nodes = self._allocation()
+        allocation, allocated_nodes = self._verify_allocation()
         slurm_nodes = client.nodes()
         if allocation.batch_host and self._plain.members.marks.state(allocation.batch_host).off:
             raise self._unusable(f"its batch script has died with {allocation.batch_host}")

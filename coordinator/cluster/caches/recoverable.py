@@ -15,10 +15,10 @@ How long the store is waited for depends on the caches:
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
 from importlib import import_module
@@ -100,14 +100,61 @@ def recovery_sources(
     :raises CwError: the store fails and the caches have nothing, or the keys don't open the repository.
     """
     check_identity("job id", job)
-    search = _SnapshotSearch(
-        settings, cluster, job, alive, patience, members=alive if members is None else members
-    )
-    snapshots = search.candidates()
-    with search.repository() as repository:
-        yield RecoverySources(
-            snapshots, search.notes, repository, search.outdated, search.complete, search.unusable
-        )
+    gaps = _SearchGaps()
+    store = _TimedStoreRequests(patience, gaps)
+    survey = _survey(settings, cluster, job, alive, alive if members is None else members, store, gaps)
+    search = _SnapshotSearch(survey, store, gaps)
+    snapshots = search.find_usable()
+    with _open_through_caches(survey, search.locations) as repository:
+        yield RecoverySources(snapshots, gaps.notes, repository, gaps.outdated, gaps.complete, gaps.unusable)
+
+
+@dataclass(slots=True)
+class _SearchGaps:
+    """Collects what a search has missed or passed over. `RecoverySources` describes the fields."""
+
+    notes: list[str] = field(default_factory=list)
+    outdated: bool = False
+    complete: bool = True
+    unusable: set[str] = field(default_factory=set)
+
+    def pass_over(self, snapshot: str, why: str) -> None:
+        self.unusable.add(snapshot)
+        self.notes.append(f"snapshot {snapshot} can't be used: {why}")
+
+
+class _TimedStoreRequests:
+    """Runs requests to the store in the background, and gives up on one if the caches can do without it."""
+
+    def __init__(self, patience: timedelta, gaps: _SearchGaps) -> None:
+        self.patience = patience
+        self._gaps = gaps
+        self._asked_at = 0.0
+
+    def start(self, request: Callable[[], _T]) -> Future[_T]:
+        self._asked_at = runtime.monotonic()
+        return runtime.in_background(request)
+
+    def wait_for(self, answer: Future[_T], cached: Sequence[object], *, newer: bool) -> _T | None:
+        """Return the answer to the last request. If the store fails or is late, and the nodes' caches have
+        snapshots (`cached`), note that gap and return None.
+
+        :param newer: the store is thought to have a newer snapshot than these, so wait longer for it.
+        """
+        if not cached:
+            return answer.result()
+        limit = max(self.patience, _NEWER_SNAPSHOT_TIMEOUT if newer else timedelta()).total_seconds()
+        try:
+            return answer.result(max(0, self._asked_at + limit - runtime.monotonic()))
+        except _STORE_FAILED as error:
+            why = getattr(error, "message", f"no answer within {limit:g} s").rstrip(".")
+            caveat = ", although the repository has a newer snapshot" if newer else ""
+            self._gaps.outdated |= newer
+            self._gaps.complete = False
+            self._gaps.notes.append(
+                f"the repository could not be asked ({why}): only cached snapshots count{caveat}"
+            )
+            return None
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,98 +209,79 @@ def _survey_caches(
     return inventory
 
 
+@dataclass(frozen=True, slots=True)
+class _SourceSurvey:
+    """What the store and the caches list for a job."""
+
+    url: str
+    job: str
+    listing: _StoreListing | None
+    """None if the store has failed or is late. The caches then have a snapshot that can be restored."""
+    inventory: CacheInventory
+    pinned: list[PinnedSnapshot]
+    """The cached snapshots of this repository."""
+    config_and_keys: dict[str, str]
+    opened: Repository
+    """The repository, opened from `config_and_keys` without another request to the store."""
+
+
+def _survey(
+    settings: Settings,
+    cluster: Cluster,
+    job: str,
+    alive: Sequence[str],
+    members: Collection[str],
+    store: _TimedStoreRequests,
+    gaps: _SearchGaps,
+) -> _SourceSurvey:
+    """Ask the store and the nodes' caches in parallel."""
+    url = repository_url(settings)
+    for module in backend_modules(url):
+        with dropping(ImportError):  # the listing reports it
+            import_module(module)  # slow, so do it before the store's time limit starts
+    pending_listing = store.start(partial(_list_store, url, job))
+
+    inventory = _survey_caches(cluster, alive, job, pending_listing)
+    gaps.notes += [f"the cached snapshot of {take} is damaged" for take in sorted(inventory.damaged)]
+    for node, error in inventory.errors.items():
+        if not is_too_old(error):
+            gaps.notes.append(f"the cache of {node} could not be asked: {error.message}")
+            gaps.complete = False
+
+    # Wait for the store. What the caches can restore decides for how long.
+    pinned = [snapshot for _, snapshot in sorted(inventory.pinned.items())]
+    restorable = [
+        snapshot
+        for snapshot in pinned
+        if snapshot.pin.repository == repository_name(settings) and inventory.is_complete(snapshot)
+    ]
+    if not any(_is_kept_current(snapshot, members) for snapshot in restorable):
+        # These caches may be stale, so only the store can tell whether there is a newer snapshot.
+        store.patience = max(store.patience, _NEWER_SNAPSHOT_TIMEOUT)
+    all_are_superseded = all(SUPERSEDED in snapshot.flags for snapshot in restorable)
+    listing = store.wait_for(pending_listing, restorable, newer=all_are_superseded)
+
+    small = listing.small if listing else restorable[-1].pin.small
+    ours = [snapshot for snapshot in pinned if is_same_repository(snapshot.pin.small, small)]
+    offline = NearestFirstBackend(url, CacheLocations(job, peers={}, objects={}, small=small, whole=True))
+    opened = Repository.open(offline, configured_keys(settings))
+    return _SourceSurvey(url, job, listing, inventory, ours, small, opened)
+
+
 class _SnapshotSearch:
-    """Searches the store and the nodes' caches in parallel for the snapshots from which a job can be
-    recovered. If the store does not answer, it opens the repository with the cached copy of its config and
-    keys.
+    """Reads the commits of the surveyed snapshots, and finds out which of them can be restored."""
 
-    The constructor asks both and waits for them. Then call `candidates`, which fills `whole` and completes
-    the attributes that `RecoverySources` describes, and last `repository`.
-    """
-
-    def __init__(
-        self,
-        settings: Settings,
-        cluster: Cluster,
-        job: str,
-        alive: Sequence[str],
-        patience: timedelta,
-        *,
-        members: Collection[str],
-    ) -> None:
-        self._url = repository_url(settings)
-        self._job = job
-        self._patience = patience
-        for module in backend_modules(self._url):
-            with dropping(ImportError):  # the listing reports it
-                import_module(module)  # slow, so do it before the store's time limit starts
-        self._store_asked_at = runtime.monotonic()
-        pending_listing = runtime.in_background(partial(_list_store, self._url, job))
-
-        inventory = _survey_caches(cluster, alive, job, pending_listing)
-        self._inventory = inventory
-        self.whole: dict[str, CacheLocations] = {}
+    def __init__(self, survey: _SourceSurvey, store: _TimedStoreRequests, gaps: _SearchGaps) -> None:
+        self._survey = survey
+        self._store = store
+        self._gaps = gaps
+        self.locations: dict[str, CacheLocations] = {}
         """Where the objects of each snapshot that can be restored from the caches are, by snapshot id."""
 
-        # What `RecoverySources` reports.
-        self.outdated = False
-        self.notes = [f"the cached snapshot of {take} is damaged" for take in sorted(inventory.damaged)]
-        cache_errors = {node: error for node, error in inventory.errors.items() if not is_too_old(error)}
-        self.notes += [
-            f"the cache of {node} could not be asked: {error.message}" for node, error in cache_errors.items()
-        ]
-        self.complete = not cache_errors
-        self.unusable: set[str] = set()
-
-        # Wait for the store. What the caches can restore decides for how long.
-        pinned = [snapshot for _, snapshot in sorted(inventory.pinned.items())]
-        restorable = [
-            snapshot
-            for snapshot in pinned
-            if snapshot.pin.repository == repository_name(settings) and inventory.is_complete(snapshot)
-        ]
-        if not any(_is_kept_current(snapshot, members) for snapshot in restorable):
-            # These caches may be stale, so only the store can tell whether there is a newer snapshot.
-            self._patience = max(patience, _NEWER_SNAPSHOT_TIMEOUT)
-        all_are_superseded = all(SUPERSEDED in snapshot.flags for snapshot in restorable)
-        self._listing = self._wait_for_store(pending_listing, restorable, newer=all_are_superseded)
-        """None if the store has failed or is late. `restorable` is not empty then."""
-
-        # Open the repository without another request to the store.
-        self._config_and_keys = self._listing.small if self._listing else restorable[-1].pin.small
-        self._pinned = [
-            snapshot for snapshot in pinned if is_same_repository(snapshot.pin.small, self._config_and_keys)
-        ]
-        offline = NearestFirstBackend(
-            self._url, CacheLocations(job, peers={}, objects={}, small=self._config_and_keys, whole=True)
-        )
-        self.opened = Repository.open(offline, configured_keys(settings))
-
-    def _wait_for_store(self, answer: Future[_T], cached: Sequence[object], *, newer: bool) -> _T | None:
-        """Wait for the store's answer to a request. If the store fails or is late, and the nodes' caches have
-        snapshots (`cached`), add a message for the user and return None.
-
-        :param newer: the store is thought to have a newer snapshot than these, so wait longer for it.
-        """
-        if not cached:
-            return answer.result()
-        limit = max(self._patience, _NEWER_SNAPSHOT_TIMEOUT if newer else timedelta()).total_seconds()
-        try:
-            return answer.result(max(0, self._store_asked_at + limit - runtime.monotonic()))
-        except _STORE_FAILED as error:
-            why = getattr(error, "message", f"no answer within {limit:g} s").rstrip(".")
-            caveat = ", although the repository has a newer snapshot" if newer else ""
-            self.outdated |= newer
-            self.complete = False
-            self.notes.append(
-                f"the repository could not be asked ({why}): only cached snapshots count{caveat}"
-            )
-            return None
-
-    def candidates(self) -> list[RecoverySnapshot]:
-        """Return the usable snapshots, newest first. Add to `notes` why newer ones can't be used."""
-        listing = self._listing
-        flagged_durable = {pinned.pin.snapshot for pinned in self._pinned if DURABLE in pinned.flags}
+    def find_usable(self) -> list[RecoverySnapshot]:
+        """Return the usable snapshots, newest first. Note why newer ones can't be used."""
+        listing = self._survey.listing
+        flagged_durable = {pinned.pin.snapshot for pinned in self._survey.pinned if DURABLE in pinned.flags}
         durable = listing.snapshots if listing else flagged_durable
         faults = dict.fromkeys(listing.bad if listing else (), "it is marked as bad")
         # A snapshot that a cache flags as durable, but the store does not list, has been deleted.
@@ -271,32 +299,28 @@ class _SnapshotSearch:
                     RecoverySnapshot(commit, "durable" if commit.snapshot in durable else "recoverable")
                 )
             elif not usable:  # report a faulty snapshot only if it is newer than every usable one
-                self._pass_over(commit.snapshot, faults[commit.snapshot])
+                self._gaps.pass_over(commit.snapshot, faults[commit.snapshot])
         return usable
-
-    def _pass_over(self, snapshot: str, why: str) -> None:
-        self.unusable.add(snapshot)
-        self.notes.append(f"snapshot {snapshot} can't be used: {why}")
 
     def _cached_commits(
         self, durable: Collection[str], deleted: Collection[str], faults: dict[str, str]
     ) -> dict[str, Commit]:
         """Return the cached commits by snapshot id. Add to `faults` why a snapshot can't be restored."""
         commits = {}
-        for pinned in self._pinned:
+        for pinned in self._survey.pinned:
             snapshot = pinned.pin.snapshot
             if snapshot in deleted:
                 continue
-            in_store = self._listing is not None and snapshot in durable
+            in_store = self._survey.listing is not None and snapshot in durable
             if not pinned.pin.has_commit:
                 if not in_store:
-                    self._pass_over(snapshot, "no living node has its commit object")
+                    self._gaps.pass_over(snapshot, "no living node has its commit object")
                 continue
             try:
-                commits[snapshot] = pinned.pin.pending_commit(self.opened.cipher)
+                commits[snapshot] = pinned.pin.pending_commit(self._survey.opened.cipher)
             except IntegrityError as error:
-                self.unusable.add(snapshot)
-                self.notes.append(f"in the caches: {error.message}")
+                self._gaps.unusable.add(snapshot)
+                self._gaps.notes.append(f"in the caches: {error.message}")
                 continue
             fault = self._record_locations(pinned, commits[snapshot], in_store=in_store)
             if fault:
@@ -304,12 +328,12 @@ class _SnapshotSearch:
         return commits
 
     def _record_locations(self, pinned: PinnedSnapshot, commit: Commit, *, in_store: bool) -> str:
-        """Record in `whole` where a cached snapshot's objects are, if its restore needs no index from the
+        """Add a cached snapshot to `locations`, if its restore needs no index from the
         store. Return why the snapshot can't be restored, or "" if it can.
         """
         pin = pinned.pin
         lost_trees = [commit.nodes[tree] for tree in pinned.lost_trees]
-        missing = {name: pin.objects[name] for name in self._inventory.missing(pin)}
+        missing = {name: pin.objects[name] for name in self._survey.inventory.missing(pin)}
         # A tree that the caches have lost may have been uploaded. Its manifest is uploaded after its other
         # objects, so it is enough to look for that.
         missing |= {layout.manifest_name(tree.digest): tree.size for tree in lost_trees}
@@ -319,12 +343,14 @@ class _SnapshotSearch:
         if missing and not self._store_has(missing):
             total = f"{pin.trees} trees" if lost_trees else f"{len(pin.objects)} objects"
             return f"no living node has {len(missing)} of its {total}"
-        config = {layout.CONFIG: self._config_and_keys[layout.CONFIG]}
-        self.whole[pin.snapshot] = replace(self._inventory.locations(pin.objects), small=config, whole=True)
+        config = {layout.CONFIG: self._survey.config_and_keys[layout.CONFIG]}
+        self.locations[pin.snapshot] = replace(
+            self._survey.inventory.locations(pin.objects), small=config, whole=True
+        )
         return ""
 
     def _store_has(self, sizes: Mapping[str, int]) -> bool:
-        listing = self._listing
+        listing = self._survey.listing
         if listing:
             answer = runtime.in_background(
                 lambda: all(listing.store.head(name) == size for name, size in sizes.items())
@@ -339,16 +365,15 @@ class _SnapshotSearch:
         """Read the commits of the job's snapshots that are in the store but in no node's cache, and add them
         to `commits`. For a damaged one, put the reason into `faults`.
         """
-        refs = [SnapshotRef(self._job, snapshot) for snapshot in listing.snapshots - commits.keys()]
+        refs = [SnapshotRef(self._survey.job, snapshot) for snapshot in listing.snapshots - commits.keys()]
         if not refs:
             return
-        cached = [commits[snapshot] for snapshot in self.whole if snapshot not in faults]
+        cached = [commits[snapshot] for snapshot in self.locations if snapshot not in faults]
         older_than_cached = {snapshot for commit in cached for snapshot in commit.before}
         store_has_newer = any(ref.snapshot not in older_than_cached for ref in refs)
-        stored = Repository(listing.store, self.opened.config)
-        self._store_asked_at = runtime.monotonic()
-        reading = runtime.in_background(partial(_read_all, stored, refs))
-        outcomes = self._wait_for_store(reading, cached, newer=store_has_newer) or {}
+        stored = Repository(listing.store, self._survey.opened.config)
+        reading = self._store.start(partial(_read_all, stored, refs))
+        outcomes = self._store.wait_for(reading, cached, newer=store_has_newer) or {}
 
         commits |= {ref.snapshot: outcome for ref, outcome in outcomes.items() if isinstance(outcome, Commit)}
         intact_commits = list(commits.values())
@@ -357,17 +382,19 @@ class _SnapshotSearch:
                 commits[ref.snapshot] = placeholder_commit(ref, intact_commits)
                 faults[ref.snapshot] = outcome.message
 
-    @contextmanager
-    def repository(self) -> Iterator[CachedRepository]:
-        """Open the repository through the caches. Call it after `candidates`."""
-        objects = {name: size for pinned in self._pinned for name, size in pinned.pin.objects.items()}
-        pins = [pinned.pin for pinned in self._pinned if pinned.pin.snapshot in self.whole]
-        commit_objects = {pin.ref.name: pin.small[pin.ref.name] for pin in pins}
-        shares = [share for pinned in self._pinned for share in pinned.shares.values()]
-        without_shares = self._inventory.locations(objects)
-        everything = replace(without_shares, small=commit_objects).with_shares(shares, self._inventory.peers)
-        with closing(NearestFirstBackend(self._url, everything)) as backend:
-            yield CachedRepository(backend, self.opened, self.whole, without_shares, shares)
+
+@contextmanager
+def _open_through_caches(
+    survey: _SourceSurvey, locations: dict[str, CacheLocations]
+) -> Iterator[CachedRepository]:
+    objects = {name: size for pinned in survey.pinned for name, size in pinned.pin.objects.items()}
+    pins = [pinned.pin for pinned in survey.pinned if pinned.pin.snapshot in locations]
+    commit_objects = {pin.ref.name: pin.small[pin.ref.name] for pin in pins}
+    shares = [share for pinned in survey.pinned for share in pinned.shares.values()]
+    without_shares = survey.inventory.locations(objects)
+    everything = replace(without_shares, small=commit_objects).with_shares(shares, survey.inventory.peers)
+    with closing(NearestFirstBackend(survey.url, everything)) as backend:
+        yield CachedRepository(backend, survey.opened, locations, without_shares, shares)
 
 
 def _read_all(

@@ -180,14 +180,24 @@ class Replication:
             held = self._copy_shares(entry, pending, [result["share"] for result in results], inventory)
             self._pin_shares(entry, pending, pin, held)
         elif not self._failed_caches:  # older agents cache a snapshot whole, or not at all
-            full_index = index if index.packs else self._repository.load_index()
-            obstacle = IndexReplication(entry, self._nodes, self._repository, inventory).run(
-                pending, full_index, pin
-            )
-            if obstacle:
-                self._failed_caches[self._nodes[0]] = obstacle
-            else:
-                self._pinned_on = self._nodes
+            self._replicate_for_older_agents(entry, inventory, pending, index, pin)
+
+    def _replicate_for_older_agents(
+        self,
+        entry: EntryOnNodes,
+        inventory: CacheInventory,
+        pending: Commit,
+        index: ChunkIndex,
+        pin: CachePin,
+    ) -> None:
+        full_index = index if index.packs else self._repository.load_index()
+        obstacle = IndexReplication(entry, self._nodes, self._repository, inventory).run(
+            pending, full_index, pin
+        )
+        if obstacle:
+            self._failed_caches[self._nodes[0]] = obstacle
+        else:
+            self._pinned_on = self._nodes
 
     def _copy_shares(
         self, entry: EntryOnNodes, pending: Commit, shares: Sequence[Share], inventory: CacheInventory

@@ -82,6 +82,29 @@ def publish_outcomes(shared: SharedOperations, state_dir: Path) -> None:
             marker.unlink(missing_ok=True)
 
 
+class _QuietTime:
+    """The first `seconds` of each phase that pauses the job, in which the store is left alone.
+
+    Later in the phase, the store must be polled for an abort again. The pages of containers and GPUs are
+    sent during the pause, which can then outlast a pod's grace period.
+    """
+
+    def __init__(self, current_phase: Callable[[], str], seconds: float) -> None:
+        self._current_phase = current_phase
+        self._seconds = seconds
+        self._phase = ""
+        self._phase_since = 0.0
+
+    def poll(self) -> bool:
+        """Return whether it is such a time now. A phase is timed from the first call that sees it."""
+        phase = self._current_phase()
+        now = runtime.monotonic()
+        if phase != self._phase:
+            self._phase = phase
+            self._phase_since = now
+        return phase in (*PAUSING, "pause") and now - self._phase_since < self._seconds
+
+
 class _Publisher:
     """The thread of one operation, which the constructor starts. The operation's record must exist."""
 
@@ -93,14 +116,9 @@ class _Publisher:
         self._state_dir = state_dir
         self._id = operation
         self._folder = operations_dir(state_dir) / operation
-
-        # When to leave the store alone.
-        self._quiet_seconds = min(_QUIET_SECONDS, settings.pause_limit.total_seconds())
-        self._phase = phase
-        self._pauses_job = read_record(self._folder).get("kind") in ("take", "migrate")
-        self._last_phase = ""
-        self._last_phase_since = 0.0
-        """When the thread first saw `_last_phase`."""
+        pauses_job = read_record(self._folder).get("kind") in ("take", "migrate")
+        quiet_seconds = min(_QUIET_SECONDS, settings.pause_limit.total_seconds())
+        self._quiet_time = _QuietTime(phase, quiet_seconds if pauses_job else 0)
 
         # What the store has from us.
         self._hold_stack = ExitStack()
@@ -128,20 +146,6 @@ class _Publisher:
         since = self._unanswered_since or runtime.monotonic()
         self._thread.join(max(0.0, since + _PATIENCE_SECONDS - runtime.monotonic()))
 
-    def _note_phase(self, phase: str, now: float) -> None:
-        if phase != self._last_phase:
-            self._last_phase = phase
-            self._last_phase_since = now
-
-    def _in_short_pause(self, now: float) -> bool:
-        """Return whether the job may be paused, in a phase that has just begun.
-
-        Later in the phase, the store must be polled for an abort again. The pages of containers and GPUs are
-        sent during the pause, which can then outlast a pod's grace period.
-        """
-        may_be_paused = self._pauses_job and self._last_phase in (*PAUSING, "pause")
-        return may_be_paused and now - self._last_phase_since < self._quiet_seconds
-
     @contextmanager
     def _calling_store(self) -> Iterator[None]:
         """Track since when the store has not answered, for `close`. A failed call leaves that time set."""
@@ -162,10 +166,7 @@ class _Publisher:
         for step in (self._keep_hold, self._publish, self._handle_abort_request):
             if self._ended.is_set():
                 return
-            phase = self._phase()
-            now = runtime.monotonic()
-            self._note_phase(phase, now)
-            if not self._in_short_pause(now):
+            if not self._quiet_time.poll():
                 step()
 
     def _publish_outcome(self) -> None:

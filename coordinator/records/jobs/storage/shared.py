@@ -1,16 +1,11 @@
 """Records of jobs on several nodes in a store that machines share.
 
-`JobDocuments` describes the methods. The store has one value for each job, its *entry* (`JobEntry`). That has
-the job's *documents* (its record and any unfinished migration), its holders' tokens, and its *epoch*, a
-number that rises with each new holder. While the store is *away* (unreachable), reads use local copies.
+The store has one value for each job, its *entry* (`JobEntry`). `JobDocuments` describes the methods.
 
 A hold in the store expires, and its holder may wake up afterwards. So whoever gets a hold first writes a
 random token into the job's entry and raises the epoch, and each later write checks that the token is still
-there. The nodes refuse requests with an earlier epoch (coordinator/cluster/fencing.py).
-
-A job has two holds: `JOB.lock` for a start, take, restore or migration, and `JOB.returning` for a recovery or
-restart. Whoever gets `JOB.lock` also removes the token of a `JOB.returning` that has expired. A restore makes
-one more such checked write just before it changes files.
+there. The nodes refuse requests with an earlier epoch (coordinator/cluster/fencing.py). A restore makes one
+more such checked write just before it changes files.
 
 The folder `active-jobs/` is the index of the jobs that may run. A reader that finds a job unlocked and ended
 deletes its key there, but only if the key still has the version that it had before those checks.
@@ -113,9 +108,6 @@ class SharedJobDocuments(JobDocuments):
         return self._entries.place(job)
 
     def update(self, job: str, kind: DocumentKind, change: DocumentChange) -> None:
-        """A job is added to the index before its record is written, in case we die, and again afterwards, in
-        case a reader has dropped it in between.
-        """
         was_indexed = False
 
         def change_entry(entry: JobEntry) -> JobEntry:
@@ -126,7 +118,7 @@ class SharedJobDocuments(JobDocuments):
                 return entry
             job_may_run = kind == "record" and new and not new.get("stopped")
             if job_may_run:
-                self._add_to_index(job)
+                self._add_to_index(job)  # before the record, in case we die
                 was_indexed = True
             merged = {**entry.documents, kind: new}
             documents = {name: document for name, document in merged.items() if document}
@@ -134,7 +126,7 @@ class SharedJobDocuments(JobDocuments):
             return replace(entry, documents=documents, changed=changed_at)
 
         self._write(job, change_entry)
-        if was_indexed:
+        if was_indexed:  # a reader may have dropped the job from the index before the record was written
             self.list_again([job])
 
     def revise_migration(self, job: str, migration: Document) -> None:

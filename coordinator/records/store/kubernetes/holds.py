@@ -83,11 +83,8 @@ class KubernetesHolds:
 
     def __init__(self, leases: NamespacedObjects) -> None:
         self._leases = leases
-        self._session: _LeaseSession | None = None
-        self._session_lock = threading.Lock()
-        self._first_seen: dict[tuple[str, str], float] = {}
-        """When we first saw a session's version, in monotonic seconds, by its name and that version."""
-        self._first_seen_lock = threading.Lock()
+        self._own = _OwnSession(leases)
+        self._judge = _SessionJudge(leases)
 
     def holder(self, key: str) -> str | None:
         _, holder = self._examine(object_name(key))
@@ -102,7 +99,7 @@ class KubernetesHolds:
             if holder is not None:
                 raise busy_error(key, holder)
             write_id = secrets.token_hex(8)
-            session = self._join(write_id)
+            session = self._own.join(write_id)
             version = None
             lease_may_exist = True
             try:
@@ -116,11 +113,11 @@ class KubernetesHolds:
                 return
             finally:
                 # Without a version we can't delete the Lease here. But unless our write was refused, it may
-                # have created one. `_leave` then notes it for `_release_late`.
+                # have created one. `leave` then notes it for `_release_late`.
                 if version is not None:
-                    is_released = self._release(name, version)
+                    is_released = _release(self._leases, name, version)
                     lease_may_exist = not is_released
-                self._leave(session, write_id, unreleased=name if lease_may_exist else None)
+                self._own.leave(session, write_id, unreleased=name if lease_may_exist else None)
 
     def _take(
         self, key: str, who: str, old: KubernetesObject | None, session: _LeaseSession, write_id: str
@@ -141,18 +138,40 @@ class KubernetesHolds:
         spec = {"holderIdentity": session.lease.name}
         return self._leases.put(key, spec, version, write_id, **metadata).version
 
-    def _release(self, name: str, version: str | None = None) -> bool:
-        """Delete a Lease unless it has changed. Return whether the server has answered."""
+    def _examine(self, name: str) -> tuple[KubernetesObject | None, str | None]:
+        """Return a hold's Lease if there is one, and who has the hold if anybody does."""
         try:
-            self._leases.remove(name, version)
-        except ClusterStoreUnreachableError as error:
-            log_dropped(error)
+            hold = self._leases.get(name)
+            if hold and self._is_held(hold):
+                return hold, hold.annotations.get(_WHO, "")
+            return hold, None
+        except ClusterStoreUnreachableError:
+            self._judge.restart_timing()
+            raise
+
+    def _is_held(self, hold: KubernetesObject) -> bool:
+        name = _session_of(hold)
+        if self._own.has_ended(hold):
             return False
-        return True
+        return bool(name) and self._judge.await_verdict(name)
 
-    # -- our own session ----------------------------------------------------------------
 
-    def _join(self, write_id: str) -> _LeaseSession:
+class _OwnSession:
+    """Keeps this process's session alive for as long as it has holds."""
+
+    def __init__(self, leases: NamespacedObjects) -> None:
+        self._leases = leases
+        self._session: _LeaseSession | None = None
+        self._session_lock = threading.Lock()
+
+    def has_ended(self, hold: KubernetesObject) -> bool:
+        """Return whether a Lease is that of a hold of ours which has ended, but could not be deleted."""
+        session = self._session
+        if session is None or _session_of(hold) != session.lease.name:
+            return False
+        return session.ended.is_set() or hold.write not in session.writes
+
+    def join(self, write_id: str) -> _LeaseSession:
         """Add a hold, by the id of its write, to our session. Begin a session if we have none."""
         with self._session_lock:
             session = self._session
@@ -169,7 +188,7 @@ class KubernetesHolds:
             session.writes.add(write_id)
             return session
 
-    def _leave(self, session: _LeaseSession, write_id: str, unreleased: str | None) -> None:
+    def leave(self, session: _LeaseSession, write_id: str, unreleased: str | None) -> None:
         """Remove a hold from our session, and end the session if that was its last hold.
 
         :param unreleased: the name of the hold's Lease, if that may still exist.
@@ -183,7 +202,7 @@ class KubernetesHolds:
             session.ended.set()
         # If the hold could not be released, the server is away. Others will delete the unrenewed session.
         if not unreleased:
-            self._release(session.lease.name)
+            _release(self._leases, session.lease.name)
 
     def _keep_alive(self, session: _LeaseSession) -> None:
         while not session.ended.wait(_RENEWAL.total_seconds()):
@@ -206,37 +225,27 @@ class KubernetesHolds:
         for name in session.unreleased.copy():
             lease = self._leases.get(name)
             if lease and _is_left_over(lease, session):
-                is_released = self._release(name, lease.version)
+                is_released = _release(self._leases, name, lease.version)
                 if not is_released:
                     continue
             session.unreleased.discard(name)
 
-    # -- the sessions of others ---------------------------------------------------------
 
-    def _examine(self, name: str) -> tuple[KubernetesObject | None, str | None]:
-        """Return a hold's Lease if there is one, and who has the hold if anybody does."""
-        try:
-            hold = self._leases.get(name)
-            if hold and self._is_held(hold):
-                return hold, hold.annotations.get(_WHO, "")
-            return hold, None
-        except ClusterStoreUnreachableError:
-            with self._first_seen_lock:
-                # Nobody can renew during an outage, so that time must not count against any session.
-                self._first_seen.clear()
-            raise
+class _SessionJudge:
+    """Finds out whether sessions live, and deletes the dead ones."""
 
-    def _is_held(self, hold: KubernetesObject) -> bool:
-        name = _session_of(hold)
-        own_session = self._session
-        if own_session and name == own_session.lease.name:
-            # We know which of our own holds have ended, even if their Leases could not be deleted.
-            has_ended = own_session.ended.is_set() or hold.write not in own_session.writes
-            if has_ended:
-                return False
-        return bool(name) and self._judge_session(name)
+    def __init__(self, leases: NamespacedObjects) -> None:
+        self._leases = leases
+        self._first_seen: dict[tuple[str, str], float] = {}
+        """When we first saw a session's version, in monotonic seconds, by its name and that version."""
+        self._first_seen_lock = threading.Lock()
 
-    def _judge_session(self, name: str) -> bool:
+    def restart_timing(self) -> None:
+        """Call this in an outage. Nobody can renew then, so that time must not count against any session."""
+        with self._first_seen_lock:
+            self._first_seen.clear()
+
+    def await_verdict(self, name: str) -> bool:
         """Return whether a session lives. An overdue one is watched until it is renewed or deleted."""
         first_reading: KubernetesObject | None = None
         while True:
@@ -276,6 +285,16 @@ class KubernetesHolds:
         if now - since < TERM.total_seconds():
             return False
         return self._leases.remove(session.name, session.version)
+
+
+def _release(leases: NamespacedObjects, name: str, version: str | None = None) -> bool:
+    """Delete a Lease unless it has changed. Return whether the server has answered."""
+    try:
+        leases.remove(name, version)
+    except ClusterStoreUnreachableError as error:
+        log_dropped(error)
+        return False
+    return True
 
 
 def _session_of(hold: KubernetesObject) -> str:
