@@ -192,19 +192,16 @@ class ClusterFileParser(ClusterFieldReader):
             return {}
         switch_at: dict[str, str] = {}
         for name, addresses in value.items():
+            place = f"switches.{quoted_if_odd(name)}"
             for address in addresses:
                 try:
                     ip = str(ip_interface(str(address).strip()).ip)
                 except ValueError:
-                    self.warnings.append(
-                        f"switches.{quoted_if_odd(name)}: {quoted(address)} is not an IP address"
-                    )
+                    self.warnings.append(f"{place}: {quoted(address)} is not an IP address")
                     continue
                 first = switch_at.setdefault(ip, name)
                 if first != name:
-                    self.warnings.append(
-                        f"switches.{quoted_if_odd(name)}: {address} is also an address of {quoted_if_odd(first)}"
-                    )
+                    self.warnings.append(f"{place}: {address} is also an address of {quoted_if_odd(first)}")
         return switch_at
 
     def _parse_zones(self, value: object, nodes: Collection[str]) -> dict[str, str]:
