@@ -11,17 +11,27 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
-from cw_snapshot.coordinator.host.trusted_paths import UntrustedPathError, check_parents, warn_once
+from cw_snapshot.coordinator.host.trusted_paths import (
+    UntrustedPathError,
+    check_parents,
+    other_writers,
+    warn_once,
+)
 from cw_snapshot.snapshot.kernel.access.trusted_paths import is_foreign
 
-_KNOWN_ENTRIES = frozenset(
+# A test compares these two sets with the names that the source puts into a state directory. Any other name
+# suggests that the folder has other uses.
+_OUR_ENTRIES = frozenset(
     {"jobs", "trees", "cluster-jobs", "operations", "policy", "drills", "standbys", "known-repositories"}
-    | {"epochs.json", "machine.json", "audit.jsonl", "lost+found", "running", "large-logs"}
-    | {"spares", "logs"}
-    | {"operations-index.json", "operations-unpublished"}
-    | {"uses-cluster-store", "last-read", "fences.json"}
+    | {"epochs.json", "machine.json", "audit.jsonl", "lost+found", "running", "large-logs", "spares", "logs"}
+    | {"operations-index.json", "operations-unpublished", "uses-cluster-store", "last-read", "fences.json"}
+    | {"agent-cache.json", "caches-in-use", "gpu-verdicts", "leases", "mirror", "moves", "probes.json"}
+    | {"recoveries", "same-step", "slurm-rules", "slurm-rules.new"}
 )
-"""The names that we create in a state directory. Any other name suggests that the folder has other uses."""
+_AMBIGUOUS_ENTRIES = frozenset({"agent.log", "cache", "network", "node-states", "runs", "slurm", "takes"})
+"""Names of ours that a project's folder may have too, or that a site's scripts write to. They count as ours
+only if nobody else can write them, and the state directory has no other uses.
+"""
 _PUBLIC_FOLDERS = ("/tmp", "/var/tmp", "/dev/shm", "/run/lock")
 _ACCESS_FOR_OTHERS = stat.S_IRWXG | stat.S_IRWXO
 _WRITABLE_BY_OTHERS = stat.S_IWGRP | stat.S_IWOTH
@@ -66,19 +76,14 @@ def _restrict_access(path: Path, fd: int, dir_stat: os.stat_result) -> None:
     names = set(os.listdir(fd))
 
     # The setting may name /tmp or a project's folder. Restricting that would lock its users out.
-    real_path = path.resolve()
-    # The sticky bit marks a public folder, except on a volume of our own: a new tmpfs has mode 1777.
-    is_own_volume = real_path.is_mount() and str(real_path) not in _PUBLIC_FOLDERS
-    is_public = bool(mode & stat.S_ISVTX) and not is_own_volume
-    # The pattern matches the temporary files of `write_json`.
-    unknown_entries = [name for name in names - _KNOWN_ENTRIES if not fnmatchcase(name, ".*.json.*.tmp")]
-    has_other_uses = bool(unknown_entries) or is_public
+    has_other_uses = _is_public(path, mode) or not all(_is_ours(path / name) for name in names)
+    our_names = _OUR_ENTRIES if has_other_uses else _OUR_ENTRIES | _AMBIGUOUS_ENTRIES
     if has_other_uses and mode & _WRITABLE_BY_OTHERS:
         why = f"others can write it (mode {mode:04o}), and a state directory needs a folder of its own"
         raise UntrustedPathError(path=path, why=why)
 
     # This raises if another user has planted a file, before any mode is changed.
-    open_folders = list(_accessible_folders(path, names & _KNOWN_ENTRIES, dir_stat.st_uid))
+    open_folders = list(_accessible_folders(path, names & our_names, dir_stat.st_uid))
     if not has_other_uses:
         with dropping(OSError):  # a read-only file system, or one without modes
             os.fchmod(fd, 0o700)
@@ -90,7 +95,7 @@ def _restrict_access(path: Path, fd: int, dir_stat: os.stat_result) -> None:
     # Check everything again: somebody may have added a file between the first check and the chmod.
     try:
         if open_folders or mode & _WRITABLE_BY_OTHERS:
-            for folder in _accessible_folders(path, set(os.listdir(fd)) & _KNOWN_ENTRIES, dir_stat.st_uid):
+            for folder in _accessible_folders(path, set(os.listdir(fd)) & our_names, dir_stat.st_uid):
                 with dropping(OSError):
                     folder.chmod(0o700)
     except UntrustedPathError:
@@ -98,6 +103,21 @@ def _restrict_access(path: Path, fd: int, dir_stat: os.stat_result) -> None:
         raise
     if mode & _WRITABLE_BY_OTHERS:
         warn_once(f"others could write the state directory {path} (mode {mode:04o}); it is now 0700")
+
+
+def _is_public(path: Path, mode: int) -> bool:
+    # The sticky bit marks a public folder, except on a volume of our own: a new tmpfs has mode 1777.
+    real_path = path.resolve()
+    is_own_volume = real_path.is_mount() and str(real_path) not in _PUBLIC_FOLDERS
+    return bool(mode & stat.S_ISVTX) and not is_own_volume
+
+
+def _is_ours(entry: Path) -> bool:
+    if entry.name in _AMBIGUOUS_ENTRIES:
+        with dropping(OSError):
+            return not other_writers(entry.lstat())
+    # The pattern matches the temporary files of `write_json`.
+    return entry.name in _OUR_ENTRIES or fnmatchcase(entry.name, ".*.json.*.tmp")
 
 
 def _accessible_folders(folder: Path, names: set[str], owner: int) -> Iterator[Path]:
