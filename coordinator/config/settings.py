@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, fields, replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 from cw_snapshot._system.given_path import given_path
 from cw_snapshot.coordinator.config.input_files import SETTINGS, first_errors
@@ -66,6 +66,18 @@ class SettingsError(CwError):
 
     code = "settings"
     exit_code = ExitCode.USAGE
+
+
+class SettingsJson(TypedDict):
+    """The settings that an operation's record keeps."""
+
+    state_dir: str
+    repository: str | None
+    max_pause_seconds: float
+    threads: int
+    limit_memory: int | None
+    compression: str
+    criu_log_level: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,7 +203,7 @@ class Settings:
         """Return whether the container's owner is listed in `trusted_owners`."""
         return container is not None and container.owner in self.trusted_owners
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> SettingsJson:
         """Return the main settings as JSON, for the state directory's records. The repository's URL is not
         redacted, and may hold a password.
         """

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 if TYPE_CHECKING:
     from cw_snapshot.snapshot.process.attributes.inherited import InheritedSettings
@@ -18,9 +18,29 @@ SOCKET = "socket"
 through its unix socket.
 """
 
-identity: dict[str, Any] = {}
-"""Who this process acts for: the caller's `uid`, and `via`, the way in which the request came. Empty if this
-process acts for itself. Set by `records.requester.act_for`.
+
+class RequesterJson(TypedDict, total=False):
+    """Who has asked for an operation, and how."""
+
+    user: str
+    uid: int
+    host: str
+    sudo_user: str
+    via: str
+    """`command`, `socket`, `standby`, `agent` or `policy`."""
+    # Where the request came from, as far as that is known:
+    pid: int
+    login_uid: int
+    session: int
+    ssh: str
+    address: str
+    owner: str
+    container: str
+    pod: str
+
+
+identity: RequesterJson = {}
+"""Who this process acts for; empty if for itself. Set by `records.requester.act_for`.
 """
 
 

@@ -47,7 +47,7 @@ _TIME_LENGTH = len("20260131T235959Z")
 _MAX_SUGGESTIONS = 5
 """How many operations to suggest when the requested one does not exist."""
 _POLL_SECONDS = 0.05
-_RecordReader = Callable[[str], Mapping[str, Any]]
+_RecordReader = Callable[[str], "OperationRecord"]
 
 
 class OperationNotFoundError(CwError):
@@ -283,12 +283,12 @@ def last_durable_seconds(state_dir: Path, job: str) -> float | None:
     return None
 
 
-def status_of(record: Mapping[str, Any]) -> str:
+def status_of(record: OperationRecord) -> str:
     """Return an operation's status: its outcome, `running`, `died` if its command exited without recording
     one, or `elsewhere` if the command runs or ran on another machine or in another container.
     """
     if "standing" in record:  # a summary from the cluster's store already has its status, in this field
-        return str(record["standing"])
+        return str(record.get("standing"))
     if record.get("outcome") != RUNNING:
         return str(record.get("outcome", "unknown"))
     command = record.get("command")
@@ -359,9 +359,14 @@ def _figures(kind: object, result: Mapping[str, Any], waited: float | None) -> O
         figures["migration"] = {key: result.get(key) for key in ("bytes", "wire_bytes")}
     if result.get("recovered"):
         outage = outage_seconds(result, waited)
-        copied_fields = {key: result.get(key) for key in ("redone_seconds", "redone_steps", "death_timed_by")}
         skipped = (result.get("same_step") or {}).get("skipped_steps", 0)
-        figures["recovery"] = {"outage_seconds": outage, "skipped_steps": skipped, **copied_fields}
+        figures["recovery"] = {
+            "outage_seconds": outage,
+            "skipped_steps": skipped,
+            "redone_seconds": result.get("redone_seconds"),
+            "redone_steps": result.get("redone_steps"),
+            "death_timed_by": result.get("death_timed_by"),
+        }
     return figures
 
 

@@ -5,9 +5,13 @@ Any field of a file may be missing: an unreadable file counts as empty, and olde
 
 from __future__ import annotations
 
-from typing import Any, TypedDict
+from typing import TYPE_CHECKING, Any, TypedDict
 
 from cw_snapshot.coordinator.protocol.messages.records import ProcessIdentity
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.config.settings import SettingsJson
+    from cw_snapshot.coordinator.host.caller_context import RequesterJson
 
 
 class OperationDetails(TypedDict, total=False):
@@ -16,7 +20,7 @@ class OperationDetails(TypedDict, total=False):
     owner: str
     """The job's owner, who may see the record."""
     repository: str | None
-    settings: dict[str, Any]
+    settings: SettingsJson
     options: dict[str, Any]
     root: int
     """The pid of the root process of a take on one machine."""
@@ -39,7 +43,7 @@ class OperationRecord(OperationDetails, total=False):
     kind: str
     job: str
     nodes: list[str]
-    who: dict[str, Any]
+    who: RequesterJson
     begun: str
     command: ProcessIdentity
     outcome: str
@@ -55,12 +59,17 @@ class OperationRecord(OperationDetails, total=False):
     """The command's report, as `--json` prints it."""
 
 
+class NodeProgressJson(TypedDict):
+    done_bytes: int
+    total_bytes: int
+
+
 class ProgressRecord(TypedDict, total=False):
     schema: str
     phase: str
     phase_begun: str
     written: str
-    nodes: dict[str, Any]
+    nodes: dict[str, NodeProgressJson]
 
 
 class RecoverableTakeJson(TypedDict, total=False):
@@ -72,6 +81,14 @@ class RecoverableTakeJson(TypedDict, total=False):
     """How long the take needed for that."""
 
 
+class RecoveryFigures(TypedDict):
+    outage_seconds: float | None
+    skipped_steps: int
+    redone_seconds: float | None
+    redone_steps: int | None
+    death_timed_by: str | None
+
+
 class OperationFigures(TypedDict, total=False):
     """The few fields of an operation's result that lists of operations show."""
 
@@ -79,7 +96,7 @@ class OperationFigures(TypedDict, total=False):
     moves: dict[str, str]
     """Each node that a tree has left, and where it went."""
     migration: dict[str, int | None] | None
-    recovery: dict[str, Any] | None
+    recovery: RecoveryFigures | None
 
 
 class ListedOperation(OperationRecord, OperationFigures, total=False):
@@ -89,4 +106,16 @@ class ListedOperation(OperationRecord, OperationFigures, total=False):
     """As `status_of` returns it."""
     phase_begun: str | None
     recoverable: RecoverableTakeJson | None
-    progress: dict[str, Any]
+    progress: dict[str, NodeProgressJson]
+    # Only in the cluster's store:
+    more_nodes: int
+    """How many nodes are left out of `nodes`."""
+    written: int
+    """In nanoseconds since 1970."""
+
+
+class AbortRequestJson(TypedDict):
+    schema: str
+    who: RequesterJson
+    kill_after: float | None
+    """The seconds that a recovery allows for an orderly abort; None if a user asks."""

@@ -6,11 +6,14 @@ import os
 import pwd
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.records.operation_records import host
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.host.caller_context import RequesterJson
 
 VIA = "CW_SNAPSHOT_VIA"
 """The environment variable in which one of our services, such as the policy runner, passes its name to the
@@ -20,19 +23,15 @@ _NO_LOGIN_UID = 0xFFFFFFFF
 """The login uid of a process that belongs to no login session."""
 
 
-def act_for(caller: Mapping[str, Any]) -> None:
+def act_for(caller: RequesterJson) -> None:
     """Set the user on whose behalf this process works. Its operation records and audit lines name that user
     from now on.
-
-    :param caller: the user's `uid`, and `via`: how the request arrived (`socket`, `standby`, `agent` or
-        `policy`). It may also say where the request came from (`pid`, `owner`, `container`, `pod`,
-        `address`), and give a `user` name, which defaults to that of the uid.
     """
-    caller_context.identity.clear()
+    caller_context.identity.clear()  # type: ignore[attr-defined]  # no key is required
     caller_context.identity.update(caller)
 
 
-def identify_requester(environment: Mapping[str, str] | None = None) -> dict[str, Any]:
+def identify_requester(environment: Mapping[str, str] | None = None) -> RequesterJson:
     """Return who asked for the current operation: the user name, uid and host of this command, or of the
     caller that it serves.
 
@@ -43,7 +42,7 @@ def identify_requester(environment: Mapping[str, str] | None = None) -> dict[str
     """
     uid = caller_context.identity.get("uid", os.getuid())
     sudo_user = (os.environ if environment is None else environment).get("SUDO_USER")
-    requester = {"user": _name(uid), "uid": uid, "host": host()}
+    requester: RequesterJson = {"user": _name(uid), "uid": uid, "host": host()}
     if caller_context.identity:
         return requester | caller_context.identity
     if sudo_user and sudo_user != requester["user"]:
@@ -51,20 +50,20 @@ def identify_requester(environment: Mapping[str, str] | None = None) -> dict[str
     return requester
 
 
-def origin() -> dict[str, Any]:
+def origin() -> RequesterJson:
     """Return how this command was started, for the audit trail: by which service (`via`), in which login
     session, and from which ssh client. Empty if this process works on behalf of another caller.
     """
     if caller_context.identity:
         return {}
     ssh_client = os.environ.get("SSH_CONNECTION", "").partition(" ")[0]
-    fields: dict[str, Any] = {"via": os.environ.get(VIA, "command"), **login_of(os.getpid())}
+    fields: RequesterJson = {"via": os.environ.get(VIA, "command"), **login_of(os.getpid())}
     if ssh_client:
         fields["ssh"] = ssh_client
     return fields
 
 
-def login_of(pid: int) -> dict[str, int]:
+def login_of(pid: int) -> RequesterJson:
     """Return the login uid and session of a process, which su and sudo don't change
     (pam_loginuid(8)), or {}.
     """
@@ -84,7 +83,7 @@ def _name(uid: int) -> str:
         return str(uid)
 
 
-def format_requester(requester: Mapping[str, Any]) -> str:
+def format_requester(requester: RequesterJson) -> str:
     """Format a requester for a table, such as `alice (as root)@host`."""
     if not requester:
         return "-"

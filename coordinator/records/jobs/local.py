@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from enum import Enum
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypedDict, TypeVar
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -102,6 +102,15 @@ def parse_labels(texts: Iterable[str]) -> dict[str, str]:
     if len(labels) > MAX_LABELS:
         raise LimitError("labels of a job", str(MAX_LABELS), str(len(labels)), "give fewer.")
     return labels
+
+
+class ExitStatusJson(TypedDict):
+    """The file that cw-init writes at a job's end."""
+
+    exit_code: int
+    signal: int
+    ended: int
+    """In seconds since 1970."""
 
 
 class JobState(Enum):
@@ -441,7 +450,7 @@ def view_of(record: JobRecord) -> JobView:
         state = JobState.RUNNING
     else:
         state = JobState.ELSEWHERE if runs_elsewhere(status, Path(record.log)) else JobState.LOST
-    exit_status = read_json(status)
+    exit_status: ExitStatusJson | None = read_json(status)
     if exit_status is None:
         return JobView(record, state)
     try:

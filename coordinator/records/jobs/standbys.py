@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -26,6 +26,9 @@ from cw_snapshot.coordinator.records.liveness import process_alive
 from cw_snapshot.coordinator.records.slurm import local_tasks
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.kernel import procfs
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.records.jobs.local import ExitStatusJson
 
 SAVED = "saved"
 """The name of the marker file that says that `take --stop` has ended a container's job. It lies beside the
@@ -66,9 +69,8 @@ def write_exit_status(record: JobRecord, wait_status: int) -> None:
     """Record the end of a tree that has no cw-init."""
     signal_number = os.WTERMSIG(wait_status)
     code = 128 + signal_number if signal_number else os.WEXITSTATUS(wait_status)
-    write_json(
-        Path(record.status), {"exit_code": code, "signal": signal_number, "ended": int(runtime.time())}
-    )
+    status: ExitStatusJson = {"exit_code": code, "signal": signal_number, "ended": int(runtime.time())}
+    write_json(Path(record.status), status)
 
 
 def mark_replaced(record: JobRecord, successor: str) -> None:

@@ -16,11 +16,11 @@ from __future__ import annotations
 import os
 import select
 import signal
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
@@ -220,7 +220,7 @@ def _read_remote(operation: RemoteOperation) -> ListedOperation:
     record = operation.shared.find(operation.name)
     if record is None:
         raise OperationNotFoundError(wanted=operation.name, more=" any more")
-    return cast("ListedOperation", record)
+    return record
 
 
 def _wait_remote(operation: RemoteOperation) -> OperationRecord:
@@ -275,7 +275,7 @@ def abort_remote_takes_and_migrations(settings: Settings, job: str, patience: ti
     return remote
 
 
-def _is_running_take_or_migration(record: Mapping[str, Any], job: str) -> bool:
+def _is_running_take_or_migration(record: OperationRecord, job: str) -> bool:
     return record.get("job") == job and record["kind"] in ("take", "migrate") and status_of(record) == RUNNING
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -35,7 +35,7 @@ def summaries(settings: Settings, job: str | None, warn: Callable[[str], None]) 
     :param warn: is told if those of other machines are missing.
     """
     folders = {folder.name: folder for folder in records.operations_by_age(settings.state_dir)}
-    remote: dict[str, dict[str, Any]] = {}
+    remote: dict[str, ListedOperation] = {}
     try:
         shared = _shared_operations_for(settings, job)
         if shared:
@@ -96,7 +96,7 @@ def _runs_here(settings: Settings, job: str | None) -> bool:
     return False
 
 
-def _by_age(folders: Mapping[str, Path], remote: Mapping[str, Mapping[str, Any]]) -> list[str]:
+def _by_age(folders: Mapping[str, Path], remote: Mapping[str, ListedOperation]) -> list[str]:
     """Return the ids of the local and remote operations, oldest first. `folders` must be in that order."""
     if not remote:
         return list(folders)
@@ -105,6 +105,7 @@ def _by_age(folders: Mapping[str, Path], remote: Mapping[str, Mapping[str, Any]]
     return sorted(ages, key=lambda name: ages[name])
 
 
-def _as_summary(document: Mapping[str, Any]) -> ListedOperation:
-    shown_fields = {key: value for key, value in document.items() if key not in ("schema", "written")}
-    return cast("ListedOperation", shown_fields)
+def _as_summary(document: ListedOperation) -> ListedOperation:
+    summary = document.copy()
+    del summary["schema"], summary["written"]
+    return summary

@@ -13,7 +13,7 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.records.jobs.local import now_text
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.records.operation_types import ProgressRecord
+    from cw_snapshot.coordinator.records.operation_types import NodeProgressJson, ProgressRecord
 
 EVERY = timedelta(seconds=1)
 """The minimum interval between two writes of an operation's progress file."""
@@ -36,7 +36,7 @@ class ProgressFile:
         self._closed = runtime.new_event()
         self._thread: runtime.Thread | None = None
         self._is_first_phase = True
-        self._nodes: dict[str, dict[str, int]] = {}
+        self._nodes: dict[str, NodeProgressJson] = {}
         self._phase_begun = ""
         self.phase_name = ""
 

@@ -214,8 +214,9 @@ class _Publisher:
             request = self._shared.abort_request(self._id)
         if request is None:
             return
-        if request.get("kill_after") is not None:  # the request comes from a recovery
-            for signal_number, seconds in recovery_signals(os.getpid(), request["kill_after"]):
+        kill_after = request.get("kill_after")
+        if kill_after is not None:  # the request comes from a recovery
+            for signal_number, seconds in recovery_signals(os.getpid(), kill_after):
                 self._signal(signal_number)
                 self._ended.wait(seconds)
         elif not self._aborted:

@@ -42,7 +42,11 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.records.operation_types import OperationDetails, OperationRecord
+    from cw_snapshot.coordinator.records.operation_types import (
+        OperationDetails,
+        OperationRecord,
+        RecoverableTakeJson,
+    )
 
 _log = logging.getLogger(__name__)
 
@@ -81,7 +85,7 @@ class Operation:
     def recoverable(self, snapshot: str, seconds: float) -> None:
         """Publish that a take has become recoverable. Never raises."""
         with dropping(OSError):
-            document = {"snapshot": snapshot, "seconds": seconds, "at": now_text()}
+            document: RecoverableTakeJson = {"snapshot": snapshot, "seconds": seconds, "at": now_text()}
             write_json(self.folder / RECOVERABLE, document, durable=False)
 
     def keep_log(self, log: Path | None, error: BaseException | None) -> None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from datetime import timedelta
-from typing import Any, TypedDict
+from typing import TYPE_CHECKING, Any, TypedDict, TypeGuard, cast
 
 from cw_snapshot._system.json_types import fits
 from cw_snapshot.coordinator.config.settings import Settings
@@ -28,6 +28,9 @@ from cw_snapshot.coordinator.records.operations.expiry import (
 from cw_snapshot.coordinator.records.owners import ROOT, of_uid
 from cw_snapshot.coordinator.records.requester import identify_requester
 from cw_snapshot.coordinator.records.store.interface import ClusterStore, Document, Hold, StoreConflictError
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.records.operation_types import AbortRequestJson, ListedOperation
 
 SCHEMA = "cw-snapshot/shared-operation/1"
 KEPT = 500
@@ -89,7 +92,7 @@ class SharedOperations:
         store = open_shared_store(settings)
         return cls(store) if store else None
 
-    def all(self) -> dict[str, Document]:
+    def all(self) -> dict[str, ListedOperation]:
         """Return the summary of each operation, by its id."""
         documents = (stored.document for stored in self._store.list("operations").values())
         checked_documents = (
@@ -97,16 +100,16 @@ class SharedOperations:
         )
         return {document["id"]: document for document in checked_documents if document}
 
-    def find(self, operation: str) -> Document | None:
+    def find(self, operation: str) -> ListedOperation | None:
         """Return the summary of an operation, or None if the store has none."""
         document = self._read(operation)
         return document and self._check_liveness(document)
 
-    def _read(self, operation: str) -> Document | None:
+    def _read(self, operation: str) -> ListedOperation | None:
         stored = self._store.get(f"operations/{operation}.json")
         return stored.document if stored and _is_visible(stored.document) else None
 
-    def _check_liveness(self, document: Document) -> Document | None:
+    def _check_liveness(self, document: ListedOperation) -> ListedOperation | None:
         """Mark an operation as `died` if it has no outcome and nobody holds its key."""
         if document["standing"] != RUNNING or self._store.holder(f"operations/{document['id']}.lock"):
             return document
@@ -128,16 +131,16 @@ class SharedOperations:
     def request_abort(self, operation: str, kill_after: timedelta | None = None) -> None:
         """Ask an operation's command to send itself SIGTERM, and SIGKILL after `kill_after`."""
         seconds = None if kill_after is None else kill_after.total_seconds()
-        request = {
+        request: AbortRequestJson = {
             "schema": "cw-snapshot/abort-request/1",
             "who": identify_requester(),
             "kill_after": seconds,
         }
-        self._store.update(f"abort/{operation}.json", lambda _: request)
+        self._store.update(f"abort/{operation}.json", lambda _: dict(request))
 
-    def abort_request(self, operation: str) -> Document | None:
+    def abort_request(self, operation: str) -> AbortRequestJson | None:
         stored = self._store.get(f"abort/{operation}.json")
-        return stored.document if stored else None
+        return cast("AbortRequestJson", stored.document) if stored else None
 
     def delete_old(self) -> None:
         """Delete all but the newest operations, and the requests to abort those that have ended."""
@@ -171,7 +174,7 @@ class SharedOperations:
                 self._store.put(key, None, stored_by_key[key].version)
 
 
-def _summary_for_expiry(document: Document) -> OperationSummary:
+def _summary_for_expiry(document: ListedOperation) -> OperationSummary:
     return OperationSummary(
         owner=str(document.get("owner", ROOT)),
         job=document["job"],
@@ -180,11 +183,11 @@ def _summary_for_expiry(document: Document) -> OperationSummary:
     )
 
 
-def _is_valid(document: Document) -> bool:
+def _is_valid(document: Document) -> TypeGuard[ListedOperation]:
     return document.get("schema") == SCHEMA and fits(document, _SharedOperationJson)
 
 
-def _is_visible(document: Document) -> bool:
+def _is_visible(document: Document) -> TypeGuard[ListedOperation]:
     uid = caller_context.ordinary_uid()
     if not _is_valid(document):
         return False

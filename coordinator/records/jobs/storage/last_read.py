@@ -8,9 +8,9 @@ They are never written back. No method fails: a full disk must not fail a comman
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -22,6 +22,12 @@ from cw_snapshot.errors import CwError
 LAST_READ = "last-read"
 _write_lock = runtime.new_lock()
 """Serializes writes, because `write_json` uses the same temporary file in all threads of a process."""
+
+
+class _EntryCopyJson(TypedDict):
+    store: str
+    document: Document
+    parts: Mapping[str, str]
 
 
 class LastReadCopies:
@@ -46,7 +52,7 @@ class LastReadCopies:
         :param before: an earlier form of the entry, whose large fields need not be decompressed again.
         """
         with dropping(CwError, KeyError, TypeError, ValueError):
-            copy = read_json(self.folder / f"{job}.json")
+            copy: _EntryCopyJson = read_json(self.folder / f"{job}.json")
             if copy["store"] == self._store:
                 return unpack(copy["document"], copy["parts"].__getitem__, before)
         return None
@@ -57,7 +63,7 @@ class LastReadCopies:
         if record is None or record.get("stopped"):
             self._delete(job)
         else:
-            copy = {"store": self._store, "document": packed.document, "parts": packed.parts}
+            copy: _EntryCopyJson = {"store": self._store, "document": packed.document, "parts": packed.parts}
             self._write(f"{job}.json", copy)
 
     def keep_only(self, jobs: Collection[str]) -> None:
