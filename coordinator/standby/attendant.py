@@ -76,8 +76,16 @@ def main(connection: socket.socket) -> None:
         settings = load_settings(os.environ, {})
         caller = StandbyClient(connection, settings, os.environ[NODE])
         container = caller.container
-        where = {"pid": caller.peer.pid, "container": container.name, "pod": container.pod}
-        requester.act_for({"via": "standby", "uid": container.uid, "owner": container.owner, **where})
+        requester.act_for(
+            {
+                "via": "standby",
+                "uid": container.uid,
+                "owner": container.owner,
+                "pid": caller.peer.pid,
+                "container": container.name,
+                "pod": container.pod,
+            }
+        )
         _serve(caller)
     except Exception as error:
         refusal = _as_cw_error(error)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import signal
 from datetime import datetime, timedelta
 from pathlib import Path
+from typing import TypedDict
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -26,6 +27,7 @@ _EXTRA_SECONDS = 10
 seconds, which a launcher needs to exit.
 """
 _STOP_EXIT_CODES = (128 + signal.SIGTERM, 128 + signal.SIGKILL)
+_LostWorkJson = TypedDict("_LostWorkJson", {"version": int, "from": float, "seconds": float, "entries": str})
 
 
 def ended_at(view: JobView) -> float | None:
@@ -52,7 +54,12 @@ def note(record: JobRecord, seconds: float, entries: str) -> None:
     :param entries: a text that names the files and folders that the job had made after its snapshot.
     """
     if seconds:
-        document = {"version": 1, "from": runtime.time(), "seconds": seconds, "entries": entries}
+        document: _LostWorkJson = {
+            "version": 1,
+            "from": runtime.time(),
+            "seconds": seconds,
+            "entries": entries,
+        }
         with dropping(OSError):  # no reason to fail a restore
             write_json(Path(record.status).with_name(LOST_WORK), document, durable=False)
 
@@ -62,7 +69,7 @@ def findings(view: JobView) -> list[Finding]:
     if not view.exit_code or view.exit_code in _STOP_EXIT_CODES:
         return []
     with dropping(StateDamagedError, OSError, KeyError, TypeError, ValueError):
-        lost_work = read_json(Path(view.record.status).with_name(LOST_WORK))
+        lost_work: _LostWorkJson | None = read_json(Path(view.record.status).with_name(LOST_WORK))
         if not lost_work:
             return []
         seconds_since_restore = (ended_at(view) or 0) - lost_work["from"]
