@@ -57,7 +57,6 @@ from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import TreeGoneError
 from cw_snapshot.snapshot.kernel.tree import find as find_tree
-from cw_snapshot.snapshot.native import tool
 from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef
@@ -129,12 +128,6 @@ def prefer_for_oom_kill(pids: Iterable[int]) -> None:
             Path(f"/proc/{pid}/oom_score_adj").write_text("1000")
 
 
-def isolated_command(words: Sequence[str]) -> list[str]:
-    """Return the argv that runs a command as pid 1, so that its exit kills all other processes."""
-    options = ["--mount", "--propagation=private", "--pid", "--mount-proc", "--fork", "--kill-child"]
-    return [tool("unshare"), *options, "--", *words]
-
-
 def drill(
     token: str,
     host_repository: Repository,
@@ -145,7 +138,7 @@ def drill(
     same_step: bool = False,
 ) -> DrillReport:
     """Restore a snapshot, watch it run, and kill it. Call this only in a process from
-    :func:`isolated_command`.
+    `namespaces.run_isolated`.
 
     :param token: names the snapshot, in any form that `Repository.find` accepts.
     :param same_step: after watching it, try a same-step recovery too.

@@ -67,8 +67,10 @@ def drill_command(
     cw-snapshot drill latest:llama
     """
     from cw_snapshot._system.launcher import python_module
+    from cw_snapshot.coordinator.admin.drill.namespaces import run_isolated
     from cw_snapshot.coordinator.admin.drill.progress_check import DrillReport
-    from cw_snapshot.coordinator.admin.drill.run import drill, isolated_command
+    from cw_snapshot.coordinator.admin.drill.run import drill
+    from cw_snapshot.coordinator.host.signals import interruptible
 
     limit = parse_run_for(run_for)
     min_age = parse_run_for(gap, "--gap") if gap else timedelta()
@@ -76,11 +78,8 @@ def drill_command(
     # Start this same command again in namespaces of its own. Only that second run gets past this block.
     if _INSIDE not in os.environ:
         os.environ[_INSIDE] = "1"
-        words = isolated_command(python_module("cw_snapshot.cli", *arguments()))
-        try:
-            os.execvp(words[0], words)
-        except OSError as error:
-            raise UsageError(what=f"{words[0]} can't be started: {error.strerror}") from error
+        run_isolated(python_module("cw_snapshot.cli", *arguments()))
+    click.get_current_context().with_resource(interruptible())
     repository = context.repository()
     if min_age:
         commit = repository.read_commit(repository.find(snapshot))
