@@ -23,22 +23,16 @@ communicators are destroyed and recreated.
 from __future__ import annotations
 
 import json
-import os
-import platform
 import re
 import subprocess
-import time
-from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
-from importlib.metadata import version
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
-from cw_snapshot.coordinator.admin.gpu_check import parts, replay
+from cw_snapshot.coordinator.admin.gpu_check import machine_steps, replay
 from cw_snapshot.coordinator.admin.gpu_check.questions import AFTER, BEFORE, Facts
 from cw_snapshot.coordinator.admin.gpu_check.step_runner import (
     JOB,
@@ -48,29 +42,20 @@ from cw_snapshot.coordinator.admin.gpu_check.step_runner import (
     chosen_transport,
     plugin_settings,
     printed,
-    rdma_devices,
 )
 from cw_snapshot.coordinator.admin.gpu_check.trainings import Training
 from cw_snapshot.coordinator.admin.gpu_check.verdicts import StepFailedError
-from cw_snapshot.coordinator.node.gpu.machine import this_machine
-from cw_snapshot.snapshot.criu.binary import find_criu
-from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu.backend import DriverFeature
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
-from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.process_info import gather
-from cw_snapshot.snapshot.native import program
 
 _TORCH_STEPS = 5000
 """Steps of the undisturbed training. It must get further than the training that is compared with it."""
 _SUM_MIB = 256
 """The size of the all-reduces that measure the bandwidth."""
-_LARGEST_JOB_BYTES = 16 << 30
-_SMI_FIELDS = "driver_version,persistence_mode,pcie.link.gen.max,pcie.link.width.max"
-_PCIE_GB_S = {3: 0.985, 4: 1.969, 5: 3.938, 6: 7.563}
-"""The bandwidth of one lane in one direction, by PCIe generation."""
 _ANY_TORCH = "import sys, torch; print(sys.executable, torch.cuda.device_count())"
-_RESCUE_SECONDS = 2
+_RESCUE_SECONDS = 5
+"""Longer than NCCL needs for an abort, so that the job can tell whether one has waited for a rescue."""
 
 
 class DriverSteps:
@@ -86,7 +71,7 @@ class DriverSteps:
 
     def groups(self) -> dict[str, Callable[[], None]]:
         return {
-            BEFORE: partial(self._do, "machine", self._machine),
+            BEFORE: partial(self._do, "machine", partial(machine_steps.examine, self._runner)),
             "nccl": self._nccl,
             "gpu": self._one_gpu,
             "storage": self._storage,
@@ -99,7 +84,9 @@ class DriverSteps:
             "nodes": self._nodes,
             "migrate": self._migrate,
             "bandwidth": self._bandwidth,
-            AFTER: partial(self._do, "nothing is left", self._wait_until_nothing_is_left),
+            AFTER: partial(
+                self._do, "nothing is left", partial(machine_steps.wait_until_nothing_is_left, self._runner)
+            ),
         }
 
     def _nccl(self) -> None:
@@ -256,11 +243,6 @@ class DriverSteps:
         log = self._jobs.output()
         self._jobs.stop()
         facts["result"] = re.findall(r"error \d+ came after .*", log)[0]
-        notices = log.count("can be rescued")
-        if notices != 1:
-            raise StepFailedError(
-                f"{notices} ranks logged that they wait for a rescue; only the surviving rank should"
-            )
 
     def _nodes(self) -> None:
         training = self._on_all_gpus("nodes", self._options.nodes)
@@ -315,62 +297,6 @@ class DriverSteps:
         self._do("bandwidth: NCCL's own transport", partial(measure, nccl_network, "none"), skip_reason)
         self._do("bandwidth: our net plugin", partial(measure, "cwsnap", "cwsnap"), skip_reason)
 
-    def _machine(self, facts: Facts) -> None:
-        """Describe the machine, choose the size of the jobs, and fail if no take could work here."""
-        facts |= {"cw-snapshot": version("cw-snapshot"), "nccl": self._nccl_library}
-        gpus = gpu_inventory.read()
-        facts["gpus"] = [asdict(gpu) for gpu in gpus]
-        self._runner.gpus = gpus
-        unhealthy = [gpu.describe_failure() for gpu in gpus if gpu.failure]
-        if unhealthy:
-            raise StepFailedError("; ".join(unhealthy))  # before the jobs' size is derived from its memory
-
-        free_host_bytes = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
-        gpu_limits = [(gpu.total - gpu.used) // 2 for gpu in gpus]
-        self._runner.mib = min(_LARGEST_JOB_BYTES, free_host_bytes // 4, *gpu_limits) >> 20
-        facts["mib"] = self._runner.mib
-
-        self._record_hardware(facts)
-        models = [f"{count} x {name}" for name, count in Counter(gpu.name for gpu in gpus).items()]
-        facts["result"] = f"{', '.join(models)}, driver {facts.get('driver_version') or 'unknown'}"
-        self._require_working_takes(facts)
-
-    def _record_hardware(self, facts: Facts) -> None:
-        """Record the links, the processor, and the versions of the driver, NCCL, the kernel and criu."""
-        smi_output = printed("nvidia-smi", f"--query-gpu={_SMI_FIELDS}", "--format=csv,noheader,nounits")
-        first_gpu_row = smi_output.split("\n")[0].split(",")
-        facts |= dict(zip(_SMI_FIELDS.split(","), map(str.strip, first_gpu_row), strict=False))
-        with suppress(ValueError, KeyError):
-            lane_gb_s = _PCIE_GB_S[int(facts["pcie.link.gen.max"])]
-            facts["pcie_gb_s"] = round(lane_gb_s * int(facts["pcie.link.width.max"]), 1)
-        (self._jobs.evidence / "topology.txt").write_text(printed("nvidia-smi", "topo", "-m"))
-        facts["binds"] = this_machine()  # a stored verdict holds only for machines that match this
-        facts["nccl_version"] = self._runner.nccl_version()
-        facts["rdma"] = rdma_devices()
-        facts["cw-gpu"] = printed(program("cw-gpu"), "driver")
-        cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
-        facts["machine"] = {
-            "cpu": cpu[1] if cpu else platform.machine(),
-            "cores": os.cpu_count(),
-            "memory_gib": round(procfs.meminfo()["MemTotal"] / (1 << 30), 1),
-            "kernel": platform.release(),
-            "criu": find_criu().version_text,
-            "load": os.getloadavg()[0],
-        }
-
-    def _require_working_takes(self, facts: Facts) -> None:
-        """Fail the step if `doctor` or the driver rules out every take."""
-        self._jobs.make_repository()
-        findings = self._jobs.command("doctor", may_fail=True)["findings"]
-        facts["doctor"] = [finding for finding in findings if finding["severity"] != "ok"]
-        refusals = [finding["what"] for finding in findings if finding["severity"] == "refusal"]
-        if refusals:
-            raise StepFailedError("; ".join(refusals))
-        # `doctor` only warns of this, since a machine can still take jobs without GPUs.
-        why, fix = CudaBackend.missing_support(DriverFeature.CHECKPOINTS)
-        if why:
-            raise StepFailedError(f"the driver can't checkpoint processes: {why}; {fix}")
-
     def _measure_copies(self, facts: Facts) -> None:
         self._jobs.stop()
         process = subprocess.run(
@@ -379,13 +305,3 @@ class DriverSteps:
         if process.returncode:
             raise StepFailedError(process.stderr[-2000:])
         facts |= json.loads(process.stdout)
-
-    def _wait_until_nothing_is_left(self, facts: Facts) -> None:
-        """Wait until no job, folder or GPU memory of the check is left. The step's limit ends the wait."""
-        self._jobs.stop()
-        while True:
-            busy_gpus = parts.fuller_than(self._runner.idle)
-            facts["left"] = self._jobs.left() + [f"memory on {uuid}" for uuid in busy_gpus]
-            if not facts["left"]:
-                return
-            time.sleep(0.5)

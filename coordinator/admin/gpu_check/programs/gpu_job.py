@@ -175,6 +175,7 @@ class SumCommunicator:
 
         Rank 1 closes its connections by an abort. If it died, the launcher would end rank 0 too.
         """
+        rescue_seconds = int(os.environ["CWSNAP_SAME_STEP_WAIT_S"])
         self.add_up(1)
         if RANK:
             time.sleep(0.5)  # rank 0 may still be receiving the first sum
@@ -191,9 +192,13 @@ class SumCommunicator:
             seconds = time.monotonic() - started_at
             message = f"error {error.value} came after {seconds:.1f} s"
             expect(error.value in (NCCL_SYSTEM_ERROR, NCCL_REMOTE_ERROR), message)
-            expect(seconds >= int(os.environ["CWSNAP_SAME_STEP_WAIT_S"]), f"{message}, which is too early")
+            expect(seconds >= rescue_seconds, f"{message}, which is too early")
             print(message, flush=True)
+        aborted_at = time.monotonic()
         call(self._nccl, "ncclCommAbort", self._handle)
+        if RANK:
+            has_waited = time.monotonic() - aborted_at >= rescue_seconds
+            expect(not has_waited, "its abort has waited for a rescue; only the surviving rank should")
 
     def seconds(self, count: int) -> float:
         """Return the mean seconds of a sum of `count` numbers."""
