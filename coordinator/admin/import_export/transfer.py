@@ -1,14 +1,7 @@
 """Copies job records, the policies' state and drained nodes between this machine and the cluster's store.
 
 An import goes from this machine's state directory (`local`) to the store (`shared`), and an export the other
-way. Either side's record of a job may be out of date, so the nodes are asked which trees really run:
-
-    kept      the target's record fits the nodes best, and stays
-    copied    the source's record fits best. If none fits, an export still copies the store's
-    rebuilt   none fits, so an import makes one from the nodes' answers and an old record or a snapshot
-    failed    no fitting record can be found or made, or an error occurred
-
-A rebuilt record gets a mark in the store, so that a later import of the original record replaces it.
+way. `job_decision.py` decides which record of a job the target gets.
 
 Each step is safe to repeat, so the command may be killed at any instant. A job's record is written under the
 job's locks, and an imported file is renamed last.
@@ -16,40 +9,34 @@ job's locks, and an imported file is renamed last.
 
 from __future__ import annotations
 
-import hashlib
-import json
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any
 
-from cw_snapshot.coordinator.admin.import_export.choice import RecordedJob, best_record, relocated
-from cw_snapshot.coordinator.cluster import leases
+from cw_snapshot.coordinator.admin.import_export.job_decision import (
+    COPIED,
+    KEPT,
+    REBUILT,
+    JobTransferDecider,
+    JobTransferDecision,
+    rebuilt_mark,
+)
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
-from cw_snapshot.coordinator.cluster.caches.recoverable import recovery_sources
-from cw_snapshot.coordinator.cluster.jobs import describe_nodes_patiently
-from cw_snapshot.coordinator.cluster.loss.node_survey import NodeSurvey, survey_nodes
-from cw_snapshot.coordinator.cluster.loss.trees import reconstruct_job
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy.jobs.documents import HEALING, SCHEDULES
 from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY
 from cw_snapshot.coordinator.protocol.messages.probes import ALWAYS_ON, ALWAYS_ON_KEY
-from cw_snapshot.coordinator.protocol.messages.summary import summary_of
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.storage.shared import REBUILT_MARKS
 from cw_snapshot.coordinator.records.recovery_history import add_recoveries, read_recoveries
 from cw_snapshot.coordinator.records.store.directory import DirectoryStore
 from cw_snapshot.coordinator.records.store.interface import ClusterStore, ClusterStoreUnreachableError
 from cw_snapshot.coordinator.records.store.opening import open_shared_store
-from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.errors import CwError, ExitCode
 
-COPIED = "copied"
-REBUILT = "rebuilt"
-KEPT = "kept"
 FAILED = "failed"
 
 
@@ -62,18 +49,6 @@ class NoClusterStoreError(CwError):
 
     code = "no-cluster-store"
     exit_code = ExitCode.USAGE
-
-
-class NoFittingRecordError(CwError):
-    """Job {job} runs on {nodes}, but no job record or snapshot on this machine matches the running job.
-
-    Fix: run `cw-snapshot cluster import` on the machine that last started, restored or migrated the job. If
-    that machine is gone, the job keeps running, but can't be taken any more. You can still end the job with
-    `cw-snapshot stop {job}`.
-    """
-
-    code = "no-fitting-record"
-    exit_code = ExitCode.REFUSED
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,16 +82,6 @@ def export_records(settings: Settings, *, plan_only: bool = False) -> Iterator[T
     return _Transfer(settings, importing=False, plan_only=plan_only).run()
 
 
-@dataclass(frozen=True, slots=True)
-class _Decision:
-    record: RecordedJob
-    """The record that the target should have."""
-    action: str
-    detail: str
-    runs: bool
-    """Whether any tree of the job runs."""
-
-
 class _Transfer:
     """One import or export. An import's source is this machine, and its target the store."""
 
@@ -140,6 +105,9 @@ class _Transfer:
         self._target_jobs = self._shared_jobs if importing else self._local_jobs
         self._source_store: ClusterStore = self._local_store if importing else self._shared_store
         self._target_store: ClusterStore = self._shared_store if importing else self._local_store
+        self._decider = JobTransferDecider(
+            settings, self._cluster, self._shared_store, self._shared_jobs, self._local_jobs, importing
+        )
 
     def run(self) -> Iterator[TransferResult]:
         # If the store is unreachable, reads are silently answered from cached copies. `outage` returns the
@@ -152,7 +120,7 @@ class _Transfer:
 
         jobs = set(names_in_source)
         if self._importing:  # a running job without a record gets a new one
-            jobs.update(*self._running_by_node.values())
+            jobs.update(*self._decider.running_by_node.values())
         for job in sorted(jobs):
             yield from _isolated(
                 "job", job, partial(self._transfer_job, job, in_source=job in names_in_source)
@@ -175,22 +143,12 @@ class _Transfer:
                 )
 
     @cached_property
-    def _running_by_node(self) -> dict[str, set[str]]:
-        """The jobs that run on each node that answers."""
-        answers, _ = describe_nodes_patiently("", self._cluster)
-        return {
-            node: set(answer.running_jobs)
-            for node, answer in answers.items()
-            if not isinstance(answer, CwError)
-        }
-
-    @cached_property
     def _active_in_source(self) -> set[str]:
         """The source's jobs that are not known to have ended."""
         return {job.id for job in self._source_jobs.active()}
 
     def _transfer_job(self, job: str, *, in_source: bool) -> Iterator[TransferResult]:
-        decision = self._decide(job)
+        decision = self._decider.decide(job)
         if decision is None:
             return
         if decision.action == KEPT and not in_source:  # only the target has it, and is right
@@ -201,7 +159,7 @@ class _Transfer:
                 self._lock_job(job, decision, locks, in_source=in_source)
                 if decision.action != KEPT:
                     # Another command may have changed the job before we had its locks.
-                    decision = self._decide(job)
+                    decision = self._decider.decide(job)
                     if decision is None:
                         return
             # The policy's state goes first: a runner that finds the job must also find its budgets.
@@ -211,7 +169,9 @@ class _Transfer:
                 self._carry_out(job, decision)
         yield TransferResult("job", job, decision.action, decision.detail)
 
-    def _lock_job(self, job: str, decision: _Decision, locks: ExitStack, *, in_source: bool) -> None:
+    def _lock_job(
+        self, job: str, decision: JobTransferDecision, locks: ExitStack, *, in_source: bool
+    ) -> None:
         """Lock the job on each side whose record may change, and leave the locks in `locks`."""
         stores_to_lock = [self._local_jobs] if in_source else []
         if self._importing and decision.action != KEPT:
@@ -220,109 +180,11 @@ class _Transfer:
             locks.enter_context(records.restart_lock(job))
             locks.enter_context(records.lock(job))
 
-    def _decide(self, job: str) -> _Decision | None:
-        """Compare a job's records with the nodes. Return None if it has no record and no running tree."""
-        stored = _read(self._shared_jobs, job)
-        local = _read(self._local_jobs, job)
-        error = self._shared_jobs.outage(job)
-        if error:
-            raise error
-        records = [record for record in (stored, local) if record]
-        survey = self._survey(job, records)
-        trees = sorted(survey.seen, key=lambda tree: tree.tree)
-        runs_on = [tree.node for tree in trees if tree.runs]
-        if not (records or runs_on):
-            return None
-
-        best, action = self._choose_record(job, stored, local, survey)
-        if best is None:
-            raise NoFittingRecordError(job=job, nodes=nodes_text(runs_on) or "other nodes")
-        target_record = stored if self._importing else local
-        if best == target_record:
-            action = KEPT
-        return _Decision(best, action, _detail(best, runs_on, survey.awake), runs=bool(runs_on))
-
-    def _choose_record(
-        self, job: str, stored: RecordedJob | None, local: RecordedJob | None, survey: NodeSurvey
-    ) -> tuple[RecordedJob | None, str]:
-        """Return the record that the target should have, and whether it is `COPIED` or `REBUILT`."""
-        fitting = self._best_record(stored, local, survey)
-        if fitting is not None:
-            return fitting, COPIED
-        if self._importing:
-            outdated = [record for record in (stored, local) if record]
-            return self._rebuild(job, outdated, survey), REBUILT
-        return stored, COPIED  # an export copies even an outdated record: the store had no better one
-
-    def _best_record(
-        self, stored: RecordedJob | None, local: RecordedJob | None, survey: NodeSurvey
-    ) -> RecordedJob | None:
-        """Return the record that fits the nodes. One that a command has written beats a rebuilt one."""
-        is_rebuilt = stored and local and self._is_rebuilt(stored.job)
-        if local and is_rebuilt:
-            fitting = best_record([local], survey.seen, survey.awake)
-            if fitting:
-                return fitting
-        return best_record([record for record in (stored, local) if record], survey.seen, survey.awake)
-
-    def _survey(self, job: str, records: list[RecordedJob]) -> NodeSurvey:
-        """Ask the nodes that the records name, and those that run the job."""
-        recorded_nodes: set[str] = set()
-        for record in records:
-            if record.migration:
-                recorded_nodes.update(record.migration.nodes)
-            recorded_nodes.update(record.job.may_run_on)
-        nodes_to_ask = [
-            node for node, jobs in self._running_by_node.items() if node in recorded_nodes or job in jobs
-        ]
-        return survey_nodes(job, self._cluster, nodes_to_ask)
-
-    def _rebuild(self, job: str, records: list[RecordedJob], survey: NodeSurvey) -> RecordedJob | None:
-        """Make a record that the nodes confirm, from an outdated one or the job's newest snapshot."""
-        candidates = [relocated(record.job, survey.seen) for record in records if not record.job.stopped]
-        members = [tree.node for tree in survey.seen if tree.state != "lost"]
-        commits = []
-        # If a record fits already, we can do without snapshots that can't be read.
-        tolerated_errors = [CwError] if best_record(candidates, survey.seen, survey.awake) else []
-        with (
-            suppress(*tolerated_errors),
-            recovery_sources(self._settings, self._cluster, job, survey.awake, members=members) as sources,
-        ):
-            commits = [
-                snapshot.commit
-                for snapshot in sources.snapshots
-                if summary_of(snapshot.commit).get("cluster_job")
-            ]
-
-        if commits:
-            newest_commit = commits[0]
-            rebuilt = reconstruct_job(newest_commit, survey.seen)
-            lease = leases.lease_status(job, self._cluster)
-            snapshot_job_started = summary_of(newest_commit)["cluster_job"]["started"]
-            is_lease_of_this_run = (
-                lease and lease.incarnation == rebuilt.incarnation and lease.started >= snapshot_job_started
-            )
-            if lease and is_lease_of_this_run:
-                # The witnesses know the exact start, without which the lease would prove nothing.
-                rebuilt = replace(rebuilt, started=lease.started, lease=lease.term.total_seconds())
-            elif rebuilt.started != snapshot_job_started:
-                # The job was started or restored since the snapshot, and we know no lease of that run.
-                rebuilt = replace(rebuilt, lease=0)
-            candidates.append(RecordedJob(rebuilt))
-        return best_record(candidates, survey.seen, survey.awake)
-
-    def _is_rebuilt(self, job: ClusterJob) -> bool:
-        """Return whether the store's record is still the one that an import has rebuilt. The record of the
-        machine that started the job is better: it also has the redirections of migrations.
-        """
-        mark = self._shared_store.get(f"{REBUILT_MARKS}/{job.id}.json")
-        return mark is not None and mark.document == _mark(job)
-
-    def _carry_out(self, job: str, decision: _Decision) -> None:
+    def _carry_out(self, job: str, decision: JobTransferDecision) -> None:
         """Write the decided record to the target. An import then sets this machine's files aside."""
         if decision.action != KEPT:
             if self._importing:
-                mark = _mark(decision.record.job) if decision.action == REBUILT else None
+                mark = rebuilt_mark(decision.record.job) if decision.action == REBUILT else None
                 self._shared_store.update(f"{REBUILT_MARKS}/{job}.json", lambda _: mark)
             self._target_jobs.save(decision.record.job)
             if decision.record.migration:
@@ -388,21 +250,10 @@ class _Transfer:
             yield TransferResult(kind, job, COPIED)
 
 
-def _read(records: ClusterJobStore, job: str) -> RecordedJob | None:
-    record = records.find(job)
-    return RecordedJob(record, records.open_migration(job)) if record else None
-
-
 def _set_aside(path: Path) -> None:
     """Rename an imported file, so that it is not imported again after the store's copy was removed."""
     with suppress(FileNotFoundError):
         path.replace(path.with_name(f"{path.name}.imported"))
-
-
-def _mark(job: ClusterJob) -> dict[str, Any]:
-    """Return the document that marks this very record as rebuilt. It no longer matches a changed record."""
-    digest = hashlib.sha256(json.dumps(job.to_migration_json(), sort_keys=True).encode()).hexdigest()
-    return {"schema": "cw-snapshot/rebuilt-job/1", "sha256": digest}
 
 
 def _isolated(
@@ -420,16 +271,3 @@ def _isolated(
         yield TransferResult(kind, name, FAILED, " ".join(f"{error.message} Fix: {error.fix}".split()))
     except (OSError, LookupError, TypeError, ValueError) as error:  # a damaged record may have any shape
         yield TransferResult(kind, name, FAILED, f"{type(error).__name__}: {error}")
-
-
-def _detail(record: RecordedJob, runs_on: Sequence[str], awake: Sequence[str]) -> str:
-    if runs_on:
-        detail = f"runs on {nodes_text(runs_on)}"
-    else:
-        detail = "stopped" if record.job.stopped else "no tree runs"
-    silent_nodes = [node for node in record.job.may_run_on if node not in awake]
-    if silent_nodes:
-        detail += f"; not checked on {nodes_text(silent_nodes)}: no answer"
-    if record.migration:
-        detail += f"; with its open migration {record.migration.operation}"
-    return detail
