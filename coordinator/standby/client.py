@@ -112,7 +112,7 @@ class StandbyClient:
         self.stayed: JobView | None = None
         """If this standby has stayed, the record of its ended tree."""
 
-        # The handlers keep their state in the next three attributes; see `waiting/stay.py` and `on_begin.py`.
+        # `waiting/stay.py` sets the next two attributes, and `resume_or_start.py` the third.
         self.is_first_replacement = False
         """Whether the job's last survey gives this standby the first of the lost trees."""
         self.late_trees: Sequence[TreeRecord] = ()

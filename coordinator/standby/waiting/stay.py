@@ -35,24 +35,17 @@ from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.messages.surveys import LossSummary
 from cw_snapshot.coordinator.protocol.messages.topics import ContainerTreesAnswer
 from cw_snapshot.coordinator.protocol.wire.remote_errors import error_document
-from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.local import JobRecord
 from cw_snapshot.coordinator.records.jobs.rollback_marks import rollback_order
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
-from cw_snapshot.coordinator.records.operations.abort import (
-    abort_remote_takes_and_migrations,
-    abort_takes_and_migrations,
-)
 from cw_snapshot.coordinator.recovery.container_rollback import (
     ContainerRollback,
     ContainerSurvey,
     choose_replacements,
 )
-from cw_snapshot.coordinator.recovery.decision import Knowledge, Role
-from cw_snapshot.coordinator.recovery.driver import Effects, JobChangedError, Party, drive
+from cw_snapshot.coordinator.recovery.driver import JobChangedError, drive
 from cw_snapshot.coordinator.recovery.same_step import has_hook
 from cw_snapshot.coordinator.standby import container_lease
-from cw_snapshot.coordinator.standby.cached_restore import own_snapshots
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.coordinator.standby.peers import (
     can_skip_survey,
@@ -62,26 +55,22 @@ from cw_snapshot.coordinator.standby.peers import (
 )
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError
 from cw_snapshot.coordinator.standby.shared_survey import SharedSurvey
+from cw_snapshot.coordinator.standby.waiting.recovery_steps import (
+    RANKS_SHOWN,
+    NoRollbackError,
+    StandbyRecoverySteps,
+    is_changing,
+    why_down,
+)
 from cw_snapshot.coordinator.standby.waiting.same_step import StandbyReplay
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.commit import Commit
 
-_RANKS_SHOWN = 8
 _LATE_TREES_POLLED = 16
 """How many of the standbys that don't wait yet are polled. Once these wait, nearly all do."""
 _LEAVES = ""
 """In place of a reason to stay: the container ends with its tree."""
-
-
-class NoRollbackError(CwError):
-    """Job {job} can't be restored in its existing containers: {why}.
-
-    Fix: start all the job's containers again.
-    """
-
-    code = "no-rollback"
-    exit_code = ExitCode.REFUSED
 
 
 def _rollback(caller: StandbyClient, lease: LeaseStatus | None = None) -> ContainerRollback:
@@ -89,13 +78,6 @@ def _rollback(caller: StandbyClient, lease: LeaseStatus | None = None) -> Contai
     trees = caller.request.trees
     jobs = caller.records.cluster
     return ContainerRollback(caller.job, owner, trees, caller.settings, jobs, cluster_of(caller), lease=lease)
-
-
-def _why_down(loss: JobAssessment) -> str:
-    if not loss.lost:
-        return "another of its containers waits for a rollback"
-    ranks = ", ".join(map(str, loss.lost[:_RANKS_SHOWN]))
-    return f"rank {ranks} is on a node that does not answer" if loss.unproven else f"it has lost rank {ranks}"
 
 
 def _summary_of(survey: ContainerSurvey, obstacle: str = "") -> LossSummary:
@@ -106,7 +88,7 @@ def _summary_of(survey: ContainerSurvey, obstacle: str = "") -> LossSummary:
     chosen = choose_replacements(loss, survey.waiting)
     return LossSummary(
         why_over="it was stopped" if survey.stopped else why_ended,
-        why_down=_why_down(loss) if loss.is_down else "",
+        why_down=why_down(loss) if loss.is_down else "",
         obstacle=obstacle,
         unheard=survey.silent,
         left_behind=sorted(standbys - surviving),
@@ -228,131 +210,10 @@ def _follow(caller: StandbyClient, summary: LossSummary, *, is_own: bool) -> str
     return summary["obstacle"]
 
 
-def _has_changed(rollback: ContainerRollback, survey: ContainerSurvey) -> bool:
-    return rollback.survey(without=survey.silent).seen != survey.seen
-
-
-def _is_changing(rollback: ContainerRollback, survey: ContainerSurvey) -> bool:
-    """Return whether a tree is being restored, or has been restored or migrated since a survey."""
-    return rollback.is_restoring(survey) or _has_changed(rollback, survey)
-
-
-class _StandbySteps(Party, Effects):
-    """The steps of a recovery, as a waiting standby carries them out after one survey. `drive` calls them
-    (docs/internals/recovery.md).
-
-    A step raises `JobChangedError` if the survey (`latest`) is out of date, and the next survey starts over.
-
-    :param held: keeps the audit record and the mark of a rescue open until the survivors are ended.
-    """
-
-    _newest: Commit
-
-    def __init__(self, caller: StandbyClient, rollback: ContainerRollback, held: ExitStack) -> None:
-        self._caller = caller
-        self._rollback = rollback
-        self._held = held
-        self._no_replay = ""
-        self.latest = rollback.survey()
-
-    def survey(self) -> Knowledge:
-        survey = self.latest
-        loss = survey.loss or JobAssessment()  # without a container, nothing is left to roll back
-        if survey.stopped:
-            loss = replace(loss, is_over=True, is_stopped=True)
-        elif loss.unproven:
-            survey = self._rollback.with_proofs(survey)
-            loss = survey.loss or loss
-        self.latest = survey
-        none_runs = not any(tree.runs for tree in survey.seen)
-        return Knowledge(survey.job.kind, loss, Role.STANDBY, others_end_survivors=none_runs)
-
-    def give_up(self, known: Knowledge) -> None:
-        """Raise the error that names the nodes which are not proven dead."""
-        self._rollback.require_proof(self.latest)
-
-    def settle(self, known: Knowledge) -> None:
-        """Raise if a restore is under way, or a migration is undecided.
-
-        A restore that has ended since the survey is left to `confirm`, before anything is killed.
-        """
-        if known.others_end_survivors:
-            return
-        job = self._caller.job
-        self._require_no_restore()
-        if self.latest.migrating:
-            self._require_same_trees()
-            error = NoRollbackError(job=job, why="the outcome of an interrupted migration is not known yet")
-            error.fix = f"`cw-snapshot recover {job}` finishes or undoes the migration."
-            raise error
-
-    def choose_replacements(self, known: Knowledge) -> None:
-        """Only check that a container waits for each lost tree: `plan` raises otherwise."""
-        try:
-            self._rollback.plan(self.latest)
-        except CwError:
-            if known.others_end_survivors:  # otherwise `settle` has asked
-                self._require_no_restore()
-            self._require_same_trees()
-            raise
-
-    def _require_no_restore(self) -> None:
-        if self._rollback.is_restoring(self.latest):
-            raise JobChangedError
-
-    def _require_same_trees(self) -> None:
-        """Call this before reporting an obstacle: a job that is just starting seems to have lost trees."""
-        if _has_changed(self._rollback, self.latest):
-            raise JobChangedError
-
-    def choose_snapshot(self, known: Knowledge) -> Knowledge:
-        with own_snapshots(self._caller, self.latest.silent) as sources:
-            sizes = {len(snapshot.commit.nodes) for snapshot in sources.snapshots}
-            if sources.outdated or self._rollback.trees not in sizes:
-                self._require_same_trees()
-                why = "it has no snapshot within reach"
-                raise NoRollbackError(job=self._caller.job, why=why, evidence=sources.notes)
-            self._newest = sources.snapshots[0].commit
-        return replace(known, needs_rescue=has_hook(self._newest) and bool(known.loss.lost))
-
-    def confirm(self, known: Knowledge) -> Knowledge:
-        """Survey again, to check that nothing has changed before any tree is killed."""
-        caller = self._caller
-        new_survey = self._rollback.survey()  # the store may have been slow, and a silent node may be back
-        if new_survey.loss and new_survey.loss.unproven:
-            new_survey = self._rollback.with_proofs(new_survey)
-        if (new_survey.seen, new_survey.loss) != (self.latest.seen, known.loss):
-            raise JobChangedError
-        self.latest = new_survey
-        chosen = self._rollback.plan(new_survey)
-        # Only the standby that gets the first lost tree rescues the survivors and ends them.
-        if known.needs_rescue and chosen[min(chosen)].place != caller.place:
-            return replace(known, others_end_survivors=True)
-        audit_action = audit.action(caller.settings, "recover", job=caller.job, owner=caller.container.owner)
-        self._held.enter_context(audit_action)
-        return known
-
-    def rescue(self, known: Knowledge) -> None:
-        caller = self._caller
-        self._held.enter_context(caller.standbys.rescuing(caller.job))
-        caller.log(f"saving the newest state of {caller.job} from its surviving ranks")
-        self._no_replay = self._rollback.rescue_survivors(self.latest, self._newest)
-
-    def end_survivors(self, known: Knowledge) -> None:
-        job = self._caller.job
-        settings = self._caller.settings
-        self._caller.log(f"ending the surviving ranks of {job} for a rollback: {_why_down(known.loss)}")
-        self._rollback.end_survivors(self.latest, self._no_replay)
-        self._held.close()
-        with dropping(CwError):  # they would wait long for the lost tree, or for the store
-            abort_takes_and_migrations(settings.state_dir, job, deadlines.HURRIED_ABORT)
-            abort_remote_takes_and_migrations(settings, job, deadlines.HURRIED_ABORT)
-
-
 def _survey_and_act(caller: StandbyClient) -> LossSummary:
     """Ask all nodes, and end the job's survivors if it can be rolled back."""
     held = ExitStack()
-    steps = _StandbySteps(caller, _rollback(caller, container_lease.read(caller)), held)
+    steps = StandbyRecoverySteps(caller, _rollback(caller, container_lease.read(caller)), held)
     try:
         with dropping(JobChangedError), held:  # the next look sees what it has become
             drive(caller.job, steps, lambda _: steps)
@@ -393,10 +254,10 @@ def gather_for_rollback(
         faults = [f"rank 0 goes to another container, on {chosen[0].node}"]
     # The lease may be that of a rival's restore. To fence it would kill the job that the rival brings back.
     will_fence = lease is not None and not faults
-    if will_fence and _is_changing(rollback, survey):
+    if will_fence and is_changing(rollback, survey):
         faults = ["another container is restoring the job"]
     if faults:
-        raise ContainersIncompleteError(job=caller.job, trees=rollback.trees, evidence=faults[:_RANKS_SHOWN])
+        raise ContainersIncompleteError(job=caller.job, trees=rollback.trees, evidence=faults[:RANKS_SHOWN])
 
     if loss.order and loss.order.get("files"):
         caller.request = replace(caller.request, files=_file_policy(loss.order))
@@ -421,7 +282,7 @@ def require_late_standbys(caller: StandbyClient) -> None:
     if caller.late_trees:
         faults = [f"rank {tree.tree} does not wait yet" for tree in caller.late_trees]
         raise ContainersIncompleteError(
-            job=caller.job, trees=caller.request.trees, evidence=faults[:_RANKS_SHOWN]
+            job=caller.job, trees=caller.request.trees, evidence=faults[:RANKS_SHOWN]
         )
 
 

@@ -16,9 +16,9 @@ from cw_snapshot.coordinator.records.jobs.rollback_marks import mark_stayed, ord
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.recovery import container_rollback
 from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback
-from cw_snapshot.coordinator.standby import on_begin
+from cw_snapshot.coordinator.standby.gathering import StandbyGatherer
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError
-from cw_snapshot.coordinator.standby.waiting import spare, stay
+from cw_snapshot.coordinator.standby.waiting import recovery_steps, spare, stay
 from tests.support.coordinator.container_answers import OWNER, answer, tree, waiting
 from tests.support.coordinator.scripted_agents import ScriptedAgents
 
@@ -58,7 +58,7 @@ def caller():
 
 
 def gathered(caller):
-    return [standby.node for standby in on_begin._Attempts(caller)._gather(caller.standby)[0]]
+    return StandbyGatherer(caller).gather(caller.standby).nodes
 
 
 def asked_in_vain(caller, cluster):
@@ -149,9 +149,9 @@ def test_a_rivals_restore_is_neither_killed_nor_an_obstacle(monkeypatch, caller,
     offered = SimpleNamespace(snapshots=[] if lacking else [offer], outdated=False, notes=[])
     end_survivors = MagicMock(return_value=None)
     monkeypatch.setattr(ContainerRollback, "is_restoring", is_restoring)
-    monkeypatch.setattr(stay, "own_snapshots", lambda *_: nullcontext(offered))
-    monkeypatch.setattr(stay, "has_hook", lambda _: False)
-    monkeypatch.setattr(stay.audit, "action", lambda *_, **__: nullcontext())
-    monkeypatch.setattr(stay._StandbySteps, "end_survivors", end_survivors)
+    monkeypatch.setattr(recovery_steps, "own_snapshots", lambda *_: nullcontext(offered))
+    monkeypatch.setattr(recovery_steps, "has_hook", lambda _: False)
+    monkeypatch.setattr(recovery_steps.audit, "action", lambda *_, **__: nullcontext())
+    monkeypatch.setattr(recovery_steps.StandbyRecoverySteps, "end_survivors", end_survivors)
     assert bool(stay._survey_and_act(caller)["obstacle"]) == bool(lacking and not rival)
     assert end_survivors.called == (not lacking and not rival)

@@ -8,7 +8,8 @@ from unittest.mock import MagicMock
 import pytest
 
 from cw_snapshot.coordinator.records.jobs.standbys import Standby, TargetContainer
-from cw_snapshot.coordinator.standby import first_start, on_begin
+from cw_snapshot.coordinator.standby import first_start, on_begin, resume_or_start
+from cw_snapshot.coordinator.standby.gathering import GatheredStandbys
 from cw_snapshot.coordinator.standby.waiting import stay
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
@@ -23,18 +24,19 @@ def test_nccl_connects_early_in_all_trees_or_in_none(second, monkeypatch):
     variables, word = [], {}
     caller.request.stay = caller.request.run = caller.request.spare = caller.request.hide_gap = False
     for name in ("findings_of", "ClusterJob", "_leased_start", "gpu_choice"):
-        monkeypatch.setattr(on_begin, name, MagicMock())
+        monkeypatch.setattr(resume_or_start, name, MagicMock())
     monkeypatch.setattr(first_start, "libraries_for", lambda *_: None)
-    monkeypatch.setattr(on_begin, "_resume", lambda *_: MagicMock(snapshot="", failed=False))
+    monkeypatch.setattr(resume_or_start, "_resume", lambda *_: MagicMock(snapshot="", failed=False))
     caller.records.cluster.find.return_value = None
-    monkeypatch.setattr(on_begin, "_send_decision", lambda *_, **told: word.update(told))
-    monkeypatch.setattr(
-        on_begin,
-        "start_command",
-        lambda *_, **how: variables.append(first_start._variables(caller, {}, **how)),
-    )
+    monkeypatch.setattr(resume_or_start, "send_decision", lambda _caller, _others, told: word.update(told))
+    for module in (on_begin, resume_or_start):
+        monkeypatch.setattr(
+            module,
+            "start_command",
+            lambda *_, **how: variables.append(first_start._variables(caller, {}, **how)),
+        )
     standbys = [Standby.from_json(NEWER), Standby.from_json(second)]
-    on_begin._resume_or_start(caller, standbys, [], [], is_rollback=False)
+    resume_or_start.resume_or_start(caller, GatheredStandbys(standbys), is_rollback=False)
     caller.standbys.pop_answer.return_value = word
     on_begin._wait_for_decision(caller, MagicMock(), 0)
     assert [one.get("NCCL_RUNTIME_CONNECT") for one in variables] == ["0" if second is NEWER else None] * 2
@@ -65,12 +67,14 @@ def test_the_standby_knows_that_its_job_runs_before_the_replay_is_led(monkeypatc
     caller, calls = MagicMock(job="job", alone=False), MagicMock()
     caller.request.run = caller.request.spare = False
     for name in ("findings_of", "executor_on", "restore", "signal"):
-        monkeypatch.setattr(on_begin, name, MagicMock())
-    monkeypatch.setattr(on_begin, "send", calls.send)
-    monkeypatch.setattr(on_begin, "_resume", lambda *given: given[2](MagicMock(), MagicMock()) or MagicMock())
+        monkeypatch.setattr(resume_or_start, name, MagicMock())
+    monkeypatch.setattr(resume_or_start, "send", calls.send)
+    monkeypatch.setattr(
+        resume_or_start, "_resume", lambda *given: given[2](MagicMock(), MagicMock()) or MagicMock()
+    )
     monkeypatch.setattr(stay, "unused_incarnation", lambda *_: 1)
     monkeypatch.setattr(stay, "prepare_replay", lambda *_: calls.replay)
-    on_begin._resume_or_start(caller, [Standby.from_json(NEWER)], [], [], is_rollback=True)
+    resume_or_start.resume_or_start(caller, GatheredStandbys([Standby.from_json(NEWER)]), is_rollback=True)
     caller.afterwards()
     assert [name for name, *_ in calls.method_calls] == ["send", "replay.lead"]
     assert calls.send.call_args.args[1].startswith("restored ")
