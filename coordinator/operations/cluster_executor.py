@@ -7,9 +7,6 @@ operation's record (None in a dry run), and `_held`, the exit stack that closes 
 `store.cluster`, or `jobs`, has the jobs' records. If it is `shared`, they are in the cluster store, and
 otherwise in this machine's state directory. During an outage of the cluster store, reads return this
 machine's last copy of a record, and `jobs.outage` returns the store's error (docs/internals/job-records.md).
-
-Agents may be of older releases. Each states its protocol version, and a constant such as `GROUPS_PROTOCOL` is
-the first version that has a feature.
 """
 
 from __future__ import annotations
@@ -20,10 +17,10 @@ from contextlib import closing, contextmanager
 from dataclasses import asdict, replace
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, cast
 
 from cw_snapshot.coordinator.cluster import leases, mirrors
-from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NoClusterError
+from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
 from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_all, ask_each
 from cw_snapshot.coordinator.cluster.connections.kept import KeptConnections
 from cw_snapshot.coordinator.cluster.fencing import trees_of_copy
@@ -33,24 +30,18 @@ from cw_snapshot.coordinator.cluster.lease_quorum import quorum_of
 from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.cache.repository import CachedRepository
-from cw_snapshot.coordinator.dataplane.outlines import outlines_of_trees, whole_outlines
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.garbage_collection import rare_collections
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError
-from cw_snapshot.coordinator.operations import failures, gpu_targets, incarnations
+from cw_snapshot.coordinator.operations import failures, incarnations
 from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
-from cw_snapshot.coordinator.operations.containers import old_tree, place_into
 from cw_snapshot.coordinator.operations.executor import Executor, RestorePlacement
+from cw_snapshot.coordinator.operations.on_nodes.agents import ConnectedAgents
 from cw_snapshot.coordinator.operations.on_nodes.inner_connections import without_inner_connections
+from cw_snapshot.coordinator.operations.on_nodes.restore_placement import place_on_nodes
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult
-from cw_snapshot.coordinator.operations.placement import (
-    OldTree,
-    PlacementError,
-    choose_nodes,
-    participant_names,
-)
-from cw_snapshot.coordinator.operations.remembered_addresses import keep_remembered, listening_ports
+from cw_snapshot.coordinator.operations.placement import choose_nodes, participant_names
 from cw_snapshot.coordinator.operations.reports import TakeReport
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.protocol.barrier import BarrierOutcome, Phase
@@ -62,20 +53,14 @@ from cw_snapshot.coordinator.protocol.messages.records import (
     lease_json,
 )
 from cw_snapshot.coordinator.protocol.messages.restore import FetchInput
-from cw_snapshot.coordinator.protocol.messages.summary import (
-    CommitSummary,
-    job_of,
-    summary_of,
-    summary_of_records,
-)
-from cw_snapshot.coordinator.protocol.messages.take import PagesInput, ShadowInput, TreeOutline
-from cw_snapshot.coordinator.protocol.messages.topics import ListenersQuestion, TreeQuestion
+from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary, summary_of_records
+from cw_snapshot.coordinator.protocol.messages.take import PagesInput, ShadowInput
+from cw_snapshot.coordinator.protocol.messages.topics import TreeQuestion
 from cw_snapshot.coordinator.protocol.node_requests import GroupRequest, NodeRequest, NodeRestoreRequest
 from cw_snapshot.coordinator.protocol.transport import Transport
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.job_addresses import encode_job_addresses, without_job_addresses
 from cw_snapshot.coordinator.protocol.wire.node_requests import to_wire
-from cw_snapshot.coordinator.protocol.wire.remote_errors import NewerProtocolError
 from cw_snapshot.coordinator.protocol.wire.service import GROUPS_PROTOCOL, NCCL_PROTOCOL
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.epochs import Epochs
@@ -85,10 +70,8 @@ from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
 from cw_snapshot.coordinator.records.operation_records import last_durable_seconds
 from cw_snapshot.coordinator.records.operations.recording import new_operation_id
 from cw_snapshot.coordinator.records.store.interface import HoldLostError
-from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.network.tcp import resets
 from cw_snapshot.snapshot.network.tcp.digests import ConnectionEnd
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
@@ -98,6 +81,8 @@ from cw_snapshot.storage.write.refusing_broker import RefusingBroker
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.caches.replication import Replication
     from cw_snapshot.coordinator.records.operation_types import OperationDetails
+
+_NO_AGENTS = ConnectedAgents({}, {})
 
 
 class ClusterExecutor(Executor):
@@ -114,9 +99,8 @@ class ClusterExecutor(Executor):
         super().__init__(store, settings)
         self.nodes = list(nodes)
         self._loaded_cluster = cluster
-        self._clients: Mapping[str, AgentClient] = {}
-        self._facts: Mapping[str, wire.NodeFacts] = {}
-        """What each agent has said about its node. :meth:`connect` fills this and `_clients`."""
+        self.agents = _NO_AGENTS
+        """The running operation's agents, once :meth:`connect` has been called."""
         self._bytes_by_participant: dict[str | None, tuple[int, int]] = {}
         self._bytes_of_all = (0, 0)
         """The bytes done and the total, each summed over the participants."""
@@ -160,43 +144,25 @@ class ClusterExecutor(Executor):
             answers_of(trees_of_copy(jobs, record, tree_states(record, self.cluster), self.cluster))
         return record
 
-    def connect(self, job: str, nodes: Sequence[str]) -> Mapping[str, wire.NodeFacts]:
-        """Connect to these nodes' agents, once in each operation, and return what each says about
-        its node.
-        """
-        if not self._clients:
+    def connect(self, job: str, nodes: Sequence[str]) -> ConnectedAgents:
+        """Connect to these nodes' agents. Later calls in the same operation return the first one's agents."""
+        if not self.agents.clients:
             self._held.enter_context(rare_collections(len(nodes)))
-            self._clients = self._held.enter_context(self.cluster.with_own_connections().connect(nodes))
-            self._held.callback(setattr, self, "_clients", {})
-            self._facts = answers_of(
-                ask_all({node: client.describe_call(job) for node, client in self._clients.items()})
-            )
-        return self._facts
+            clients = self._held.enter_context(self.cluster.with_own_connections().connect(nodes))
+            facts = answers_of(ask_all({node: client.describe_call(job) for node, client in clients.items()}))
+            self.agents = ConnectedAgents(clients, facts)
+            self._held.callback(setattr, self, "agents", _NO_AGENTS)
+        return self.agents
 
     def _max_sockets(self, job: str, nodes: Sequence[str], root: int) -> int:
         self.connect(job, nodes)
         questions = {
-            tree: (self._clients[node], TreeQuestion(job=job, tree=tree)) for tree, node in enumerate(nodes)
+            tree: (self.agents.clients[node], TreeQuestion(job=job, tree=tree))
+            for tree, node in enumerate(nodes)
         }
         # An older agent doesn't know the topic, and answers with an error.
         answers = ask_each(topics.SOCKETS, questions, only_reads=True).values()
         return max((answer["sockets"] for answer in answers if not isinstance(answer, CwError)), default=0)
-
-    @property
-    def interfaces(self) -> dict[str, dict[str, list[str]]]:
-        """The addresses of every node by interface, without the management interfaces (those named mgmt*)."""
-        return self._addresses(management=False)
-
-    def _addresses(self, *, management: bool) -> dict[str, dict[str, list[str]]]:
-        """Return each node's addresses by interface: of the management interfaces, or of all the others."""
-        addresses = {}
-        for node, facts in self._facts.items():
-            addresses[node] = {
-                interface.name: list(interface.addresses)
-                for interface in facts.interfaces
-                if interface.name.startswith("mgmt") == management
-            }
-        return addresses
 
     def open_transport(
         self,
@@ -235,7 +201,7 @@ class ClusterExecutor(Executor):
 
         # The job's table of addresses is large and the same for all trees, so it is sent separately.
         shared = wire.Begin()
-        if isinstance(node_requests[0], NodeRestoreRequest) and self._all_speak(GROUPS_PROTOCOL):
+        if isinstance(node_requests[0], NodeRestoreRequest) and self.agents.all_speak(GROUPS_PROTOCOL):
             common.protocol = GROUPS_PROTOCOL
             restores = cast("Sequence[NodeRestoreRequest]", node_requests)
             shared.restore.job_addresses = encode_job_addresses(restores[0])
@@ -249,14 +215,17 @@ class ClusterExecutor(Executor):
             if isinstance(repository, CachedRepository) and isinstance(request, NodeRestoreRequest):
                 # Tell the node which caches have its tree's data. A newer agent also understands shares,
                 # which are the parts of a cached snapshot by tree.
-                knows_shares = self._facts[node].protocol >= GROUPS_PROTOCOL
+                knows_shares = self.agents.facts[node].protocol >= GROUPS_PROTOCOL
                 locations = repository.cache_locations(
                     request.snapshot, request.manifest, knows_shares=knows_shares
                 )
                 begin.restore.whereabouts = json.dumps(locations.to_json())
-        self.refuse_old_agents(nodes, max(begin.protocol for begin in begins.values()))
+        self.agents.require_protocol(nodes, max(begin.protocol for begin in begins.values()))
         self._transport = AgentTransport(
-            {participant: self._clients[node] for participant, node in zip(participants, nodes, strict=True)},
+            {
+                participant: self.agents.clients[node]
+                for participant, node in zip(participants, nodes, strict=True)
+            },
             begins,
             broker,
             shared,
@@ -270,33 +239,13 @@ class ClusterExecutor(Executor):
         Otherwise it comes from a counter on this machine. A node refuses epochs below its `fence`. If ours is
         too low, `confirm` raises it by a write to the store.
         """
-        newest_epoch = max(max(facts.newest_epoch, facts.fence) for facts in self._facts.values())
+        newest_epoch = max(max(facts.newest_epoch, facts.fence) for facts in self.agents.facts.values())
         held_epoch = self.store.cluster.epoch(job)
         if not held_epoch:
             return Epochs(self.settings.state_dir / "epochs.json").next(job, newest_epoch)
         if held_epoch > newest_epoch:
             return held_epoch
         return self.store.cluster.confirm(job, newest_epoch)
-
-    def _all_speak(self, protocol: int) -> bool:
-        return all(facts.protocol >= protocol for facts in self._facts.values())
-
-    def refuse_old_agents(self, nodes: Sequence[str], wanted: int) -> None:
-        """Raise if an agent's protocol is older than `wanted`.
-
-        The agent would refuse too, but gRPC may lose its reason when a stream ends while we write to it.
-        """
-        old_nodes = [node for node in dict.fromkeys(nodes) if self._facts[node].protocol < wanted]
-        if old_nodes:
-            facts = self._facts[old_nodes[0]]
-            evidence = [f"too old: {nodes_text(old_nodes)}"]
-            raise NewerProtocolError(
-                wanted=wanted,
-                node=old_nodes[0],
-                version=facts.version,
-                known=facts.protocol,
-                evidence=evidence,
-            )
 
     def before_phase(self, phase: Phase) -> None:
         if phase in (Phase.PAGES, Phase.UPLOAD):
@@ -312,24 +261,6 @@ class ClusterExecutor(Executor):
         self._progress.bytes_done(*self._bytes_of_all)
         if self.op:
             self.op.progress(done, total, participant)
-
-    def _kill(self, job: str, incarnation: int, nodes: Mapping[int, str]) -> dict[str, str]:
-        """Kill trees of one incarnation of a job; `nodes` maps each tree's number to its node. Return an
-        error message for each node on which that failed.
-        """
-        # With None, the agent kills the tree of any incarnation. We use that for incarnation 0, since a tree
-        # that was started, not restored, may have a higher number on its node.
-        only_incarnation = incarnation or None
-        epoch = self.store.cluster.epoch(job)
-        no_grace = timedelta()
-        calls = {
-            tree: self._clients[node].end_call(job, tree, no_grace, only_incarnation, epoch)
-            for tree, node in nodes.items()
-        }
-        answers = ask_all(calls)
-        return {
-            nodes[tree]: answer.message for tree, answer in answers.items() if isinstance(answer, CwError)
-        }
 
     # -- takes --------------------------------------------------------------------------
 
@@ -355,7 +286,7 @@ class ClusterExecutor(Executor):
         self, repository: Repository, last: Commit | None, notes: list[str]
     ) -> Replication | None:
         assert self.op is not None
-        if not any(facts.cache for facts in self.connect(self.op.job, self.nodes).values()):
+        if not any(facts.cache for facts in self.connect(self.op.job, self.nodes).facts.values()):
             return None
         from cw_snapshot.coordinator.cluster.caches.replication import Replication  # imports numpy
 
@@ -364,7 +295,7 @@ class ClusterExecutor(Executor):
 
     def _node_addresses(self) -> set[str]:
         addresses: set[str] = set()
-        for facts in self._facts.values():
+        for facts in self.agents.facts.values():
             for interface in facts.interfaces:
                 addresses.update(interface.addresses)
         return addresses
@@ -374,15 +305,14 @@ class ClusterExecutor(Executor):
         self._transport.attach_inputs(inputs)
 
     def claims_in_groups(self, job: str) -> bool:
-        self.connect(job, self.nodes)
-        return self._all_speak(GROUPS_PROTOCOL)
+        return self.connect(job, self.nodes).all_speak(GROUPS_PROTOCOL)
 
     def group_request(self, trees: Sequence[int]) -> GroupRequest:
         host = self.cluster.host(self.nodes[trees[0]])
         return GroupRequest(tuple(trees), host, runtime.token_bytes(32))
 
     def supports_nccl(self, job: str) -> bool:
-        return all(facts.protocol >= NCCL_PROTOCOL for facts in self.connect(job, self.nodes).values())
+        return self.connect(job, self.nodes).all_speak(NCCL_PROTOCOL)
 
     def expected_durable(self, request: TakeRequest) -> float | None:
         return last_durable_seconds(self.settings.state_dir, request.job)
@@ -394,7 +324,7 @@ class ClusterExecutor(Executor):
         url = self.settings.repository
         if not url:
             return {}
-        return repository_findings(self._clients, url) or {}
+        return repository_findings(self.agents.clients, url) or {}
 
     def filter_findings(
         self, job: str, findings: dict[str, list[FindingJson]], ends: Mapping[str, Sequence[ConnectionEnd]]
@@ -421,8 +351,8 @@ class ClusterExecutor(Executor):
             },
             "processes": report.processes,
             "cluster_job": cast(JobFields, asdict(replace(job, stopping=False))),
-            "interfaces": self.interfaces,
-            "management": self._addresses(management=True),
+            "interfaces": self.agents.interfaces,
+            "management": self.agents.management,
             **summary_of_records([facts["record"] for facts in report.node_facts.values()]),
             "job": None,
         }
@@ -467,7 +397,9 @@ class ClusterExecutor(Executor):
             for tree, participant in enumerate(participant_names(self.nodes))
             if participant in done.silent
         }
-        kill_errors = self._kill(job, self.job(job).incarnation, silent_trees)
+        kill_errors = self.agents.kill(
+            job, self.job(job).incarnation, silent_trees, self.store.cluster.epoch(job)
+        )
         return [
             f"the tree on {node} may still run, and continues without the job's other trees: {why}. "
             f"`cw-snapshot stop {job}` ends that tree"
@@ -547,7 +479,9 @@ class ClusterExecutor(Executor):
                 last_incarnation = max(predecessor.incarnation for predecessor in predecessors if predecessor)
                 incarnation = max(last_incarnation + 1, request.least_incarnation)
                 placed = replace(
-                    self._place(request, commit, repository), incarnation=incarnation, confirm=confirm
+                    self._place(request, commit, repository),
+                    incarnation=incarnation,
+                    confirm=confirm,
                 )
                 record = incarnations.new_record(request, commit, placed, lease_term)
                 with incarnations.provisional_record(
@@ -572,7 +506,7 @@ class ClusterExecutor(Executor):
         :param withdrawals: gets the function that withdraws the lease.
         """
         assert self._transport is not None
-        self.refuse_old_agents(job.nodes, leases.PROTOCOL)
+        self.agents.require_protocol(job.nodes, leases.PROTOCOL)
         job = replace(job, witnesses=for_new_lease(job, self.cluster, self.settings, lambda: awake))
         quorum = self._held.enter_context(quorum_of(job.id, with_witnesses_of(job, self.cluster)))
         lease = leases.acquire(quorum, job, timedelta(seconds=job.lease), restore=operation, dead=dead)
@@ -587,101 +521,9 @@ class ClusterExecutor(Executor):
         )
 
     def _place(self, request: RestoreRequest, commit: Commit, repository: Repository) -> RestorePlacement:
-        """Choose each tree's node and new addresses. The caller fills in the incarnation."""
         nodes = self.nodes if request.is_placed else choose_nodes(len(commit.nodes), self.nodes)
-        self.connect(commit.job, nodes)
-        summary = summary_of(commit)
-        times = summary.get("take", {}).get("node_times", {})
-        # Only the take of an NCCL job has the phase DOWN, which ends its communicators.
-        uses_nccl = any("down" in tree_times for tree_times in times.values())
-        if uses_nccl and not self.supports_nccl(commit.job):
-            raise PlacementError(nodes=nodes_text(self.nodes), evidence=["an agent is too old for NCCL jobs"])
-
-        # An outline is a short form of a tree's metadata. It leaves out the connections within the job, so
-        # the whole metadata is read below if those turn out to matter.
-        outlines = outlines_of_trees(repository, commit)
-        old_trees = _old_trees(commit, outlines)
-        # A job of one machine has no earlier nodes or addresses.
-        job = ClusterJob.of_commit(commit) or ClusterJob(
-            commit.job, commit.incarnation, nodes=[], command=[], started=""
-        )
-        management = self._addresses(management=True)
-        former_addresses = job.former_addresses
-        placement = place_into(
-            old_trees, nodes, self.interfaces, former_addresses, request.into, management=management
-        )
-        if placement.needs_all_sockets:
-            old_trees = _old_trees(commit, whole_outlines(repository, commit))
-            placement = place_into(
-                old_trees, nodes, self.interfaces, former_addresses, request.into, management=management
-            )
-
-        gpu = any("gpus" in outline for outline in outlines)
-        if gpu:
-            self._check_gpu_targets(commit, outlines, nodes)
-
-        outside = resets.external_connections([tree.sockets for tree in old_trees])
-        placement = placement.after_migrations(job, old_trees)
-        uses_addresses_of_nodes = all(target.interfaces is None for target in request.into)
-        if uses_addresses_of_nodes:
-            placement = keep_remembered(placement, old_trees, job, self.interfaces)
-            evidence = self.ports_of_others(commit.job, placement.redirects, nodes)
-            if evidence:
-                error = PlacementError(nodes=nodes_text(self.nodes), evidence=evidence)
-                error.fix = "end that program, or give each tree the node on which it was started."
-                raise error
-        return RestorePlacement(nodes, incarnation=0, placement=placement, gpu=gpu, outside=outside)
-
-    def _check_gpu_targets(self, commit: Commit, trees: Sequence[TreeOutline], nodes: Sequence[str]) -> None:
-        """Raise if a node that is new to the job lacks a needed GPU check, or splits an NVLink domain."""
-        record = self.store.cluster.find(commit.job)
-        nodes_of_job = {*(tree.node for tree in commit.nodes), *(record.nodes if record else ())}
-        labels = job_of(summary_of(commit)).get("labels", {})
-        gpu_targets.require_verdicts(labels, self.cluster, sorted(set(nodes) - nodes_of_job), self.settings)
-        gpu_targets.require_nvlink_domains(gpu_targets.domains_in(trees), self.cluster, nodes, self.settings)
-
-    def listeners(self, job: str, nodes: Collection[str], tree: int | None = None) -> dict[str, list[str]]:
-        """Return, by node, ADDRESS:PORT of the TCP listeners of one tree, or of all processes on nodes that
-        the job does not run on. A node whose agent is too old to tell is left out.
-        """
-        question = ListenersQuestion(job=job, tree=tree)
-        answers = ask_each(topics.LISTENERS, {node: (self._clients[node], question) for node in nodes})
-        listeners = {}
-        for node, answer in answers.items():
-            if not isinstance(answer, CwError):
-                listeners[node] = answer["listeners"]
-            elif answer.code not in ("unknown-topic", "agent-too-old", "not-permitted"):
-                raise answer
-        return listeners
-
-    def ports_of_others(
-        self, job: str, redirects: Sequence[Sequence[Any]], nodes: Sequence[str]
-    ) -> list[str]:
-        """Return a line for each redirected TCP port at which another program listens on one of the nodes
-        that the job is about to enter. That program would lose its connections to the job.
-        """
-        node_at: dict[str, str] = {}
-        for node, interfaces in self.interfaces.items():
-            for addresses in interfaces.values():
-                node_at.update(dict.fromkeys(addresses, node))
-        endpoints = [
-            (node_at.get(address, ""), address, port) for kind, address, port, _ in redirects if kind == "tcp"
-        ]
-
-        nodes_to_ask = {node for node, _, _ in endpoints}.intersection(nodes)
-        listeners = self.listeners(job, nodes_to_ask)
-        ports_in_use = {
-            address: listening_ports(listeners[node], [address])
-            for address, node in node_at.items()
-            if node in listeners
-        }
-        conflicts = {
-            (node, port) for node, address, port in endpoints if port in ports_in_use.get(address, ())
-        }
-        return [
-            f"another program listens on port {port} of {node}, where the job expects one of its own trees"
-            for node, port in sorted(conflicts)
-        ]
+        agents = self.connect(commit.job, nodes)
+        return place_on_nodes(request, commit, repository, nodes, self, self.cluster, agents)
 
     def raise_restore_failure(self, job: str, done: OperationResult, placed: RestorePlacement) -> None:
         outcome = done.barrier.outcome
@@ -691,14 +533,5 @@ class ClusterExecutor(Executor):
             # LOST means a failure after the order to resume. A node that has already got the last phase,
             # COMPLETE, then keeps its tree, so we kill all trees. Before that order, the nodes do so.
             running = dict(enumerate(placed.nodes)) if outcome is BarrierOutcome.LOST else {}
-            kill_errors = self._kill(job, placed.incarnation, running)
+            kill_errors = self.agents.kill(job, placed.incarnation, running, self.store.cluster.epoch(job))
             raise failures.restore_error(job, done, kill_errors) from done.raised
-
-
-def _old_trees(commit: Commit, outlines: Sequence[TreeOutline]) -> list[OldTree]:
-    interfaces = summary_of(commit).get("interfaces", {})
-    management = summary_of(commit).get("management", {})
-    return [
-        old_tree(tree.node, interfaces.get(tree.node, {}), outline, management.get(tree.node))
-        for tree, outline in zip(commit.nodes, outlines, strict=True)
-    ]

@@ -1,7 +1,7 @@
 """Take a job: pause all its trees at one instant, store them, and then write one commit.
 
 `_take` is the main path. The nodes do the work, phase by phase (docs/internals/take-and-restore.md). The
-coordinator checks their results between the phases, and commits at the end.
+coordinator checks their results between the phases, and commits at the end (`_TakeSteps`).
 
 - OPEN checks the job and starts criu.
 - STOP, SKELETON and SHADOW are the pause, and GO ends it.
@@ -16,24 +16,27 @@ In a cluster, the trees form *groups*, each of which settles by itself who uploa
 
 from __future__ import annotations
 
-import math
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
-from functools import cache, partial
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING
 
-from cw_snapshot.coordinator.dataplane.dedup.groups import GROUP_SIZE, choose_groups
-from cw_snapshot.coordinator.dataplane.outlines import encode_outlines
 from cw_snapshot.coordinator.diagnostics.clock_skew import notes_of_take
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError, defer_signals
-from cw_snapshot.coordinator.node.phases.take_errors import (
-    CommitTooLargeError,
-    NotEndedError,
-    TakeAbortedError,
-    restore_obstacles,
-)
+from cw_snapshot.coordinator.node.phases.take_errors import NotEndedError, TakeAbortedError, restore_obstacles
 from cw_snapshot.coordinator.operations import terminals
+from cw_snapshot.coordinator.operations.commits.building import (
+    build_commit,
+    refuse_large_commit,
+    stops_job,
+    write_commit,
+)
+from cw_snapshot.coordinator.operations.commits.previous import (
+    deduplication_groups,
+    previous_snapshot,
+    previous_trees,
+)
 from cw_snapshot.coordinator.operations.containers import note_snapshot_of_run
 from cw_snapshot.coordinator.operations.executor import Executor, NoProgress, ProgressSink
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult, PhaseDriver
@@ -44,37 +47,21 @@ from cw_snapshot.coordinator.operations.retry import Attempt, with_retries
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Barrier, Phase
 from cw_snapshot.coordinator.protocol.messages import take as take_messages
-from cw_snapshot.coordinator.protocol.messages.records import JobRecordJson
-from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary, summary_of, summary_of_records
-from cw_snapshot.coordinator.protocol.messages.take import PauseEndResult, PreviousTree, TakenTree
+from cw_snapshot.coordinator.protocol.messages.take import PauseEndResult, PreviousTree
 from cw_snapshot.coordinator.protocol.nic_choice import QuiesceRounds
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 from cw_snapshot.coordinator.records.jobs.local import check_name
 from cw_snapshot.coordinator.records.operation_records import read_recoverable
 from cw_snapshot.errors import CwError
-from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.documents import canonical
-from cw_snapshot.storage.format.commit import (
-    MAX_COMMIT_SIZE,
-    Commit,
-    groups_of,
-    new_snapshot_id,
-    node_manifests,
-)
+from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.format.index import ChunkIndex
-from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.write.broker import LocalBroker
-from cw_snapshot.storage.write.known_chunks import previous_commit, tree_of
-from cw_snapshot.storage.write.safe_commit import NodeChecks, ReliedOn, add_commit_safely, commit_safely
+from cw_snapshot.storage.write.safe_commit import NodeChecks, ReliedOn
 
 if TYPE_CHECKING:
+    from cw_snapshot.coordinator.cluster.caches.replication import Replication
     from cw_snapshot.coordinator.records.operation_types import OperationDetails
-
-_COMMIT_BYTES_PER_TREE = 2 << 10
-"""What a tree adds to a commit besides its record, at most: its objects' digests, the times of its pause, and
-the addresses of a node with a dozen interfaces.
-"""
 
 
 def take(
@@ -190,20 +177,20 @@ def _send_requests(
 def _take(
     request: TakeRequest, executor: Executor, repository: Repository, report: TakeReport, attempt: Attempt
 ) -> None:
-    """Run one attempt, and fill `report`. The driver calls `before_phase` and, at the end, `conclude`."""
+    """Run one attempt, and fill `report`."""
     executor.stage("preflight")
     # The repository is read first: if it does not answer, that must cost the job nothing.
     if request.name is not None:
         repository.check_name_free(request.name)
-    last_commit = _previous_snapshot(request, executor, repository)
-    # This notes the time, so it must be created before any node begins. `conclude` uses it.
+    last_commit = previous_snapshot(request, executor, repository)
+    # This notes the time, so it must be created before any node begins.
     checks = NodeChecks()
-    groups = _groups(request.job, executor, last_commit)
+    groups = deduplication_groups(request.job, executor, last_commit)
     # The nodes look up which chunks are stored already. If an agent is too old for that, there are no groups,
     # and the coordinator needs the repository's index.
     nodes_find_chunks = bool(groups) or not executor.in_cluster
     index = ChunkIndex(()) if nodes_find_chunks else repository.load_index()
-    previous = _previous_trees(last_commit, len(executor.nodes), groups) if nodes_find_chunks else []
+    previous = previous_trees(last_commit, len(executor.nodes), groups) if nodes_find_chunks else []
     caches = executor.replication(repository, last_commit, report.notes)
     cache_entry = ""  # empty: the nodes write straight to the repository
     if caches:
@@ -214,70 +201,15 @@ def _take(
     report.local = executor.tree_report
     attempt.conducted = driver.result
 
-    @cache
-    def pending_commit() -> Commit:
-        """Build the commit, only once: the caches and the repository must get the same snapshot id."""
-        _fill_report(request, executor, driver.result, report)
-        return _build_commit(request, executor, report, caches.before if caches else (), groups)
-
-    @cache
-    def check_commit_size() -> None:
-        """Raise before the pause if the commit would be too large. `@cache` makes this run only once."""
-        open_results = driver.result.results(take_messages.OPEN).values()
-        prepared_results = driver.result.results(take_messages.PREPARED).values()
-        records = [tree["record"] for tree in open_results]
-        early_records = [tree.get("record") for tree in prepared_results]  # with GPUs, OPEN is in the pause
-        refuse_large_commit(records or early_records, executor.record_size(request.job))
-
-    def before_phase(phase: Phase) -> None:
-        if phase in (Phase.CUT, Phase.LOCK, Phase.STOP):  # the first of them begins the pause
-            check_commit_size()
-        if phase is Phase.UPLOAD:
-            assert caches is not None and executor.op is not None
-            executor.stage("replicate")
-            stored_trees = driver.result.results(take_messages.PAGES)
-            is_recoverable = caches.replicate(pending_commit(), index, stored_trees)
-            if is_recoverable:
-                report.recoverable_seconds = round(runtime.monotonic() - executor.begun, 3)
-                executor.op.recoverable(pending_commit().snapshot, report.recoverable_seconds)
-                caches.drop_older()
-        if phase is Phase.SHADOW:
-            dumps = driver.result.results(take_messages.SKELETON)
-            terminals.repeat_if_unread(dumps.values(), attempt, gpu=request.gpu, ends_job=request.stop)
-            for connection in executor.check_connections(dumps, force=request.force):
-                report.warn("tcp-unaccepted", f"not in the snapshot: {connection}")
-        if phase is Phase.PAGES:
-            names = participant_names(executor.nodes)
-            executor.match_connections({name: _pause_end(driver.result, name) for name in names})
-        executor.before_phase(phase)
-        if phase is Phase.STOP:
-            report.paused_at = round(runtime.time(), 3)
-
-    def conclude(_done: OperationResult) -> bool:
-        """Commit the snapshot. Return whether it can be restored, so that `--stop` may kill the trees."""
-        if executor.in_cluster:
-            defer_signals()  # all nodes have stored their part: too much to throw away
-        executor.stage("commit")
-        last_results = driver.result.results(take_messages.UPLOAD) or driver.result.results(
-            take_messages.PAGES
-        )
-        # The snapshot reuses stored chunks, which may have been marked for deletion meanwhile. So the commit
-        # needs to know when the nodes last read those marks, and whether they found all their packs.
-        checks.note_unmarked(tree.get("unmarked_after", 0.0) for tree in last_results.values())
-        checks.packs_exist = all(tree.get("packs_exist") for tree in last_results.values())
-        relied_on = checks if nodes_find_chunks else index
-        report.snapshot = _commit(repository, relied_on, pending_commit(), keep_id=caches is not None)
-        defer_signals()
-        report.durable_seconds = round(runtime.monotonic() - executor.begun, 3)
-        # Record the stop before any tree is killed: its node may vanish at once, and this command with it.
-        executor.mark_stopping(request.job, stopping=_stops_job(request, report))
-        return not restore_obstacles(report.findings)
-
-    done = driver.run_to_end(before_phase, conclude, deadlines.undo_limit(gpu=request.gpu))
+    relied_on = checks if nodes_find_chunks else index
+    steps = _TakeSteps(
+        request, executor, repository, report, attempt, driver.result, caches, groups, index, relied_on
+    )
+    done = driver.run_to_end(steps.before_phase, steps.conclude, deadlines.undo_limit(gpu=request.gpu))
     report.phase_ends = done.times
     report.phase_durations = done.durations
     if report.snapshot:
-        note_snapshot_of_run(executor.settings, request.job, pending_commit())
+        note_snapshot_of_run(executor.settings, request.job, steps.build_commit_once())
     if caches and report.snapshot:
         caches.committed()
         if caches.why_not and not request.stop:
@@ -296,6 +228,95 @@ def _take(
         report.warn("clocks", remark)
 
 
+@dataclass(slots=True)
+class _TakeSteps:
+    """The coordinator's work between the phases of one attempt, and after the last."""
+
+    request: TakeRequest
+    executor: Executor
+    repository: Repository
+    report: TakeReport
+    attempt: Attempt
+    done: OperationResult
+    """The participants' results so far."""
+    caches: Replication | None
+    groups: Sequence[Sequence[int]]
+    index: ChunkIndex
+    relied_on: ReliedOn
+    _commit: Commit | None = None
+    _is_size_checked: bool = False
+
+    def before_phase(self, phase: Phase) -> None:
+        if phase in (Phase.CUT, Phase.LOCK, Phase.STOP) and not self._is_size_checked:
+            self._check_commit_size()  # the first of these phases begins the pause
+            self._is_size_checked = True
+        elif phase is Phase.SHADOW:
+            self._check_dumps()
+        elif phase is Phase.PAGES:
+            names = participant_names(self.executor.nodes)
+            self.executor.match_connections({name: _pause_end(self.done, name) for name in names})
+        elif phase is Phase.UPLOAD:
+            self._replicate()
+        self.executor.before_phase(phase)
+        if phase is Phase.STOP:
+            self.report.paused_at = round(runtime.time(), 3)
+
+    def _check_commit_size(self) -> None:
+        records = [tree["record"] for tree in self.done.results(take_messages.OPEN).values()]
+        if not records:  # with GPUs, OPEN is in the pause
+            records = [tree.get("record") for tree in self.done.results(take_messages.PREPARED).values()]
+        refuse_large_commit(records, self.executor.record_size(self.request.job))
+
+    def _check_dumps(self) -> None:
+        request = self.request
+        dumps = self.done.results(take_messages.SKELETON)
+        terminals.repeat_if_unread(dumps.values(), self.attempt, gpu=request.gpu, ends_job=request.stop)
+        for connection in self.executor.check_connections(dumps, force=request.force):
+            self.report.warn("tcp-unaccepted", f"not in the snapshot: {connection}")
+
+    def _replicate(self) -> None:
+        """Copy each tree's cached data to a second node, which makes the snapshot recoverable."""
+        executor = self.executor
+        assert self.caches is not None and executor.op is not None
+        executor.stage("replicate")
+        commit = self.build_commit_once()
+        is_recoverable = self.caches.replicate(commit, self.index, self.done.results(take_messages.PAGES))
+        if is_recoverable:
+            self.report.recoverable_seconds = round(runtime.monotonic() - executor.begun, 3)
+            executor.op.recoverable(commit.snapshot, self.report.recoverable_seconds)
+            self.caches.drop_older()
+
+    def build_commit_once(self) -> Commit:
+        """Fill the report and return the commit. The caches and the repository must get the same id."""
+        if self._commit is None:
+            _fill_report(self.request, self.executor, self.done, self.report)
+            before = self.caches.before if self.caches else ()
+            self._commit = build_commit(self.request, self.executor, self.report, before, self.groups)
+        return self._commit
+
+    def conclude(self, done: OperationResult) -> bool:
+        """Commit the snapshot. Return whether it can be restored, so that `--stop` may kill the trees."""
+        executor = self.executor
+        report = self.report
+        if executor.in_cluster:
+            defer_signals()  # all nodes have stored their part: too much to throw away
+        executor.stage("commit")
+        # The snapshot reuses stored chunks, which may have been marked for deletion meanwhile. So the commit
+        # needs to know when the nodes last read those marks, and whether they found all their packs.
+        if isinstance(self.relied_on, NodeChecks):
+            trees = (done.results(take_messages.UPLOAD) or done.results(take_messages.PAGES)).values()
+            self.relied_on.note_unmarked(tree.get("unmarked_after", 0.0) for tree in trees)
+            self.relied_on.packs_exist = all(tree.get("packs_exist") for tree in trees)
+        report.snapshot = write_commit(
+            self.repository, self.relied_on, self.build_commit_once(), keep_id=self.caches is not None
+        )
+        defer_signals()
+        report.durable_seconds = round(runtime.monotonic() - executor.begun, 3)
+        # Record the stop before any tree is killed: its node may vanish at once, and this command with it.
+        executor.mark_stopping(self.request.job, stopping=stops_job(self.request, report))
+        return not restore_obstacles(report.findings)
+
+
 def _finish_stop(request: TakeRequest, executor: Executor, done: OperationResult, report: TakeReport) -> None:
     """After a take with `--stop`, record the job's end, and kill the trees that have not confirmed theirs."""
     obstacles = restore_obstacles(report.findings)
@@ -306,79 +327,6 @@ def _finish_stop(request: TakeRequest, executor: Executor, done: OperationResult
     survivor_notes = executor.kill_unconfirmed(request.job, done)
     report.notes += survivor_notes
     report.stopped_job = not survivor_notes
-
-
-def _stops_job(request: TakeRequest, report: TakeReport) -> bool:
-    """Return whether the take, once it is durable, ends the job so that no recovery may bring it back."""
-    return request.stop and not request.restart and not restore_obstacles(report.findings)
-
-
-def _previous_snapshot(request: TakeRequest, executor: Executor, repository: Repository) -> Commit | None:
-    """Return the snapshot with which the job has most in common: its latest, or the one that it has since
-    been restored from.
-
-    :raises WrongKindError: the job's id is the name of checkpoints or weights.
-    """
-    last_commit = previous_commit(repository, request.job)
-    if last_commit:
-        require_kind(last_commit, EntryKind.SNAPSHOT)
-    incarnation, restored_from = executor.origin(request)
-    if not last_commit or not restored_from:
-        return last_commit
-    # If this incarnation has not been taken yet, its memory is closest to the snapshot that it came from.
-    if last_commit.incarnation != incarnation and restored_from != last_commit.snapshot:
-        return previous_commit(repository, request.job, restored_from)
-    return last_commit
-
-
-def _previous_trees(
-    last_commit: Commit | None, trees: int, groups: Sequence[Sequence[int]]
-) -> list[PreviousTree]:
-    numbers = {tree: number for number, group in enumerate(groups) for tree in group}
-    return [_previous_tree(last_commit, tree, numbers.get(tree)) for tree in range(trees)]
-
-
-def _previous_tree(last_commit: Commit | None, tree: int, group_number: int | None) -> PreviousTree:
-    ref = tree_of(last_commit, tree)
-    if ref is None:
-        return {}
-    return {
-        "manifest": ref.digest,
-        "size": ref.size,
-        "locations": ref.locations,
-        "peers": list(ref.peers),
-        "folders": None if ref.folders is None else sorted(ref.folders),
-        "group_number": group_number,
-    }
-
-
-def refuse_large_commit(records: Sequence[JobRecordJson | None], job_size: int = 0) -> None:
-    """Raise `CommitTooLargeError` if a commit has no room for the trees that have these records.
-
-    :param job_size: the bytes of the whole job's record, which has its former addresses.
-    """
-    size = job_size + len(canonical(summary_of_records(records))) + _COMMIT_BYTES_PER_TREE * len(records)
-    if size > MAX_COMMIT_SIZE:
-        size_mib = math.ceil(size / (1 << 20))
-        error = CommitTooLargeError(size=size_mib, trees=len(records), limit=MAX_COMMIT_SIZE >> 20)
-        if job_size > size / 2:
-            error.evidence.append(f"the job's record has {job_size >> 20} MiB, and grows with each restore")
-            error.fix = "start the job anew from a checkpoint of its own. That forgets its former addresses."
-        raise error
-
-
-def _groups(job: str, executor: Executor, last_commit: Commit | None) -> list[list[int]]:
-    """Return the groups of trees that settle among themselves who uploads a chunk that several have.
-
-    There are no groups if the coordinator settles that for all.
-    """
-    if not executor.claims_in_groups(job):
-        return []
-    if last_commit is None:
-        return choose_groups(len(executor.nodes))
-    return choose_groups(
-        len(executor.nodes), summary_of(last_commit).get("samples", []), groups_of(last_commit.nodes)
-    )
 
 
 def _pause_end(done: OperationResult, participant: str) -> PauseEndResult:
@@ -411,81 +359,3 @@ def _fill_report(request: TakeRequest, executor: Executor, done: OperationResult
     if not request.stop:
         # `went` is when the tree resumed, in seconds since it was stopped.
         report.pause_seconds = max(times["went"] for times in report.node_times.values())
-
-
-def _build_commit(
-    request: TakeRequest,
-    executor: Executor,
-    report: TakeReport,
-    before: tuple[str, ...],
-    groups: Sequence[Sequence[int]],
-) -> Commit:
-    """Return the commit for the trees in `report`. Their samples and outlines are removed from the report.
-
-    :param before: the ids of the snapshots that this one follows.
-    """
-    incarnation, summary = executor.commit_summary(report)
-    trees = list(report.node_facts.values())
-    now = runtime.now()
-    if "container" in trees[0]:
-        summary = {**summary, "owner": trees[0]["owner"], "containers": [tree["container"] for tree in trees]}
-    # From these samples of each tree's chunks, the next take chooses its groups.
-    samples = [tree.pop("sample", "") for tree in trees]
-    if len(samples) > GROUP_SIZE and any(samples):
-        summary["samples"] = samples
-    if executor.in_cluster and _stops_job(request, report):
-        summary["stops_job"] = True
-    _move_outlines(trees, summary)
-    refs = list(map(_manifest_of, trees))
-    return Commit(
-        job=request.job,
-        snapshot=new_snapshot_id(now),
-        incarnation=incarnation,
-        created=now,
-        nodes=node_manifests(executor.nodes, refs, groups),
-        indexes=tuple(tree["index"] for tree in trees if tree["index"]),
-        name=request.name,
-        before=before,
-        summary=summary,
-    )
-
-
-def _move_outlines(stored: Sequence[TakenTree], summary: CommitSummary) -> None:
-    """Move the trees' outlines from the report to the commit, if that has room.
-
-    An outline is the part of a tree's metadata that a restore's coordinator needs, such as its sockets.
-    Without outlines, the restore reads each tree's metadata.
-    """
-    outlines = [tree.pop("outline") for tree in stored if "outline" in tree]
-    if len(outlines) == len(stored):
-        encoded = encode_outlines(outlines)
-        if len(encoded) + len(canonical(summary)) + _COMMIT_BYTES_PER_TREE * len(stored) <= MAX_COMMIT_SIZE:
-            summary["outlines"] = encoded
-
-
-def _manifest_of(stored: Mapping[str, Any]) -> ManifestRef:
-    """Return the tree that a node has reported as `StoredPages`."""
-    # After `repo upgrade`, nodes report their packs' folders under another key, which older coordinators must
-    # not see.
-    folders = stored.get("upgraded_folders", stored.get("folders"))
-    return ManifestRef(
-        stored["manifest"],
-        stored["size"],
-        stored["index"],
-        stored.get("locations"),
-        stored.get("metadata"),
-        folders=None if folders is None else frozenset(folders),
-    )
-
-
-def _commit(repository: Repository, relied_on: ReliedOn, pending: Commit, *, keep_id: bool) -> str:
-    """Write the snapshot's commit, and return the snapshot's id. With `keep_id`, first try to write `pending`
-    unchanged, because the agents' caches already hold the snapshot under its id. Otherwise, or if that is not
-    possible, the repository chooses the id and which snapshots it follows.
-    """
-    if keep_id:
-        was_added = add_commit_safely(repository, pending, relied_on=relied_on)
-        if was_added:
-            return pending.snapshot
-    fields = {name: getattr(pending, name) for name in ("job", "incarnation", "indexes", "name", "summary")}
-    return commit_safely(repository, relied_on=relied_on, nodes=pending.nodes, **fields).snapshot

@@ -31,9 +31,10 @@ from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.node.phases.refusals import ContainerMigrationError
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.containers import container_fields
+from cw_snapshot.coordinator.operations.migration.addresses import Sockets
 from cw_snapshot.coordinator.operations.migration.flow_check import FlowEnd, check_container_flows
 from cw_snapshot.coordinator.operations.migration.plan import MigrationRequest
-from cw_snapshot.coordinator.operations.migration.rerouting import Rerouting, Sockets
+from cw_snapshot.coordinator.operations.migration.rerouting import Rerouting
 from cw_snapshot.coordinator.operations.placement import Interfaces
 from cw_snapshot.coordinator.protocol.messages.containers import (
     CONTAINER,
@@ -244,7 +245,7 @@ class ContainerMoves:
         """
         job = self._job
         # `register_network` adds each container's own network to both of these tables.
-        interfaces = dict[str, Interfaces](self._executor.interfaces)
+        interfaces = dict[str, Interfaces](self._executor.agents.interfaces)
         network_names: dict[tuple[str, ...], str] = {}
 
         def register_network(node: str, container_interfaces: Interfaces | None, name: str) -> str:

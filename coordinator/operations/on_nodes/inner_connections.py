@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from cw_snapshot.coordinator.protocol.messages.records import (
-    FindingJson,
-)
+from cw_snapshot.coordinator.protocol.messages.records import FindingJson
 from cw_snapshot.legacy.finding_texts import connection_ends
 from cw_snapshot.snapshot.findings import TCP_OUTSIDE
 from cw_snapshot.snapshot.network.tcp.digests import ConnectionEnd

@@ -21,6 +21,8 @@ _SOURCES = (
     "protocol/barrier.py",
     "operations/phase_driver.py",
     "operations/take.py",
+    "operations/commits/building.py",
+    "operations/commits/previous.py",
     "operations/restore.py",
     "operations/incarnations.py",
     "operations/migration/commit.py",

@@ -58,8 +58,8 @@ def recovered(job: ClusterJob, spares: dict[str, str]) -> ClusterJob:
 
 def migrated(job: ClusterJob, source: str, destination: str) -> ClusterJob:
     move, moving = Rerouting(job, {source: destination}, NODES), job.nodes.index(source)
-    for tree in move.displaced.values():
-        move.keep_ports(tree, [f"0.0.0.0:{1000 + tree}"])
+    for tree in move.redirects.displaced.values():
+        move.redirects.keep_ports(tree, [f"0.0.0.0:{1000 + tree}"])
     after = move.job_after({moving: [listener(1000 + moving)]})
     return replace(after, first_nodes=job.start_nodes)
 
@@ -148,6 +148,6 @@ def test_a_job_that_an_older_release_has_restored() -> None:
 def test_a_migration_that_cannot_learn_the_masters_ports_is_refused() -> None:
     move = Rerouting(restored(JOB, ["n3", "n2"]), {"n2": "n1"}, NODES)
     assert [one.severity for one in move.findings({1: []})] == [Severity.REFUSAL]
-    move.keep_ports(0, ["0.0.0.0:1000"])
+    move.redirects.keep_ports(0, ["0.0.0.0:1000"])
     (finding,) = move.findings({1: []})
     assert finding.severity is Severity.WARNING and "TCP port 1000" in str(finding)

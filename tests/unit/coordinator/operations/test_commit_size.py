@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import pytest
 
 from cw_snapshot.coordinator.node.phases.take_errors import CommitTooLargeError
-from cw_snapshot.coordinator.operations.take import refuse_large_commit
+from cw_snapshot.coordinator.operations.commits.building import refuse_large_commit
 from cw_snapshot.coordinator.protocol.messages.records import JobRecordJson
 from cw_snapshot.coordinator.protocol.messages.summary import records_of, summary_of, summary_of_records
 from cw_snapshot.storage.encryption.cipher import RepositoryCipher

@@ -22,10 +22,11 @@ from cw_snapshot.coordinator.node.phases.take_errors import (
     TakeAbortedError,
 )
 from cw_snapshot.coordinator.operations import local_executor
+from cw_snapshot.coordinator.operations.commits.previous import previous_snapshot
 from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import TakeRequest
-from cw_snapshot.coordinator.operations.take import _previous_snapshot, take
+from cw_snapshot.coordinator.operations.take import take
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, new_record
 from cw_snapshot.errors import CwError, UsageError
@@ -168,7 +169,7 @@ def test_the_snapshot_to_deduplicate_against(tmp_path: Path, incarnation: int, w
         for day in (1, 2)
     }
     executor = SimpleNamespace(origin=lambda _: (incarnation, days[1].snapshot))
-    assert _previous_snapshot(TakeRequest("job", 0), executor, repository) == days[wanted]
+    assert previous_snapshot(TakeRequest("job", 0), executor, repository) == days[wanted]
 
 
 class Interrupting:

@@ -6,6 +6,7 @@ import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.operations import take
+from cw_snapshot.coordinator.operations.commits import building, previous
 from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.operations.local_executor import LocalTransport
 from cw_snapshot.coordinator.operations.reports import TakeReport
@@ -33,9 +34,13 @@ def parts(monkeypatch):
     executor.mark_stopped.return_value = executor.set_up_mirror.return_value = []
     parts.caches.configure_mock(entry="entry", why_not="", before=())
     parts.previous_commit.return_value = None
-    checks = ("refuse_large_commit", "terminals", "require_kind", "notes_of_take")
-    for name in (*checks, "previous_commit", "add_commit_safely", "commit_safely"):
-        monkeypatch.setattr(take, name, getattr(parts, name))
+    for module, names in (
+        (take, ("refuse_large_commit", "terminals", "notes_of_take")),
+        (previous, ("require_kind", "previous_commit")),
+        (building, ("add_commit_safely", "commit_safely")),
+    ):
+        for name in names:
+            monkeypatch.setattr(module, name, getattr(parts, name))
     monkeypatch.setattr(take.runtime, "monotonic", lambda: 5.0)
     monkeypatch.setattr(TakeReport, "to_json", lambda _: {})
     return parts
@@ -124,5 +129,5 @@ def test_a_restored_job_is_compared_with_the_snapshot_that_it_came_from(parts, o
     last = Mock(snapshot="last", incarnation=0)
     parts.previous_commit.side_effect = [last, Mock()]
     parts.executor.origin.return_value = origin
-    assert (take._previous_snapshot(TakeRequest("job"), parts.executor, Mock()) is last) == is_last
-    parts.require_kind.assert_called_once_with(last, take.EntryKind.SNAPSHOT)
+    assert (previous.previous_snapshot(TakeRequest("job"), parts.executor, Mock()) is last) == is_last
+    parts.require_kind.assert_called_once_with(last, previous.EntryKind.SNAPSHOT)

@@ -21,10 +21,10 @@ def tree(monkeypatch: pytest.MonkeyPatch) -> Mock:
     """The job's only participant. It also gets the commit, so that its calls show the order of both."""
     tree = Mock()
     tree.commit.return_value = "snapshot"
-    monkeypatch.setattr(take, "_commit", tree.commit)
-    monkeypatch.setattr(take, "_build_commit", lambda *_: Mock(summary={}))
+    monkeypatch.setattr(take, "write_commit", tree.commit)
+    monkeypatch.setattr(take, "build_commit", lambda *_: Mock(summary={}))
     monkeypatch.setattr(TakeReport, "to_json", lambda _: {})
-    monkeypatch.setattr(take, "_previous_snapshot", lambda *_: None)
+    monkeypatch.setattr(take, "previous_snapshot", lambda *_: None)
     monkeypatch.setattr(take, "notes_of_take", lambda *_: [])
     return tree
 

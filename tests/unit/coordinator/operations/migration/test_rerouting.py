@@ -44,8 +44,8 @@ def test_a_closed_listeners_port_is_left_to_the_tree_that_arrives_there() -> Non
     ports = [80, 40001, 40003]
     job = Rerouting(JOB, {"n2": "n3"}, NODES).job_after({1: [tcp(f":::{port}") for port in ports]})
     onto_n2 = Rerouting(job, {"n1": "n2"}, NODES)
-    assert onto_n2.known_at_destinations == {1}
-    onto_n2.keep_ports(1, [":::40003"])
+    assert onto_n2.redirects.known_at_destinations == {1}
+    onto_n2.redirects.keep_ports(1, [":::40003"])
     kept = [port for _, address, port, _ in onto_n2.job_after({0: []}).redirects if address == "10.0.0.2"]
     assert kept == [80, 40003]
 
