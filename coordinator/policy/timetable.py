@@ -1,4 +1,4 @@
-"""Decides which jobs to take now. Uses no clock, process or file: the caller supplies all input.
+"""Decides which runs start now. A run is one take, verification, drill or prune. Uses no clock and no I/O.
 
     set_jobs      set the running jobs and their schedules
     start_due     return the jobs to take now
@@ -44,26 +44,21 @@ class Timetable:
         self.parallel = parallel
         self.jobs: dict[str, ScheduledJob] = {}
         self.last_runs: dict[str, LastRun] = {}
-        """By job id, when the job's last take (or verification, drill or prune, whichever this timetable
-        plans) ran and how it ended. Holds the jobs that are scheduled or have one in progress.
-        """
+        """The last run of each job that is scheduled, or has a run in progress."""
         self.running: dict[str, StartedRun] = {}
         self._heap: list[tuple[float, int, str, RunReason]] = []
-        """The planned takes (or verifications, drills or prunes), as a heap of (monotonic due time, sequence
-        number, job id, reason). Rescheduling a job pushes a new entry; its old one is discarded when it
-        reaches the top.
+        """The planned runs, as (monotonic due time, sequence number, job id, reason). Rescheduling a job
+        pushes a new entry; its old one is discarded when it reaches the top.
         """
         self._count = 0
         self._current: dict[str, int] = {}
-        """By job id, the sequence number of the job's valid entry in the heap of planned takes or other
-        tasks. Entries with another number are left over from before the job was rescheduled, and are ignored.
-        """
+        """The sequence number of each job's valid entry in the heap."""
         self._urgent: dict[str, DueRun] = {}
         """By job, the take that is due before a preemption or time limit. These ignore the limit on
         concurrent takes.
         """
         self._first_try: dict[str, float] = {}
-        """By job id, when the job's last take or other task began, on the monotonic clock. Retrying a take
+        """By job id, when the job's last run began, on the monotonic clock. Retrying a take
         after a preemption notice does not update it, so it tells for how long the runner has been retrying.
         """
         self._offset: float | None = None
@@ -76,9 +71,9 @@ class Timetable:
         now: Instant,
         log: Callable[[str], None] = print,
     ) -> None:
-        """Replace the set of jobs to schedule. Takes and other tasks in progress are unaffected.
+        """Replace the set of jobs to schedule. Runs in progress are unaffected.
 
-        :param last_runs: by job id, the saved record of the job's last take or other task. It is used only
+        :param last_runs: by job id, the saved record of the job's last run. It is used only
             for jobs that this timetable does not know yet.
         :param log: gets the error of a job whose due time can't be computed, and which is therefore left out.
         """
@@ -107,7 +102,7 @@ class Timetable:
                 self.last_runs.pop(job, None)
 
     def start_due(self, now: Instant) -> list[StartedRun]:
-        """Return the takes or other tasks that are due, most overdue first, and mark them as running."""
+        """Return the runs that are due, most overdue first, and mark them as running."""
         self._detect_clock_change(now)
         started = []
         for job, urgent in [*self._urgent.items()]:
@@ -130,7 +125,7 @@ class Timetable:
         return self.running[job]
 
     def finish_run(self, job: str, outcome: RunOutcome, now: Instant) -> None:
-        """Record that a job's take or other task has ended, and schedule the next."""
+        """Record that a job's run has ended, and schedule the next."""
         self._detect_clock_change(now)
         start = self.running.pop(job)
         if job not in self.jobs:
@@ -158,9 +153,7 @@ class Timetable:
         self._schedule(job, now)
 
     def next_wakeup(self) -> float | None:
-        """Return the monotonic time at which the next take or other task is due, or None if none is planned
-        or too many are running.
-        """
+        """Return the monotonic time of the next run; None if none is planned, or too many are running."""
         times = [urgent.ticks for urgent in self._urgent.values()]
         if len(self.running) < self.parallel:
             ticks = self._next()
@@ -169,9 +162,7 @@ class Timetable:
         return min(times, default=None)
 
     def _next(self) -> float | None:
-        """Return the monotonic time at which the earliest planned take or other task is due, or None if none
-        is planned. On the way, discard heap entries of jobs that have since been rescheduled or removed.
-        """
+        """Discard the outdated entries at the heap's top, and return when the first valid one is due."""
         while self._heap:
             ticks, number, job, _ = self._heap[0]
             if self._current.get(job) == number:

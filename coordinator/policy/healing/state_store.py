@@ -1,6 +1,4 @@
-"""Saves and loads each job's history of automatic recoveries and migrations. Format:
-docs/internals/policy.md.
-"""
+"""Saves and loads each job's history of automatic recoveries and migrations."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ class RecoverableTakes:
 
     def not_durable(self) -> set[str]:
         """Return the snapshots that are recoverable from the caches but not yet durable in the store."""
-        self.newest()  # reads the new records
+        self._read_new_takes()
         return self._not_durable
 
     def newest(self) -> dict[str, float]:
@@ -30,12 +30,15 @@ class RecoverableTakes:
 
         A take counts while it is still uploading, and also if its upload has failed.
         """
+        self._read_new_takes()
+        return self._newest
+
+    def _read_new_takes(self) -> None:
         names = {path.name for path in self._folder.glob("*-take-*") if not records.is_node_part(path.name)}
         self._finished_takes &= names
         for name in names - self._finished_takes:
             with dropping(Exception):  # a damaged record may have any shape; the status page reports it
                 self._read_take(name)
-        return self._newest
 
     def _read_take(self, name: str) -> None:
         record = records.read_record(self._folder / name)

@@ -2,9 +2,6 @@
 
 Every runner publishes how the takes of its own jobs go. The leader also posts Events, has the metrics, and
 lets snapshots expire. No pod's start or eviction depends on any of that.
-
-A run is one workload, such as a Job, across the restarts of its pods. A pod is "unwrapped" if our webhook has
-not changed it to run under cw-snapshot. See docs/internals/unchanged-pods.md.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Reads from the API server the running jobs of the namespaces that are labelled for protection.
-
-A run is one workload, such as a Job, across the restarts of its pods. A pod is "wrapped" if our webhook has
-changed it to run under cw-snapshot. Such a pod needs our CSI driver on its node to start.
-"""
+"""Reads from the API server the running jobs of the namespaces that are labelled for protection."""
 
 from __future__ import annotations
 

@@ -156,19 +156,13 @@ class LastRun(NamedTuple):
     seen: float
     """When the runner first saw the job, on the monotonic clock."""
     begun: float | None = None
-    """When the job's last take, verification or drill began, on the monotonic clock; None before
-    the first.
-    """
+    """On the monotonic clock; None before the first run."""
     ended: float | None = None
-    """When the job's last take, verification or drill ended, on the monotonic clock; None while it is in
-    progress.
-    """
+    """On the monotonic clock; None while the run is in progress, or if it was interrupted."""
     failures: int = 0
-    """How many times in a row this task (take, verification or drill) has failed for the job."""
+    """How many runs in a row have failed."""
     retry: float | None = None
-    """When to retry the failed take, verification or drill, on the monotonic clock, unless a scheduled one
-    comes first.
-    """
+    """When to retry a failed run, on the monotonic clock, unless a scheduled one comes first."""
     warned: bool = False
     """Whether the job has already had the take that is due shortly before its Slurm time limit."""
     noticed: bool = False
@@ -274,9 +268,7 @@ def _jitter_offset(job: ScheduledJob) -> float:
 
 
 def begin_run(job: ScheduledJob, last_run: LastRun, why: RunReason, now: Instant) -> LastRun:
-    """Return the runner's record of a job's last take, verification or drill, updated to say that a new one
-    starts now.
-    """
+    """Return `last_run` for a run that starts now."""
     return last_run._replace(
         cursor=max(last_run.cursor, now.wall - _jitter_offset(job)),
         begun=now.ticks,
@@ -296,8 +288,7 @@ def end_run(
     now: Instant,
     urgent_for: float = 0.0,
 ) -> LastRun:
-    """Return the runner's record of a job's last take, verification or drill, updated to say that it has just
-    ended, and when to retry it if it did not succeed.
+    """Return `last_run` for a run that has just ended, with the time of its retry if it needs one.
 
     :param urgent_for: for a take before a preemption or the job's time limit, the seconds since the first
         attempt began.
