@@ -385,8 +385,9 @@ def mark_for_deletion(
             try:
                 _write_entry(backend, cipher, grace, folder, names[start : start + MAX_NAMES])
             except StoreFullError:
-                _write_entry(backend, cipher, grace, folder, names[start : start + FEW_NAMES])
-                return marked_count + start + FEW_NAMES
+                few_names = names[start : start + FEW_NAMES]
+                _write_entry(backend, cipher, grace, folder, few_names)
+                return marked_count + start + len(few_names)
         marked_count += len(names)
     return marked_count
 

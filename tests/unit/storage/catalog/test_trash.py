@@ -96,3 +96,15 @@ def test_the_time_of_the_store() -> None:
     backend = MemoryBackend(Clock())
     assert store_clock(backend) == 1e9
     assert backend.objects == {}
+
+
+def test_only_what_was_marked_is_counted_when_a_store_has_room_again() -> None:
+    failures = [StoreFullError(store="memory", what="as ordered")]
+
+    class FullOnce(MemoryBackend):
+        def put(self, name: str, data: Bytes) -> None:
+            if failures:
+                raise failures.pop()
+            super().put(name, data)
+
+    assert mark_for_deletion(FullOnce(), OWNER, timedelta(), PACKS, []) == len(PACKS)
