@@ -110,13 +110,24 @@ def encode_index(packs: Sequence[IndexedPack], cipher: RepositoryCipher, *, uniq
         row["mark"] = _INTERIM if pack.interim else 0
         if cipher.encrypts:
             row["salt"] = np.frombuffer(pack.salt, dtype=np.uint8)
+    footers = [pack.entries.tobytes() for pack in packs]
     if unique:
-        # Readers ignore every value of `mark` but `_INTERIM`, so the first record's can hold the random bits.
-        table["mark"][:1] = secrets.randbelow(_INTERIM)
+        _add_random_bits(table, footers)
     entry_count = int(table["count"].sum(dtype=np.uint64))
     header = _HEADER.pack(_MAGIC, version, len(packs), entry_count, bytes.fromhex(cipher.repository_id))
-    data = b"".join([header, table.tobytes(), *(pack.entries.tobytes() for pack in packs)])
+    data = b"".join([header, table.tobytes(), *footers])
     return cipher.encrypt(data, _KIND)
+
+
+def _add_random_bits(table: NDArray[np.void], footers: list[bytes]) -> None:
+    """Put 32 random bits where readers ignore them: into the `mark` of a pack that is not interim, or else
+    into the reserved bytes that end the last entry.
+    """
+    free_rows = np.flatnonzero(table["mark"] != _INTERIM)
+    if len(free_rows):
+        table["mark"][free_rows[0]] = secrets.randbelow(_INTERIM)
+    elif footers and footers[-1]:
+        footers[-1] = footers[-1][:-4] + secrets.token_bytes(4)
 
 
 def encode_fence(cipher: RepositoryCipher, *, upgraded: bool) -> Bytes:

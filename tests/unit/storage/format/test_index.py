@@ -151,3 +151,14 @@ def test_a_million_chunks() -> None:
     found = index.contains(asked)
     assert time.thread_time() - begin < 0.5
     assert found.tolist() == [True] * 10_000 + [False] * 10_000
+
+
+@pytest.mark.parametrize("flags", [(True, False), (False, True), (True, True), (True,)])
+def test_random_bits_cost_no_pack_its_interim_flag(flags: tuple[bool, ...]) -> None:
+    """A prune that merges index objects would stop sparing a pack of a running take."""
+    packs = [replace(indexed_pack(random_ids(3, at), at), interim=flag) for at, flag in enumerate(flags)]
+    data = encode_index(packs, OWNER, unique=True)
+    decoded = decode_index(data, "index/x", OWNER)
+    assert tuple(pack.interim for pack in decoded) == flags
+    assert all(np.array_equal(new.entries, old.entries) for new, old in zip(decoded, packs, strict=True))
+    assert encode_index(decoded, OWNER, unique=True) != data
