@@ -9,7 +9,7 @@ from __future__ import annotations
 import secrets
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
-from typing import Annotated, Any
+from typing import Annotated
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -34,7 +34,7 @@ _KEY_FILE = "hkdf-sha256"
 _ZERO_NONCE = bytes(12)
 """An AES-GCM nonce of zeros. It is safe for a key that encrypts only one message."""
 
-_MIN_KIB_PER_LANE = 8  # RFC 9106
+_MIN_KIB_PER_LANE = 8  # RFC 9106, section 3.1
 _MOST_MEMORY = 4 << 20  # KiB
 _MOST_PASSES = 64
 _MOST_LANES = 64
@@ -93,8 +93,8 @@ class _KdfJson(TypedDict):
     salt: Annotated[str, hex_bytes(SALT_SIZE)]
 
 
-class _Argon2Json(TypedDict):
-    """What a `_KdfJson` has besides, for a passphrase."""
+class _Argon2Json(_KdfJson):
+    """The key derivation for a passphrase."""
 
     lanes: Annotated[int, range(1, _MOST_LANES + 1)]
     passes: Annotated[int, range(1, _MOST_PASSES + 1)]
@@ -102,6 +102,7 @@ class _Argon2Json(TypedDict):
 
 
 class _KeyJson(TypedDict):
+    schema: str
     repository: str
     id: Annotated[str, hex_bytes(ID_SIZE)]
     label: str
@@ -121,7 +122,7 @@ class StoredKey:
     created: datetime
     """When the key was added, in UTC."""
     repository_id: str
-    document: dict[str, Any] = field(repr=False)
+    document: _KeyJson = field(repr=False)
 
     def unwrap(self, secret: WrappingSecret) -> bytes | None:
         """Return the master key, or None if `secret` is not this key's secret."""
@@ -145,24 +146,28 @@ def wrap_key(
 ) -> tuple[str, bytes]:
     """Wrap the master key with `secret`, and return the id and bytes of the new key object."""
     effort = effort or Argon2Cost()
-    kdf: dict[str, Any] = {"algorithm": _KEY_FILE, "salt": secrets.token_hex(SALT_SIZE)}
+    salt = secrets.token_hex(SALT_SIZE)
+    kdf = _KdfJson(algorithm=_KEY_FILE, salt=salt)
     if isinstance(secret, Passphrase):
-        kdf |= {
-            "algorithm": _PASSPHRASE,
-            "memory_kib": effort.memory_kib,
-            "passes": effort.passes,
-            "lanes": effort.lanes,
-        }
-    document: dict[str, Any] = {
+        kdf = _Argon2Json(
+            algorithm=_PASSPHRASE,
+            salt=salt,
+            memory_kib=effort.memory_kib,
+            passes=effort.passes,
+            lanes=effort.lanes,
+        )
+    document: _KeyJson = {
         "schema": SCHEMA,
         "repository": repository_id,
         "id": secrets.token_hex(ID_SIZE),
         "label": label,
         "created": datetime.now(timezone.utc).isoformat(timespec="seconds"),
         "kdf": kdf,
+        "wrapped": "",
     }
     wrapped = AESGCM(_wrapping_key(secret, kdf)).encrypt(_ZERO_NONCE, master, _associated_data(document))
-    return document["id"], encode_with_checksum({**document, "wrapped": wrapped.hex()})
+    document["wrapped"] = wrapped.hex()
+    return document["id"], encode_with_checksum(document)
 
 
 def decode_key(data: bytes, name: str) -> StoredKey:
@@ -186,7 +191,7 @@ def decode_key(data: bytes, name: str) -> StoredKey:
             label=fields["label"][:MAX_LABEL_LENGTH],
             created=created.astimezone(timezone.utc),
             repository_id=fields["repository"],
-            document=document,
+            document=fields,
         )
         if key.id != name.rpartition("/")[2]:
             raise ValueError(f"it holds the key {key.id} instead")
@@ -204,31 +209,31 @@ def _secret_kind(name: str, kdf: _KdfJson) -> str:
         supported = f"{_PASSPHRASE} and {_KEY_FILE}"
         raise UnsupportedFormatError(name=name, found=algorithm[:80], supported=supported)
     cost = checked(kdf, _Argon2Json, "the key.kdf")
-    # Argon2 needs at least 8 KiB for each lane (RFC 9106, section 3.1).
-    if cost["memory_kib"] < 8 * cost["lanes"]:
+    if cost["memory_kib"] < _MIN_KIB_PER_LANE * cost["lanes"]:
         raise ValueError("its passphrase hashing parameters are invalid")
     return Passphrase.kind
 
 
-def _wrapping_key(secret: WrappingSecret, kdf: dict[str, Any]) -> bytes:
+def _wrapping_key(secret: WrappingSecret, kdf: _KdfJson) -> bytes:
     salt = bytes.fromhex(kdf["salt"])
     if isinstance(secret, KeyFile):
         return derive_key(secret.data, salt, "key-file")
     from argon2.low_level import Type, hash_secret_raw  # late: only passphrases need it
 
+    cost = checked(kdf, _Argon2Json)
     # argon2-cffi uses a thread for each lane. The Argon2 of `cryptography` has one thread for all.
     return hash_secret_raw(
         secret.data,
         salt,
-        time_cost=kdf["passes"],
-        memory_cost=kdf["memory_kib"],
-        parallelism=kdf["lanes"],
+        time_cost=cost["passes"],
+        memory_cost=cost["memory_kib"],
+        parallelism=cost["lanes"],
         hash_len=KEY_SIZE,
         type=Type.ID,
     )
 
 
-def _associated_data(document: dict[str, Any]) -> bytes:
+def _associated_data(document: _KeyJson) -> bytes:
     """Return AES-GCM's associated data for a stored key: all fields of its JSON `document` except the
     encrypted master key and the checksum. If one of them is changed, the master key fails to decrypt.
     """

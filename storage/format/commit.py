@@ -209,6 +209,8 @@ class _CommitNodeJson(TypedDict):
 
 
 class _CommitJson(TypedDict):
+    schema: str
+    repository: str
     job: str
     snapshot: str
     incarnation: Count
@@ -234,7 +236,7 @@ def encode_commit(commit: Commit, cipher: RepositoryCipher) -> Bytes:
         check_identity("node name", entry.node, MAX_NODE_LENGTH)
     distinct_peers = dict.fromkeys(entry.peers for entry in commit.nodes if entry.peers)
     groups = {peers: number for number, peers in enumerate(distinct_peers)}
-    document: dict[str, Any] = {
+    document: _CommitJson = {
         "schema": SCHEMA,
         "repository": cipher.repository_id,
         "job": commit.job,
@@ -248,18 +250,24 @@ def encode_commit(commit: Commit, cipher: RepositoryCipher) -> Bytes:
         "summary": dict(commit.summary),
     }
     if groups:
-        document["groups"] = list(groups)
+        document["groups"] = [list(peers) for peers in groups]
     data = cipher.encrypt(encode_with_checksum(document), commit.ref.name)
     if len(data) > MAX_COMMIT_SIZE:
         raise ValueError(f"the commit would have {len(data)} bytes; {MAX_COMMIT_SIZE} are allowed")
     return data
 
 
-def _encode_node(entry: NodeManifest, group: int | None) -> dict[str, Any]:
-    folders = None if entry.folders is None else sorted(entry.folders)
-    optional = {"locations": entry.locations, "metadata": entry.metadata, "group": group, "folders": folders}
-    present = {key: value for key, value in optional.items() if value is not None}
-    return {"node": entry.node, "manifest": entry.digest, "size": entry.size, **present}
+def _encode_node(entry: NodeManifest, group: int | None) -> _CommitNodeJson:
+    node = _CommitNodeJson(node=entry.node, manifest=entry.digest, size=entry.size)
+    if entry.locations is not None:
+        node["locations"] = entry.locations
+    if entry.metadata is not None:
+        node["metadata"] = entry.metadata
+    if group is not None:
+        node["group"] = group
+    if entry.folders is not None:
+        node["folders"] = sorted(entry.folders)
+    return node
 
 
 def decode_commit(data: bytes, ref: SnapshotRef, cipher: RepositoryCipher) -> Commit:

@@ -86,15 +86,20 @@ class _AlgorithmJson(TypedDict):
     algorithm: str
 
 
-class _ChunkerJson(TypedDict):
+class _ChunkerJson(_AlgorithmJson):
     average: Count
     maximum: Count
     seed: Annotated[str, hex_bytes(8)]
     large_average: NotRequired[Count | None]
 
 
-class _HashJson(TypedDict):
+class _HashJson(_AlgorithmJson):
     key: Annotated[str, hex_bytes(KEY_SIZE)]
+
+
+class _EncryptionJson(_AlgorithmJson):
+    sealed: str
+    """The encrypted `_ConfigJson`, in hexadecimal."""
 
 
 class _CapabilitiesJson(TypedDict):
@@ -116,7 +121,7 @@ _RepositoryId = Annotated[str, hex_bytes(ID_SIZE)]
 
 def encode_config(config: RepositoryConfig) -> bytes:
     public_fields = {"format": FORMAT, "id": config.repository_id}
-    parameters: dict[str, Any] = {
+    parameters: _ConfigJson = {
         "chunker": {
             "algorithm": CHUNKER,
             "average": config.chunker.average,
@@ -135,7 +140,7 @@ def encode_config(config: RepositoryConfig) -> bytes:
     encrypted = bytes(
         RepositoryCipher(config.repository_id, config.master).encrypt(canonical(parameters), _KIND)
     )
-    encryption = {"algorithm": ENCRYPTION, "sealed": encrypted.hex()}
+    encryption = _EncryptionJson(algorithm=ENCRYPTION, sealed=encrypted.hex())
     return encode_with_checksum({**public_fields, "version": ENCRYPTED_VERSION, "encryption": encryption})
 
 
@@ -160,7 +165,7 @@ def decode_config(data: bytes, name: str, unlock: Unlock) -> RepositoryConfig:
         if version == ENCRYPTED_VERSION:
             _require_algorithm(name, document, "encryption", ENCRYPTION)
             master = unlock(repository_id)
-            sealed = checked(document["encryption"].get("sealed"), str, "its encrypted part")
+            sealed = checked(document["encryption"], _EncryptionJson, "its encryption")["sealed"]
             document = _decrypt(sealed, RepositoryCipher(repository_id, master))
         return _parse_config(name, document, repository_id, master)
     except ValueError as error:

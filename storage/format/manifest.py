@@ -7,9 +7,8 @@ chunks that each stream consists of.
 The JSON header holds the caller's metadata and the table of streams; each stream owns a range
 of the extents. An extent is a run of pages that is one chunk, or ZERO.
 
-A reader refuses a payload of more than 4 MiB + 256 times its frame. So if the payload compresses better than
-256 to 1, the writer uses a window of 1 KiB, with which each block of 1 KiB needs 4 bytes. A manifest of 64
-KiB thus decompresses to 20 MiB at most. A crafted JSON header can take 25 times its size in memory.
+`MAX_RATIO` bounds what a hostile object costs its reader: a manifest of 64 KiB decompresses to 20 MiB at
+most. A crafted JSON header can take 25 times its size in memory.
 
 numpy is imported only where the tables are used, because a command that reads only metadata starts sooner
 without it.
@@ -194,6 +193,8 @@ class _StreamJson(TypedDict):
 
 
 class _MetadataHeaderJson(TypedDict):
+    schema: str
+    repository: str
     metadata: dict[str, Any]
 
 
@@ -207,14 +208,14 @@ def encode_manifest(manifest: Manifest, cipher: RepositoryCipher) -> Bytes:
 
     :raises ValueError: the metadata is not JSON, or the manifest is larger than a reader accepts.
     """
-    table = []
+    table: list[_StreamJson] = []
     extent_count = 0
     for stream in manifest.streams.values():
         table.append(
             {"name": stream.name, "size": stream.size, "first": extent_count, "count": len(stream.extents)}
         )
         extent_count += len(stream.extents)
-    document = {
+    document: _ManifestHeaderJson = {
         "schema": SCHEMA,
         "repository": cipher.repository_id,
         "metadata": dict(manifest.metadata),
