@@ -16,7 +16,7 @@ from pathlib import Path
 import torch
 import torch.distributed.checkpoint as dcp
 
-from cw_snapshot.storage.backends import directory
+from cw_snapshot.storage.backends import directory_writer
 from cw_snapshot.storage.write.pack_uploader import PackUploader
 from cw_snapshot.torch import Follower, Publisher, Reader, Writer
 
@@ -33,7 +33,7 @@ def hold(place):
             time.sleep(0.02)
 
 
-def write(descriptor, data, real=directory._write):
+def write(descriptor, data, real=directory_writer._write):
     data = memoryview(data).cast("B")
     real(descriptor, data[: len(data) // 2])
     if len(data) > 2 * PACK:  # half of it is more than a snapshot would copy for being small
@@ -61,7 +61,7 @@ def make_model():
     return torch.nn.Sequential(torch.nn.Linear(600, 600), torch.nn.Dropout(0.1), torch.nn.Linear(600, 600))
 
 
-directory._write, Path.replace, PackUploader._upload = write, replace, upload
+directory_writer._write, Path.replace, PackUploader._upload = write, replace, upload
 torch.manual_seed(0)
 model, replica, loaded = make_model(), make_model(), make_model()
 optimizer = torch.optim.AdamW(model.parameters())
