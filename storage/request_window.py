@@ -16,18 +16,12 @@ The first of these rules that applies gives the next round's number (`_next_size
    what the server accepted, but at least half. From then on it grows by a tenth, where it would have doubled.
 2. Even the first round may have filled the link, so that no request has shown the best speed. The signs are
    that its requests took over 10 s, or that more requests gave no higher rate. The number then *descends*: it
-   halves until the rate falls (`_look_for_fewer`).
+   halves until the rate falls (`_Descent`).
 3. Otherwise the round's speed decides, as a fraction of the best speed (`_size_for`):
 
        0.9 or more   twice as many
        0.75 to 0.9   up to twice as many
        less          a third more than fill the link, plus one, and at least half as many
-
-Requests of less than half the longest size are not measured, because their delay makes them slow on any link.
-
-The best speed can become unreachable, as when the first packs came from a cache. Rule 3 would then shrink the
-number for good. So it is also applied with the best *recent* speed, and the higher result counts. A link that
-other nodes fill looks just the same, so the recent speed justifies no more than the starting number.
 """
 
 from __future__ import annotations
@@ -91,6 +85,30 @@ class _Round:
         return self.speed * self.in_flight
 
 
+class _Descent:
+    """Rule 2: finds out whether even the first requests filled the link, by trying fewer."""
+
+    def __init__(self, first_round: _Round) -> None:
+        self._smallest_round = first_round
+        self._has_begun = first_round.seconds > _SLOW_SECONDS * first_round.requests
+        self._more_were_faster = False
+
+    def add(self, latest: _Round) -> None:
+        if not self._is_over() and _differ(latest.in_flight, self._smallest_round.in_flight, _CHANGED):
+            few, many = sorted((latest, self._smallest_round), key=lambda measured: measured.in_flight)
+            self._smallest_round = few
+            self._has_begun = True
+            self._more_were_faster = many.rate > _NOISE * few.rate
+
+    def size_to_try(self) -> float | None:
+        """Return the next number of requests, or None if the rule does not apply."""
+        return self._smallest_round.in_flight / 2 if self._has_begun and not self._is_over() else None
+
+    def _is_over(self) -> bool:
+        has_no_fewer_to_try = self._smallest_round.in_flight < _CHANGED * LEAST_REQUESTS
+        return self._more_were_faster or has_no_fewer_to_try
+
+
 class RequestWindow:
     """The number of requests that one process may have in flight. Times are seconds of any steady clock. Not
     thread-safe.
@@ -123,12 +141,7 @@ class RequestWindow:
         """The round with which `_update_speeds` compares: the last at which the speed or the number in flight
         changed notably. None before the first round has ended.
         """
-        self._smallest_round: _Round | None = None
-        """For rule 2, the round with the fewest requests. None for good once the rule is done with: more
-        requests gave a higher rate, or there are no fewer to try.
-        """
-        self._descending = False
-        """Whether rule 2 halves the number. It counts only while `_smallest_round` is set."""
+        self._descent: _Descent | None = None
         self._growth = _GROWTH
 
     def begin(self, now: float) -> RequestStart:
@@ -162,7 +175,8 @@ class RequestWindow:
 
     def _next_size(self, latest: _Round) -> float:
         """Record a finished round, and apply the module's three rules in order."""
-        self._look_for_fewer(latest)
+        self._descent = self._descent or _Descent(latest)
+        self._descent.add(latest)
         self._update_speeds(latest)
         is_throttled = latest.retried > max(1, _THROTTLED * latest.requests)
         if is_throttled:
@@ -170,11 +184,12 @@ class RequestWindow:
             self._growth = _CAUTIOUS_GROWTH
             accepted_share = 1 - latest.retried / latest.requests
             return min(self.size, latest.in_flight * max(0.5, accepted_share))
-        if self._smallest_round and self._descending:
-            return self._smallest_round.in_flight / 2
-        # Requests may have become slower for good, as after packs from a cache. But a link that others fill
-        # looks the same, and processes that all believed it would outbid each other without end. So the
-        # recent speed justifies no more than the first number.
+        fewer = self._descent.size_to_try()
+        if fewer is not None:
+            return fewer
+        # The best speed may be out of reach, as after packs from a cache, and would shrink the number for
+        # good. So the best recent speed counts too. But a link that others fill looks the same, and all would
+        # raise their numbers without end. So the recent speed justifies no more than the first number.
         size_by_recent_speed = min(self._first_size, self._size_for(latest, self._recent_speed))
         return max(size_by_recent_speed, self._size_for(latest, self._best_speed))
 
@@ -187,22 +202,6 @@ class RequestWindow:
             return max(self.size, latest.in_flight * growth, latest.in_flight + 1)
         # The extra request evens out the windows of processes that share a link.
         return latest.in_flight * max(0.5, relative_speed / _FULL) + 1
-
-    def _look_for_fewer(self, latest: _Round) -> None:
-        """Find out whether even the first requests filled the link, so that their speed was not the best
-        possible. If so, halve their number until the rate falls.
-        """
-        is_first_round = self._reference_round is None
-        if is_first_round:
-            self._smallest_round = latest
-            self._descending = latest.seconds > _SLOW_SECONDS * latest.requests
-        elif self._smallest_round and _differ(latest.in_flight, self._smallest_round.in_flight, _CHANGED):
-            few, many = sorted((latest, self._smallest_round), key=lambda measured: measured.in_flight)
-            more_were_faster = many.rate > _NOISE * few.rate
-            self._smallest_round = None if more_were_faster else few
-            self._descending = True
-        if self._smallest_round and self._smallest_round.in_flight < _CHANGED * LEAST_REQUESTS:
-            self._smallest_round = None  # there are no fewer to try
 
     def _update_speeds(self, latest: _Round) -> None:
         """Keep the best speeds. The recent one is outdated if the number of requests has changed and their

@@ -1,8 +1,5 @@
 """A repository's packs and index objects: listing and reading them, and writing and loading the index.
 
-Each pack ends with a *footer*, which lists its chunks. An *index object* has copies of several packs'
-footers, and all index objects together are the *index*.
-
 Packs lie in 256 folders, by the first two digits of their digests. A *large* repository is pruned folder by
 folder, and so keeps its index objects in such folders too. An index object's *key* is its name without
 `index/`: `DIGEST`, or in a large repository `FOLDER/DIGEST`.

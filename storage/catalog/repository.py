@@ -22,13 +22,13 @@ from cw_snapshot.storage.backends.backend import REQUEST_THREADS, Backend, Store
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.folder_notes import note_name
 from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
+from cw_snapshot.storage.catalog.lookup import find_snapshot
 from cw_snapshot.storage.catalog.order import in_order, placeholder_commit
-from cw_snapshot.storage.catalog.owners import LATEST, owner_of_commit, parse_latest
+from cw_snapshot.storage.catalog.owners import owner_of_commit, parse_latest
 from cw_snapshot.storage.catalog.pack_catalog import PackCatalog
 from cw_snapshot.storage.encryption.keyring import Keyring, UnlockedKey
 from cw_snapshot.storage.encryption.keys import Argon2Cost, Secret, WrappingSecret
 from cw_snapshot.storage.errors import (
-    BadIdentityError,
     CommitDamagedError,
     ConfigDamagedError,
     IntegrityError,
@@ -38,7 +38,6 @@ from cw_snapshot.storage.errors import (
     RepositoryExistsError,
     RepositoryNotFoundError,
     SeveralOwnersError,
-    SnapshotAmbiguousError,
     SnapshotNotFoundError,
     StoreError,
     StoreNotPermittedError,
@@ -288,7 +287,7 @@ class Repository(PackCatalog):
         substitute that lets its snapshot be ordered among the others.
         """
         refs = self.list_snapshots(job)
-        outcomes = self._read_each(refs)
+        outcomes = self.read_each(refs)
         readable = [commit for commit in outcomes if isinstance(commit, Commit)]
         damaged = [
             placeholder_commit(ref, readable)
@@ -313,11 +312,11 @@ class Repository(PackCatalog):
 
     def read_commits(self, refs: Iterable[SnapshotRef]) -> tuple[list[Commit], list[IntegrityError]]:
         """Return the commits of `refs` that still exist, in order, and the errors of damaged ones."""
-        outcomes = self._read_each(refs)
+        outcomes = self.read_each(refs)
         commits = [commit for commit in outcomes if isinstance(commit, Commit)]
         return commits, [error for error in outcomes if isinstance(error, IntegrityError)]
 
-    def _read_each(self, refs: Iterable[SnapshotRef]) -> list[Commit | IntegrityError | None]:
+    def read_each(self, refs: Iterable[SnapshotRef]) -> list[Commit | IntegrityError | None]:
         """Read commits in parallel. Return for each ref its commit, its error, or None if it was deleted."""
 
         def read(ref: SnapshotRef) -> Commit | IntegrityError | None:
@@ -346,28 +345,7 @@ class Repository(PackCatalog):
         :raises SnapshotAmbiguousError: it names several; they are in the evidence.
         :raises SeveralOwnersError: as :meth:`history_for`.
         """
-        if token.startswith(LATEST):
-            return self._latest(token)
-        if ":" in token:  # no id, name or job has a colon
-            return self._labelled(token, may_guess=by_job)
-        if "/" in token:
-            return self._in_job(token, *token.split("/", 1))
-
-        refs = self.list_snapshots()
-        damaged: list[IntegrityError] = []
-        matches = [ref for ref in refs if ref.snapshot == token]
-        if not matches:
-            commits, damaged = self.read_commits(refs)
-            matches = [commit.ref for commit in commits if commit.name == token]
-        if not matches and token:
-            matches = [ref for ref in refs if ref.snapshot.startswith(token)]
-        if matches:
-            return _only(token, matches)
-
-        job = token.partition("@")[0]
-        if by_job and any(ref.job == job for ref in refs):
-            return self._latest(LATEST + token)
-        raise SnapshotNotFoundError(token=token, evidence=[error.message for error in damaged])
+        return find_snapshot(self, token, by_job=by_job)
 
     def check_name_free(self, name: str) -> None:
         """Raise :class:`NameTakenError` unless a new snapshot can have this name."""
@@ -389,65 +367,6 @@ class Repository(PackCatalog):
             self.backend.delete(ref.name)
         self.backend.delete(layout.mark_name(ref.job, ref.snapshot))
 
-    def _latest(self, token: str, *, may_guess: bool = True) -> SnapshotRef:
-        """Return the job's newest snapshot that is not marked as bad, or its newest if all are.
-
-        :param may_guess: if False, refuse if a bad snapshot is newer, and so may be the one that is meant.
-        """
-        refs = self.history_for(token)
-        if not refs:
-            raise SnapshotNotFoundError(token=token)
-        marks = {mark.name for mark in self.backend.list(f"{layout.BAD}{refs[0].job}/")}
-        good_refs = [ref for ref in refs if layout.mark_name(ref.job, ref.snapshot) not in marks]
-        newest = refs[-1]
-        latest = good_refs[-1] if good_refs else newest
-        if may_guess:
-            return latest
-        return _only(token, sorted({latest, newest}))
-
-    def _refs_under(self, job: str) -> list[SnapshotRef]:
-        try:
-            return self.list_snapshots(job)
-        except BadIdentityError:
-            return []
-
-    def _in_job(self, token: str, job: str, id_prefix: str) -> SnapshotRef:
-        """Return the job's snapshot with this id prefix. No commit is read, so a damaged one can be named."""
-        refs = [ref for ref in self._refs_under(job) if id_prefix and ref.snapshot.startswith(id_prefix)]
-        if not refs:
-            raise SnapshotNotFoundError(token=token)
-        return _only(token, refs)
-
-    def _labelled(self, token: str, *, may_guess: bool) -> SnapshotRef:
-        """Return the entry that `NAME:LABEL` names. LABEL is tried as an id, as a label, and as `latest`.
-
-        The ids of labelled entries ascend whatever the clocks say, so the highest id is the newest.
-
-        :param may_guess: choose the newest of several matches. If False, several matches are an error.
-        """
-        name, _, label = token.partition(":")
-        refs = self._refs_under(name)
-        if SnapshotRef(name, label) in refs:
-            return SnapshotRef(name, label)
-        outcomes = dict(zip(refs, self._read_each(refs), strict=True))
-        matches = [
-            ref
-            for ref, commit in outcomes.items()
-            if isinstance(commit, Commit) and commit.summary.get("label") == label
-        ]
-        damaged = {ref: error for ref, error in outcomes.items() if isinstance(error, IntegrityError)}
-        if not matches and label == "latest":
-            return self._latest(LATEST + name, may_guess=may_guess)
-        if not matches:
-            raise SnapshotNotFoundError(token=token, evidence=[error.message for error in damaged.values()])
-        newest_match = matches[-1]
-        # A damaged commit may have the label too. Once it is marked as bad, nobody means it.
-        for ref, error in damaged.items():
-            could_be_meant = ref > newest_match or not may_guess
-            if could_be_meant and self.backend.head(layout.mark_name(ref.job, ref.snapshot)) is None:
-                raise error
-        return newest_match if may_guess else _only(token, matches)
-
     def _create(self, name: str, data: Bytes, probe: bool) -> bool:
         """Store an object unless it exists, and return whether this call stored it."""
         has_conditional_writes = self.config.conditional_writes
@@ -461,13 +380,6 @@ class Repository(PackCatalog):
             return False
         self.backend.put(name, data)
         return True
-
-
-def _only(token: str, refs: list[SnapshotRef]) -> SnapshotRef:
-    if len(refs) > 1:
-        candidates = [f"{ref.job}/{ref.snapshot}" for ref in refs]
-        raise SnapshotAmbiguousError(token=token, count=len(refs), evidence=candidates)
-    return refs[0]
 
 
 def _ordered(commits: Iterable[Commit]) -> list[SnapshotRef]:

@@ -5,7 +5,7 @@ prune deletes it when the entry's grace period is over and no snapshot needs it.
 entry was written do not rely on what it names; those that began earlier commit within the grace period, or
 check again (`write/safe_commit.py`).
 
-An entry is a checksummed JSON object with a random name of 32 hex digits. There are three kinds:
+There are three kinds of entries:
 
 - Most entries *mark* packs and manifests for deletion, and state the grace period.
 - Some list *retired* packs, of which snapshots need little. These stay, but takes should not reuse them.
@@ -26,19 +26,14 @@ from __future__ import annotations
 import math
 import secrets
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from datetime import timedelta
-from typing import Annotated
 
-from cw_snapshot._system.json_types import Count, NotRequired, TypedDict, checked
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import Backend, StoredObject
-from cw_snapshot.storage.documents import encode_with_checksum, parse_object, verify_checksum
 from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.errors import (
-    ForeignObjectError,
     IntegrityError,
     ObjectMissingError,
     ObjectUnreadableError,
@@ -46,13 +41,10 @@ from cw_snapshot.storage.errors import (
     StoreFullError,
     StoreNotPermittedError,
     TrashDamagedError,
-    UnsupportedFormatError,
 )
-from cw_snapshot.storage.pages import Bytes
+from cw_snapshot.storage.format.trash_entry import MAX_TRASH_SIZE, decode_trash, encode_trash
+from cw_snapshot.storage.format.trash_entry import TrashEntry as TrashEntry
 
-SCHEMA = "cw-snapshot/trash/1"
-MAX_TRASH_SIZE = 32 << 20
-"""Largest trash entry that a reader accepts, in bytes."""
 MAX_NAMES = 100_000
 """The most objects that one trash entry names. More objects need several entries."""
 FEW_NAMES = 32
@@ -135,33 +127,6 @@ def may_delete(backend: Backend) -> bool:
     except StoreNotPermittedError:
         return False
     return True
-
-
-@dataclass(frozen=True)
-class TrashEntry:
-    """The packs and manifests that one prune has marked for deletion."""
-
-    name: str
-    marked: float
-    """When a prune wrote this list of objects to delete later, by the store's clock."""
-    grace: float
-    """Seconds for which the objects that this entry marks for deletion are still kept, counted from when it
-    was written.
-    """
-    packs: frozenset[str] = frozenset()
-    manifests: frozenset[str] = frozenset()
-    """The digests of the manifests that are marked for deletion."""
-    damage: IntegrityError | None = None
-    """The error, if this list of objects to delete can't be read. Every pack must then be assumed to be
-    marked for deletion.
-    """
-    retired: frozenset[str] = frozenset()
-    """The digests of packs of which snapshots need little. Only advice: a take may still rely on them."""
-
-    @property
-    def deletable_at(self) -> float:
-        """The earliest time at which the objects in this entry may be deleted, by the store's clock."""
-        return self.marked + self.grace
 
 
 def read_trash(
@@ -291,18 +256,18 @@ def retire(
         one, and delete it after this time.
     :param large: whether the repository is large, and so has its entries in folders.
     """
-    for folder, names in _by_folder(packs, (), large=large).items():
-        for start in range(0, len(names), MAX_NAMES):
-            retired = [digest for _, digest in names[start : start + MAX_NAMES]]
-            _write_entry(backend, cipher, grace, folder, [], retired=retired)
+    for folder, names in _batches(packs, (), large=large):
+        _write_entry(backend, cipher, grace, folder, [], retired=[digest for _, digest in names])
 
 
 _Name = tuple[str, str]
 """An object to mark: the list of an entry that it belongs into (`packs` or `manifests`), and its digest."""
 
 
-def _by_folder(packs: Sequence[str], manifests: Sequence[str], *, large: bool) -> dict[str, list[_Name]]:
-    """Sort packs and manifests by the folder of the trash in which they are marked."""
+def _batches(
+    packs: Sequence[str], manifests: Sequence[str], *, large: bool
+) -> Iterator[tuple[str, list[_Name]]]:
+    """Divide packs and manifests among trash entries. Yield each entry's folder, and what it names."""
     folders: dict[str, list[_Name]] = {}
     for digest in packs:
         folder = layout.folder_of_pack(digest) if large else ""
@@ -310,7 +275,9 @@ def _by_folder(packs: Sequence[str], manifests: Sequence[str], *, large: bool) -
     for digest in manifests:
         folder = MANIFEST_FOLDER if large else ""
         folders.setdefault(folder, []).append(("manifests", digest))
-    return folders
+    for folder, names in folders.items():
+        for start in range(0, len(names), MAX_NAMES):
+            yield folder, names[start : start + MAX_NAMES]
 
 
 def _write_entry(
@@ -319,19 +286,12 @@ def _write_entry(
     grace: timedelta,
     folder: str,
     names: Sequence[_Name],
-    **other_lists: list[str],
+    retired: Sequence[str] = (),
 ) -> str:
-    header = {
-        "schema": SCHEMA,
-        "repository": cipher.repository_id,
-        "grace_ms": int(grace.total_seconds() * 1000),
-    }
-    lists = {
-        "packs": [digest for kind, digest in names if kind == "packs"],
-        "manifests": [digest for kind, digest in names if kind == "manifests"],
-    }
+    packs = [digest for kind, digest in names if kind == "packs"]
+    manifests = [digest for kind, digest in names if kind == "manifests"]
     name = layout.in_folder(layout.TRASH, folder) + secrets.token_hex(16)
-    backend.put(name, cipher.encrypt(encode_with_checksum(header | lists | other_lists), name))
+    backend.put(name, encode_trash(name, cipher, grace, packs, manifests, retired))
     return name
 
 
@@ -354,12 +314,8 @@ def mark_for_immediate_deletion(
 
     :param large: as for `retire`.
     """
-    entry_names = []
-    for folder, names in _by_folder(packs, manifests, large=large).items():
-        for start in range(0, len(names), MAX_NAMES):
-            batch = names[start : start + MAX_NAMES]
-            entry_names.append(_write_entry(backend, cipher, timedelta(), folder, batch))
-    return entry_names
+    batches = _batches(packs, manifests, large=large)
+    return [_write_entry(backend, cipher, timedelta(), folder, names) for folder, names in batches]
 
 
 def mark_for_deletion(
@@ -380,53 +336,12 @@ def mark_for_deletion(
     :raises StoreFullError: not even a short list fits.
     """
     marked_count = 0
-    for folder, names in _by_folder(packs, manifests, large=large).items():
-        for start in range(0, len(names), MAX_NAMES):
-            try:
-                _write_entry(backend, cipher, grace, folder, names[start : start + MAX_NAMES])
-            except StoreFullError:
-                few_names = names[start : start + FEW_NAMES]
-                _write_entry(backend, cipher, grace, folder, few_names)
-                return marked_count + start + len(few_names)
+    for folder, names in _batches(packs, manifests, large=large):
+        try:
+            _write_entry(backend, cipher, grace, folder, names)
+        except StoreFullError:
+            few_names = names[:FEW_NAMES]
+            _write_entry(backend, cipher, grace, folder, few_names)
+            return marked_count + len(few_names)
         marked_count += len(names)
     return marked_count
-
-
-_Digests = list[Annotated[str, layout.is_digest]]
-
-
-class _TrashJson(TypedDict):
-    grace_ms: Count
-    packs: _Digests
-    manifests: _Digests
-    retired: NotRequired[_Digests]
-
-
-def decode_trash(data: Bytes, name: str, modified: float, cipher: RepositoryCipher) -> TrashEntry:
-    """Parse the trash entry `name`, a list of objects that are marked for deletion. `modified` is its time in
-    the store's listing.
-
-    :raises TrashDamagedError: it is not a trash entry, whatever the bytes.
-    :raises ForeignObjectError: it was written for another repository.
-    """
-    try:
-        data = bytes(cipher.decrypt(data, name))
-        document = parse_object(data)
-        schema = checked(document.get("schema"), str, "its schema")
-        if schema != SCHEMA:
-            raise UnsupportedFormatError(name=name, found=schema[:80], supported=SCHEMA)
-        verify_checksum(document, data)
-        repository_id = checked(document.get("repository"), str, "its repository")
-        if repository_id != cipher.repository_id:
-            raise ForeignObjectError(name=name, found=repository_id[:80], expected=cipher.repository_id)
-        fields = checked(document, _TrashJson, "the entry")
-        return TrashEntry(
-            name=name,
-            marked=modified,
-            grace=fields["grace_ms"] / 1000,
-            packs=frozenset(fields["packs"]),
-            manifests=frozenset(fields["manifests"]),
-            retired=frozenset(fields.get("retired", ())),
-        )
-    except ValueError as error:
-        raise TrashDamagedError(name=name, what=str(error)) from error

@@ -1,22 +1,9 @@
 """Pruning: deleting the data that no snapshot needs, concurrently with takes, restores and other prunes.
 
 Data is first only marked for deletion, by naming it in a stored list (a trash entry). A later prune deletes
-it after a grace period, in which running takes can finish. The steps of one prune:
+it after a grace period, in which running takes can finish.
 
-    scan       read the store's time and the trash; list the packs; note what each tree needs of them
-    rules      delete the commits of snapshots that the retention rules expire
-    delete     delete what an earlier prune marked, if its grace period is over and nothing needs it
-    mark       name what nothing needs now in a new trash entry
-    repack     copy the needed chunks out of packs with too much unneeded data, and mark those packs too
-    retire     tell takes not to reuse the mostly unneeded packs that were not repacked
-    merge      merge small index objects
-
-A snapshot finds its packs through stored lists, its *locations*, which are never updated. So a pack that they
-name is repacked only on request (`prune_plan.py`).
-
-`prune_run.py` carries out the steps. A *large* repository has them run for each folder of packs (`large/`).
-
-A store may be too full to accept a single byte, so we delete what we can before writing anything.
+`prune_run.py` lists the steps. A *large* repository has them run for each folder of packs (`large/`).
 
 There are no locks: docs/internals/repository.md says why nothing is lost. A prune may be killed at any
 instant and run again.

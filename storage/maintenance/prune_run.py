@@ -1,4 +1,4 @@
-"""The steps of one prune. `prune.py` explains why they are safe beside takes and other prunes.
+"""The steps of one prune. docs/internals/repository.md says why they are safe beside other commands.
 
 Data is freed in two stages. One prune *marks* unneeded packs and manifests, by naming them in a stored list,
 a *trash entry*. The entry is *due* when its grace period is over, and a later prune then deletes what it
@@ -21,7 +21,6 @@ zero (`at_once`), step 3 deletes unneeded data without a mark, and repacked pack
 from __future__ import annotations
 
 import math
-import threading
 import time
 from collections.abc import Callable, Iterable, Sequence, Set
 from contextlib import suppress
@@ -38,27 +37,23 @@ from cw_snapshot.storage.catalog.trash import TrashEntry
 from cw_snapshot.storage.errors import (
     PruneRefusedError,
     StoreFullError,
-    StoreNotPermittedError,
 )
 from cw_snapshot.storage.format.commit import SnapshotRef
 from cw_snapshot.storage.maintenance.index_pass import IndexPass, detached
 from cw_snapshot.storage.maintenance.merge_index import merge_indexes
+from cw_snapshot.storage.maintenance.prune_deleter import PruneDeleter
 from cw_snapshot.storage.maintenance.prune_options import PruneOptions, PruneResult
 from cw_snapshot.storage.maintenance.prune_pace import DeletionRateMeter
 from cw_snapshot.storage.maintenance.prune_plan import PackInfo, PackState, PruneLimits, PrunePlan, plan_prune
 from cw_snapshot.storage.maintenance.prune_scan import (
     RepositoryScan,
     UsageScanner,
-    read_own_trash,
     scan_repository,
 )
 from cw_snapshot.storage.maintenance.repack import repack
 from cw_snapshot.storage.maintenance.usage import scan_usage
-from cw_snapshot.storage.pipeline import PipelineMonitor, run_workers
 from cw_snapshot.storage.write.stream_writer import WriterSizes
 
-DELETERS = 8
-"""Number of threads that delete objects. They mostly wait for the store."""
 _REPACK_BATCH = 256
 """How many partly unneeded packs (together up to 8 GiB) a prune handles at a time: it copies their needed
 chunks to new packs, and then marks them for deletion. A prune that is killed loses only the work on one such
@@ -89,9 +84,7 @@ class PruneRun:
         self._log = log
         self._result = PruneResult()
         """What `run` returns. Each step adds to it."""
-        self._lock = threading.Lock()
-        self._trash_read_at = 0.0
-        """When the lists of objects marked for deletion (the trash) were last read, in seconds since boot."""
+        self._deleter = PruneDeleter(repository, self._result)
 
     def run(self) -> PruneResult:
         """Prune. If the store is too full for that, the result has the error.
@@ -130,7 +123,7 @@ class PruneRun:
             manifests_to_mark = [] if options.at_once else self._unreferenced_manifests(scan)
             self._mark_for_deletion(plan.mark, manifests_to_mark)
             # Damaged trash entries can go. Their packs counted as live, so the unneeded were just marked.
-            self._delete_if_permitted(entry.name for entry in self._own_entries(scan) if entry.damage)
+            self._deleter.delete_if_permitted(entry.name for entry in self._own_entries(scan) if entry.damage)
             self._repack(scan, plan)
             self._retire(scan, plan)
             if options.at_once and result.marked:
@@ -158,15 +151,13 @@ class PruneRun:
 
     def _scan(self, policy: RetentionPolicy) -> RepositoryScan:
         options = replace(self._options, policy=policy)
-        scan = scan_repository(
+        return scan_repository(
             self._repository, options, log=self._log, clock=self._clock, survey=self._survey
         )
-        self._trash_read_at = scan.began
-        return scan
 
     def _plan(self, scan: RepositoryScan) -> PrunePlan:
         """Plan what happens to each pack, and record the plan in the result."""
-        plan = plan_prune(self._pack_infos(scan), self._limits())
+        plan = plan_prune(_pack_infos(self._options, scan), _limits(self._options))
         self._result.plan = plan
         self._result.waiting_bytes = sum(pack.size for pack in plan.waiting)
         self._result.fresh_bytes = plan.fresh_bytes
@@ -198,52 +189,6 @@ class PruneRun:
         except StoreFullError:  # the store's time is at least that of its newest object
             return max(listed.modified for listed in self._backend.list(""))
 
-    def _limits(self) -> PruneLimits:
-        return PruneLimits(
-            grace=self._options.grace.total_seconds(),
-            settled=trash.SHORTEST_GRACE.total_seconds(),
-            most_unused=self._options.most_unused,
-            at_once=self._options.at_once,
-            repack_located=self._options.repack_located or self._options.alone,
-        )
-
-    def _pack_infos(self, scan: RepositoryScan) -> Iterable[PackInfo]:
-        states = self._pack_states(scan)
-        for digest, size in scan.sizes.items():
-            # For a pack that no index object lists, the size of its chunks is unknown: None.
-            stored, interim = scan.indexed.get(digest, (None, False))
-            yield PackInfo(
-                digest=digest,
-                size=size,
-                age=max(0.0, scan.now - scan.modified[digest]),
-                state=states.get(digest, PackState.LIVE),
-                stored=stored,
-                needed=scan.needed.stored_in(digest),
-                interim=interim,
-                located=digest in scan.located,
-            )
-
-    def _is_due(self, entry: TrashEntry, now: float) -> bool:
-        """Return whether the grace period of a trash entry is over."""
-        grace = self._options.grace.total_seconds()
-        if self._options.alone:
-            # Only our own period counts. An entry that is dated in the future, because the store's clock was
-            # ahead, counts as written now.
-            return now >= min(entry.marked, now) + grace
-        # The prune that wrote the entry may have promised running takes a longer period than ours.
-        return now >= entry.marked + max(grace, entry.grace)
-
-    def _pack_states(self, scan: RepositoryScan) -> dict[str, PackState]:
-        """Return for each pack that is marked for deletion whether it may be deleted yet. Packs whose mark
-        can't be read are left out, and so get marked again.
-        """
-        states: dict[str, PackState] = {}
-        # Due entries come last, so a pack that several entries name is due if any of them is.
-        for entry in sorted(scan.entries, key=lambda entry: self._is_due(entry, scan.now)):
-            kind = PackState.DUE if self._is_due(entry, scan.now) else PackState.MARKED
-            states.update(dict.fromkeys(entry.packs, kind))
-        return states
-
     # --- deleting ---------------------------------------------------------------------------
 
     def _delete_snapshots(self) -> list[SnapshotRef]:
@@ -255,7 +200,7 @@ class PruneRun:
                     continue
                 # `deleting` writes `record` to the audit trail.
                 with self._repository.deleting(ref) as record:
-                    was_deleted = self._delete(ref.name)
+                    was_deleted = self._deleter.delete(ref.name)
                     if was_deleted:
                         self._result.removed.append(ref)
                     else:
@@ -272,7 +217,7 @@ class PruneRun:
         due_entries = [
             entry
             for entry in self._own_entries(scan)
-            if entry.damage is None and self._is_due(entry, scan.now)
+            if entry.damage is None and _is_due(self._options, entry, scan.now)
         ]
         manifests_to_delete = (
             frozenset[str]().union(*(entry.manifests for entry in due_entries)) - scan.manifests
@@ -281,21 +226,20 @@ class PruneRun:
             manifests_to_delete |= set(self._unreferenced_manifests(scan))
         digests_by_name = {layout.pack_name(pack.digest): pack.digest for pack in plan.delete}
         needed_live_packs = {
-            pack.digest for pack in self._pack_infos(scan) if pack.needed and pack.state is PackState.LIVE
+            pack.digest
+            for pack in _pack_infos(self._options, scan)
+            if pack.needed and pack.state is PackState.LIVE
         }
         deleted_packs: set[str] = set()
         pace = DeletionRateMeter(scan, large=self._repository.config.large, warn=self._log)
 
-        def delete(name: str) -> None:
-            if not self._deletion_is_still_safe(scan, needed_live_packs):
-                return
-            was_deleted = self._delete(name)
-            if was_deleted and name in digests_by_name:
+        def note_deleted(name: str) -> None:
+            if name in digests_by_name:
                 deleted_packs.add(digests_by_name[name])
                 pace.count_deletion()
 
         names = [*digests_by_name, *map(layout.manifest_name, manifests_to_delete)]
-        _in_parallel(delete, names)
+        self._deleter.delete_while_safe(names, scan, needed_live_packs, note_deleted)
         result.seconds_for_an_hour = max(result.seconds_for_an_hour, pace.seconds_for_an_hour())
         count, size = _total(pack for pack in plan.delete if pack.digest in deleted_packs)
         result.deleted += count
@@ -312,48 +256,18 @@ class PruneRun:
             if entry.retired:  # a list of retired packs, which `_retire` deletes
                 continue
             if not self._has_packs_left(entry, remaining_packs):
-                self._delete(entry.name)
+                self._deleter.delete(entry.name)
 
     def _delete_repacked(self) -> set[str]:
         """Delete the packs whose needed chunks were just copied to new packs, if a second scan of the
         repository finds the copies. Return the digests of the deleted packs.
         """
         scan = self._scan(RetentionPolicy())
-        plan = plan_prune(self._pack_infos(scan), self._limits())
+        plan = plan_prune(_pack_infos(self._options, scan), _limits(self._options))
         deleted_packs = self._delete_due(scan, plan)
         undeleted = [pack for pack in plan.delete if pack.digest not in deleted_packs]
         self._result.marked, self._result.marked_bytes = _total(undeleted)
         return deleted_packs
-
-    def _deletion_is_still_safe(self, scan: RepositoryScan, needed_packs: Set[str]) -> bool:
-        """Return whether this prune may go on deleting. Once a concurrent prune has marked one of
-        `needed_packs`, which hold the chunks that snapshots need, set the result's `interrupted` for good.
-
-        A pack that gets marked still exists for at least `trash.SHORTEST_GRACE`, so the marks are read again
-        only from time to time, not at each call.
-        """
-        with self._lock:
-            if self._result.interrupted:
-                return False
-            if trash.boot_clock() - self._trash_read_at > trash.trusted_seconds():
-                self._trash_read_at = trash.boot_clock()
-                scanned_names = {entry.name for entry in scan.entries}
-                new_entries = read_own_trash(self._repository, scanned_names)
-                # An unreadable entry may name any pack.
-                self._result.interrupted = any(
-                    entry.damage or entry.packs & needed_packs for entry in new_entries
-                )
-            return not self._result.interrupted
-
-    def _delete(self, name: str) -> bool:
-        """Delete an object, and return False if the store does not permit that."""
-        try:
-            self._backend.delete(name)
-        except StoreNotPermittedError:  # an object lock, or append-only keys
-            with self._lock:
-                self._result.retained += 1
-            return False
-        return True
 
     # --- marking ----------------------------------------------------------------------------
 
@@ -392,7 +306,7 @@ class PruneRun:
             sorted(newly_retired),
             large=self._repository.config.large,
         )
-        self._delete_if_permitted(
+        self._deleter.delete_if_permitted(
             entry.name
             for entry in self._own_entries(scan)
             if entry.retired and entry.retired.isdisjoint(sparse)
@@ -437,16 +351,7 @@ class PruneRun:
         for ref in bad_snapshots(self._repository):
             if self._backend.head(ref.name) is None:
                 strays.append(layout.mark_name(ref.job, ref.snapshot))
-        self._delete_if_permitted(strays)
-
-    def _delete_if_permitted(self, names: Iterable[str]) -> None:
-        """Delete objects, and ignore refusals: keeping such an object does no harm."""
-
-        def delete(name: str) -> None:
-            with suppress(StoreNotPermittedError):
-                self._backend.delete(name)
-
-        _in_parallel(delete, list(names))
+        self._deleter.delete_if_permitted(strays)
 
     def _older_than_grace(self, scan: RepositoryScan, prefix: str) -> list[StoredObject]:
         """List the objects below `prefix` that are too old to belong to a running take: older than `grace`,
@@ -456,10 +361,54 @@ class PruneRun:
         return [listed for listed in self._backend.list(prefix) if listed.modified <= limit]
 
 
-def _in_parallel(delete: Callable[[str], None], names: Sequence[str]) -> None:
-    threads = min(DELETERS, len(names))
-    if threads:
-        run_workers(PipelineMonitor(), names, lambda: delete, name="cw-delete", threads=threads)
+def _limits(options: PruneOptions) -> PruneLimits:
+    return PruneLimits(
+        grace=options.grace.total_seconds(),
+        settled=trash.SHORTEST_GRACE.total_seconds(),
+        most_unused=options.most_unused,
+        at_once=options.at_once,
+        repack_located=options.repack_located or options.alone,
+    )
+
+
+def _pack_infos(options: PruneOptions, scan: RepositoryScan) -> Iterable[PackInfo]:
+    states = _pack_states(options, scan)
+    for digest, size in scan.sizes.items():
+        # For a pack that no index object lists, the size of its chunks is unknown: None.
+        stored, interim = scan.indexed.get(digest, (None, False))
+        yield PackInfo(
+            digest=digest,
+            size=size,
+            age=max(0.0, scan.now - scan.modified[digest]),
+            state=states.get(digest, PackState.LIVE),
+            stored=stored,
+            needed=scan.needed.stored_in(digest),
+            interim=interim,
+            located=digest in scan.located,
+        )
+
+
+def _pack_states(options: PruneOptions, scan: RepositoryScan) -> dict[str, PackState]:
+    """Return for each pack that is marked for deletion whether it may be deleted yet. Packs whose mark
+    can't be read are left out, and so get marked again.
+    """
+    states: dict[str, PackState] = {}
+    # Due entries come last, so a pack that several entries name is due if any of them is.
+    for entry in sorted(scan.entries, key=lambda entry: _is_due(options, entry, scan.now)):
+        kind = PackState.DUE if _is_due(options, entry, scan.now) else PackState.MARKED
+        states.update(dict.fromkeys(entry.packs, kind))
+    return states
+
+
+def _is_due(options: PruneOptions, entry: TrashEntry, now: float) -> bool:
+    """Return whether the grace period of a trash entry is over."""
+    grace = options.grace.total_seconds()
+    if options.alone:
+        # Only our own period counts. An entry that is dated in the future, because the store's clock was
+        # ahead, counts as written now.
+        return now >= min(entry.marked, now) + grace
+    # The prune that wrote the entry may have promised running takes a longer period than ours.
+    return now >= entry.marked + max(grace, entry.grace)
 
 
 def _lost_packs(repository: Repository, scan: RepositoryScan) -> set[str]:

@@ -17,7 +17,6 @@ would fail, and `lost` if no repair can change that.
 
 from __future__ import annotations
 
-import math
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -34,7 +33,6 @@ from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
 from cw_snapshot.storage.catalog.locations import read_locations
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import (
-    ChunkDamagedError,
     ChunkMissingError,
     ForeignObjectError,
     IntegrityError,
@@ -49,19 +47,15 @@ from cw_snapshot.storage.format.commit import Commit, SnapshotRef, folders_of
 from cw_snapshot.storage.format.index import IndexedPack
 from cw_snapshot.storage.format.packs import read_footer
 from cw_snapshot.storage.maintenance.chunk_marks import ChunkMarks, EntryMask, table_of
-from cw_snapshot.storage.maintenance.index_pass import IndexPass, index_for_reading
+from cw_snapshot.storage.maintenance.chunk_sample import VerifiedSample
+from cw_snapshot.storage.maintenance.index_pass import IndexPass
 from cw_snapshot.storage.maintenance.usage import StoredPacks, TreeUsage, scan_usage
 from cw_snapshot.storage.pipeline import PipelineMonitor, run_workers
-from cw_snapshot.storage.read.fetch import ChunkFetcher
 from cw_snapshot.storage.read.read_plan import (
-    ChunkTable,
-    PackRead,
     ReadLimits,
     find_wrong_length,
-    plan_reads,
-    select_rows,
 )
-from cw_snapshot.storage.read.reader import ProgressCallback, ProgressCounter
+from cw_snapshot.storage.read.reader import ProgressCallback
 
 T = TypeVar("T")
 
@@ -152,12 +146,12 @@ def verify_snapshot(
     entries = trash.read_trash(repository.backend, repository.cipher, folders=folders_of(commit.nodes))
     packs = StoredPacks(repository, trash.named_packs(entries))
     scan_usage(
-        [ref], packs, lambda _, tree: verification.check_tree(tree), threads=1, on_damage=verification.report
+        [ref], packs, lambda _, tree: verification.add_tree(tree), threads=1, on_damage=verification.report
     )
     if verification.manifests < len(commit.nodes):
         _raise_if_deleted(repository, ref, verification)
 
-    verification.expect(limits, progress)
+    verification.sample.expect(verification.needed.raw_bytes, limits, progress)
     _check_needed_packs(repository, verification)
     if verification.problems:
         _raise_if_deleted(repository, ref, verification)
@@ -206,10 +200,6 @@ class Verification:
         self._repository = repository
         self._threads = threads
         self._worker_init = worker_init
-        self._share = share
-        self._random = np.random.default_rng(seed)
-        self._limits = ReadLimits()
-        self._meter = ProgressCounter(progress=None, total=0)
         self._lock = threading.Lock()
         self._problems: list[IntegrityError] = []
         self._harm: list[IntegrityError] = []
@@ -225,15 +215,9 @@ class Verification:
 
         # From the check of the packs.
         self.packs_checked = 0
-        self.chunks_checked = 0
-        self._sampled = 0
-        """How many chunks have been chosen for reading back."""
-        self.chunks_read = 0
-        self.bytes_read = 0
-        self.unreadable = ChunkMarks()
-        """The chunks that could not be read back."""
-        self.lost_chunks = ChunkMarks()
-        """Those of the unreadable chunks that are lost for good."""
+        self.sample = VerifiedSample(
+            repository, self._run_parallel, self.report, is_loss, share=share, seed=seed
+        )
 
     def report(self, problem: IntegrityError, *, harms: bool = True) -> None:
         """Record a problem. `harms` says whether it would make a restore fail."""
@@ -263,8 +247,8 @@ class Verification:
             manifests=self.manifests,
             packs=len(self.needed),
             chunks=self.needed.chunks,
-            chunks_read=self.chunks_read,
-            bytes_read=self.bytes_read,
+            chunks_read=self.sample.chunks_read,
+            bytes_read=self.sample.bytes_read,
             harm=tuple(self._harm),
             kind=kind,
         )
@@ -279,15 +263,14 @@ class Verification:
             except IntegrityError as problem:
                 self.report(problem)
 
-    def check_tree(self, tree: TreeUsage | IntegrityError) -> list[IntegrityError]:
+    def add_tree(self, tree: TreeUsage | IntegrityError) -> list[IntegrityError]:
         """Add a tree's chunks to `needed`, compare their lengths with its manifest, and record and return its
         problems. A pack that a problem names is added to `lost_packs`.
         """
         if isinstance(tree, IntegrityError):
             problems = [tree]
         else:
-            length_errors = list(self._add_needed_chunks(tree))
-            problems = [*tree.problems, *length_errors]
+            problems = [*tree.problems, *self._add_needed_chunks(tree)]
         for problem in problems:
             self.report(problem)
             name = str(problem.fields.get("name"))
@@ -296,11 +279,11 @@ class Verification:
                 self.lost_packs.add(digest)
         return problems
 
-    def _add_needed_chunks(self, tree: TreeUsage) -> Iterator[IntegrityError]:
-        """Count a tree's manifest and add its chunks to `needed`. Yield an error for a wrong chunk length."""
+    def _add_needed_chunks(self, tree: TreeUsage) -> list[IntegrityError]:
+        """Count a tree's manifest and add its chunks to `needed`. Return the error of a wrong length."""
         manifest = tree.manifest
         if manifest is None:
-            return
+            return []
         self.manifests += 1
         raw_sizes = np.zeros(len(manifest.chunks), dtype=np.uint32)
         for use in tree.uses:
@@ -312,7 +295,8 @@ class Verification:
         wrong_chunk = find_wrong_length(extents, np.flatnonzero(raw_sizes), raw_sizes)
         if wrong_chunk is not None:
             what = f"chunk {id_hex(manifest.chunks[wrong_chunk])} has another length in its pack"
-            yield ManifestDamagedError(name=layout.manifest_name(tree.node.digest), what=what)
+            return [ManifestDamagedError(name=layout.manifest_name(tree.node.digest), what=what)]
+        return []
 
     def read_locations(self) -> Iterator[list[IndexedPack]]:
         """Yield the packs of each locations object in which a needed chunk was found."""
@@ -320,27 +304,15 @@ class Verification:
             with suppress(IntegrityError):  # its snapshot was deleted meanwhile
                 yield read_locations(self._repository, digest)
 
-    def expect(self, limits: ReadLimits | None, progress: ProgressCallback | None) -> None:
-        """Prepare to read back the needed chunks. For a sample, `progress` gets an estimated total."""
-        self._limits = limits or ReadLimits()
-        self._meter = ProgressCounter(progress, math.ceil(self.needed.raw_bytes * self._share))
-
     def check_packs(self, packs: Sequence[IndexedPack], masks: Sequence[EntryMask]) -> None:
         """Check that the footers of these packs agree with the index or locations that list them, and read
         back the sample of their flagged chunks.
         """
         if not packs:
             return
-        self._run_parallel(list(packs), self._check_footer)
-        table = table_of(packs, masks)
+        self._run_parallel(packs, self._check_footer, PipelineMonitor())
         self.packs_checked += len(packs)
-        self.chunks_checked += len(table)
-        # The share applies to the running total, so that rounding up does not add a chunk for each batch.
-        sample_size = math.ceil(self.chunks_checked * self._share) - self._sampled
-        self._sampled += sample_size
-        if sample_size:
-            sample_rows = np.sort(self._random.permutation(len(table))[:sample_size])
-            self._read_back(packs, select_rows(table, sample_rows))
+        self.sample.read_share_of(packs, table_of(packs, masks))
 
     def _check_footer(self, pack: IndexedPack) -> None:
         name = layout.pack_name(pack.digest)
@@ -354,49 +326,10 @@ class Verification:
             what = "the list of chunks in its footer differs from the repository's index"
             self.report(PackDamagedError(name=name, what=what), harms=False)
 
-    def _read_back(self, packs: Sequence[IndexedPack], table: ChunkTable) -> None:
-        """Read, decompress and hash every chunk of `table`."""
-        index = index_for_reading(self._repository, packs)
-        monitor = PipelineMonitor()
-        backend = self._repository.backend.with_cancellation(monitor.failed)
-        key = self._repository.config.key
-        cipher = self._repository.cipher
-
-        def read(task: PackRead) -> None:
-            nbytes = 0
-            failures_are_permanent = True
-            # If the request itself fails, all its chunks count as failed.
-            failed_rows = list(range(task.first, task.last))
-            damaged: list[ChunkDamagedError] = []
-            try:
-                failed_rows = ChunkFetcher(backend, index, table, key, cipher).verify(task, damaged.append)
-                nbytes = int(
-                    table.raw[task.rows].sum(dtype=np.int64) - table.raw[failed_rows].sum(dtype=np.int64)
-                )
-            except IntegrityError as problem:  # the pack went away, or shrank, since it was listed
-                self.report(problem)
-                failures_are_permanent = is_loss(problem)
-            # A damaged chunk does no harm if another copy of it could be read.
-            failed_ids = {id_hex(table.ids[row]) for row in failed_rows}
-            for damage in damaged:
-                self.report(damage, harms=damage.fields["chunk"] in failed_ids)
-            with self._lock:
-                self.chunks_read += task.last - task.first - len(failed_rows)
-                self.bytes_read += nbytes
-                if failed_rows:
-                    self.unreadable.add(packs[task.pack], table.number[failed_rows])
-                if failed_rows and failures_are_permanent:
-                    self.lost_chunks.add(packs[task.pack], table.number[list(failed_rows)])
-            self._meter.add(nbytes)
-
-        self._run_parallel(plan_reads(table, self._limits), read, monitor)
-
-    def _run_parallel(
-        self, items: list[T], work: Callable[[T], None], monitor: PipelineMonitor | None = None
-    ) -> None:
+    def _run_parallel(self, tasks: Sequence[T], work: Callable[[T], None], monitor: PipelineMonitor) -> None:
         run_workers(
-            monitor or PipelineMonitor(),
-            items,
+            monitor,
+            tasks,
             lambda: work,
             name="cw-verify",
             threads=self._threads,

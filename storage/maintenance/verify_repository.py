@@ -63,6 +63,7 @@ def verify_repository(
     """
     refs = repository.list_snapshots()  # before the packs, which then include all that they need
     verification = Verification(repository, threads, worker_init, share=share, seed=seed)
+    sample = verification.sample
     entries = trash.read_trash(repository.backend, repository.cipher)
     packs = StoredPacks(repository, trash.named_packs(entries), repository.list_packs())
     _, problems = Keyring(repository.backend, repository.config.repository_id).list()
@@ -73,7 +74,7 @@ def verify_repository(
     lost: set[SnapshotRef] = set()
 
     def check_tree(ref: SnapshotRef, tree: TreeUsage | IntegrityError) -> None:
-        problems = verification.check_tree(tree)
+        problems = verification.add_tree(tree)
         if problems:
             # `tree.entries` are all snapshots with this tree. Versions of weights can share one.
             affected = [ref] if isinstance(tree, IntegrityError) else tree.entries
@@ -86,17 +87,14 @@ def verify_repository(
             return
         # A use is what the tree needs of one pack, and `use.entries` are those chunks' positions in it.
         for use in tree.uses:
-            if (
-                use.pack.digest in verification.unreadable
-                and verification.unreadable.mask(use.pack)[use.entries].any()
-            ):
+            if use.pack.digest in sample.unreadable and sample.unreadable.mask(use.pack)[use.entries].any():
                 intact.update(dict.fromkeys(tree.entries, False))
-                if verification.lost_chunks.mask(use.pack)[use.entries].any():
+                if sample.lost_chunks.mask(use.pack)[use.entries].any():
                     lost.update(tree.entries)
 
     scan_usage(refs, packs, check_tree, threads=threads, on_damage=verification.report)
     _check_all_packs(verification, packs)
-    if verification.unreadable:
+    if sample.unreadable:
         # A second scan finds the snapshots that need the unreadable chunks.
         scan_usage(refs, packs, note_unreadable_chunks, threads=threads)
     # A training frees the data of the checkpoints that it deletes at once, perhaps while we read them.
@@ -118,9 +116,9 @@ def verify_repository(
         lost=tuple(ref for ref in intact if ref in lost),
         problems=tuple(problem for problem in verification.problems if not was_pruned(problem)),
         packs=verification.packs_checked,
-        chunks=verification.chunks_checked,
-        chunks_read=verification.chunks_read,
-        bytes_read=verification.bytes_read,
+        chunks=sample.chunks_offered,
+        chunks_read=sample.chunks_read,
+        bytes_read=sample.bytes_read,
     )
 
 

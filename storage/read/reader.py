@@ -5,7 +5,7 @@ against its id before it is delivered.
 
 `TreeReader.restore_pages` does the work:
 
-1. Find the pack and offset of each chunk. The result is a `ChunkTable`.
+1. Find the pack and offset of each chunk (`tree_index.py`). The result is a `ChunkTable`.
 2. Ask each caller's `PageSink` where its pages go. The result is a `Delivery`.
 3. Merge neighbouring chunks into *reads*, each one ranged request to the store (`read_plan.py`).
 4. Fetching threads download the reads, while worker threads decode their chunks and write them.
@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import os
 import threading
-import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -25,15 +24,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cw_snapshot.storage.backends import layout
-from cw_snapshot.storage.catalog import trash
-from cw_snapshot.storage.catalog.locations import ChunkSearch
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import (
-    ChunkMissingError,
     ManifestDamagedError,
     StreamMissingError,
 )
-from cw_snapshot.storage.format.chunk_ids import Ids, id_hex
+from cw_snapshot.storage.format.chunk_ids import Ids
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.format.manifest import (
     MAX_MANIFEST_SIZE,
@@ -45,22 +41,21 @@ from cw_snapshot.storage.format.manifest import (
 )
 from cw_snapshot.storage.interfaces import PageSink
 from cw_snapshot.storage.pages import Bytes, page_buffer
-from cw_snapshot.storage.pipeline import PipelineMonitor, run_with_prefetch
+from cw_snapshot.storage.pipeline import PipelineMonitor
 from cw_snapshot.storage.read.bytes_streams import BytesSink
 from cw_snapshot.storage.read.delivery import Delivery
 from cw_snapshot.storage.read.fetch import ChunkFetcher, read_stored
+from cw_snapshot.storage.read.fetch_stage import run_with_prefetch
 from cw_snapshot.storage.read.prefetch import Prefetcher
 from cw_snapshot.storage.read.read_plan import (
     ChunkTable,
     PackRead,
     ReadLimits,
-    chunk_table,
-    find_wrong_length,
     page_runs,
     plan_places,
     plan_reads,
-    wanted_chunks,
 )
+from cw_snapshot.storage.read.tree_index import TreeIndex
 from cw_snapshot.storage.request_pool import TimedRequestWindow
 
 MAX_FILE_SIZE = 256 << 20
@@ -110,13 +105,9 @@ class TreeReader:
         :param manifest: what to read instead of the stored manifest (`tree_parts.py`).
         """
         self._repository = repository
-        self._ref = ref
         self._name = layout.manifest_name(ref.digest)
         self._manifest = manifest or load_manifest(repository, ref)
-        self._index = index
-        self._repository_index: ChunkIndex | None = None
-        """The index of the whole repository, once it was needed. `_index` may have only this tree's packs."""
-        self._index_lock = threading.RLock()
+        self._index = TreeIndex(repository, ref, self._manifest, index)
 
     @property
     def metadata(self) -> Mapping[str, Any]:
@@ -169,8 +160,10 @@ class TreeReader:
 
         :raises IntegrityError: the first thing that is missing.
         """
-        index = self._load_index()
-        return index, self._locate([stream.extents for stream in self._manifest.streams.values()], index)
+        index = self._index.load()
+        return index, self._index.locate(
+            [stream.extents for stream in self._manifest.streams.values()], index
+        )
 
     def prefetch(self, names: Sequence[str], *, threads: int, memory: int) -> Prefetcher:
         """Start reading and decompressing up to `memory` bytes of chunks in the background, for a later
@@ -178,8 +171,8 @@ class TreeReader:
 
         :raises IntegrityError: a chunk is missing.
         """
-        index = self._load_index()
-        table = self._locate([self._stream(name).extents for name in names], index)
+        index = self._index.load()
+        table = self._index.locate([self._stream(name).extents for name in names], index)
         limits = self._read_limits(table, threads, memory)
         return Prefetcher(self._repository, index, table, limits, threads=threads, memory=memory)
 
@@ -216,8 +209,8 @@ class TreeReader:
         :raises IntegrityError: what is stored can't be trusted.
         """
         streams = [self._stream(name).extents for name in sinks]
-        index = self._load_index()
-        table = self._locate(streams, index)
+        index = self._index.load()
+        table = self._index.locate(streams, index)
 
         delivery, zero_bytes = self._prepare_sinks(sinks, streams, table)
 
@@ -315,74 +308,6 @@ class TreeReader:
         if stream is None:
             raise StreamMissingError(name=self._name, stream=name)
         return stream
-
-    def _load_index(self) -> ChunkIndex:
-        with self._index_lock:
-            if self._index is None:
-                self._index = self._find_packs()
-            return self._index
-
-    def _find_packs(self) -> ChunkIndex:
-        """Return an index of the tree's packs. Packs that a prune may delete within the hour are used only if
-        there is no other copy. If chunks are missing, return the whole repository's index, which also records
-        lost packs and failed reads, so that `_locate` can name the cause.
-        """
-        repository = self._repository
-        # By this machine's clock, because to read the store's a reader would have to write.
-        soon = time.time() + trash.SHORTEST_GRACE.total_seconds()
-        expiring_packs = trash.MarkedPacks(
-            repository.backend, repository.cipher, lambda entry: entry.deletable_at < soon
-        )
-        search = ChunkSearch(repository, self._manifest, expiring_packs)
-        # First the stored lists of this tree's packs (its locations), and then, if need be, the index
-        # objects.
-        search.in_locations(self._ref)
-        search.in_index()
-        # In a large repository, `in_locations` may have narrowed the search to the tree's folders of packs.
-        was_narrowed = search.repository is not repository
-        if len(search.missing) and was_narrowed:
-            # Try the expiring packs of those folders too, before loading the whole index.
-            search = ChunkSearch(search.repository, self._manifest)
-            search.in_index()
-        if len(search.missing):
-            return self._load_repository_index()
-        index = search.index()
-        index.wider = self._load_repository_index  # called only to find another copy of a damaged chunk
-        return index
-
-    def _load_repository_index(self) -> ChunkIndex:
-        with self._index_lock:
-            if self._repository_index is None:
-                self._repository_index = self._repository.load_index()
-            return self._repository_index
-
-    def _locate(self, streams: Sequence[Extents], index: ChunkIndex) -> ChunkTable:
-        """Return where each chunk of these files and process memories is stored, or raise an error that names
-        what is missing.
-        """
-        ids = self._manifest.chunks
-        numbers = wanted_chunks(streams)
-        rows = index.find(ids[numbers])
-        missing = numbers[rows < 0]
-        # If a read of the index has failed, the snapshot may be intact, and must not be marked as bad.
-        if len(missing) and index.unread:
-            raise index.unread
-        if len(missing):
-            raise ChunkMissingError(name=self._name, count=len(missing), chunk=id_hex(ids[missing[0]]))
-
-        table = chunk_table(ids, numbers, rows, index)
-        for pack in sorted(set(table.pack.tolist())):
-            if index.is_lost(pack):
-                raise index.unread or self._repository.lost_pack_error(
-                    index.packs[pack], index.pack_sizes[pack]
-                )
-        raw_sizes = np.zeros(len(ids), dtype=np.uint32)
-        raw_sizes[table.number] = table.raw
-        wrong_chunk = find_wrong_length(streams, numbers, raw_sizes)
-        if wrong_chunk is not None:
-            what = f"chunk {id_hex(ids[wrong_chunk])} has another length in its pack"
-            raise ManifestDamagedError(name=self._name, what=what)
-        return table
 
 
 class ProgressCounter:

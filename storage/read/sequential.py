@@ -2,7 +2,7 @@
 
 A restore gets its pages in the order of the packs. Storing them again needs one file or process memory after
 the other, each from its first address to its last. So the chunks are listed in that order, and the list is
-divided into groups (`ReadAheadStep`). While one group is consumed, the chunks of the next are fetched
+divided into steps (`ReadAheadStep`). While one step is consumed, the chunks of the next are fetched
 together, in the order of the packs. Data that was stored consecutively is thus read in large requests, and
 one request can fetch many small files.
 """
@@ -35,7 +35,7 @@ class ReadAheadLimits:
     """Memory limits for reading ahead, in bytes of decompressed chunks."""
 
     step: int = 32 << 20
-    """The bytes of chunks that are read ahead as one group. Two groups are in memory: one being consumed, one
+    """The bytes of chunks that are read ahead as one step. Two steps are in memory: one being consumed, one
     being read.
     """
     kept: int = 0
@@ -46,22 +46,22 @@ class ReadAheadLimits:
 
 @dataclass(frozen=True)
 class ReadAheadStep:
-    """One group of chunks that are read ahead together, when a stored tree is read in address order."""
+    """Chunks that are read ahead together, when a stored tree is read in address order."""
 
     stop: int
-    """Where this group of chunks ends (exclusive), as a position in the sequence of all the tree's chunks in
+    """Where this step ends (exclusive), as a position in the sequence of all the tree's chunks in
     address order, repeats included.
     """
     fetch: Sequence[int]
-    """The chunks to fetch from the store for this group of read-ahead, each once, as positions in the
+    """The chunks to fetch from the store for this step, each once, as positions in the
     manifest's list of chunks.
     """
     stay: Sequence[int]
-    """The chunks that are fetched with this group of read-ahead and then stay in memory, because a later
-    group needs them again.
+    """The chunks that are fetched with this step and then stay in memory, because a later
+    step needs them again.
     """
     drop: Sequence[int]
-    """The chunks to free from memory once this group of read-ahead chunks is consumed, as positions in the
+    """The chunks to free from memory once this step is consumed, as positions in the
     manifest's list of chunks.
     """
 
@@ -69,8 +69,8 @@ class ReadAheadStep:
 def plan_steps(
     uses: NDArray[np.int64], sizes: NDArray[np.int64], limits: ReadAheadLimits
 ) -> list[ReadAheadStep]:
-    """Divide a tree's chunks, in address order, into groups that are read ahead together, and decide which
-    chunks stay cached between groups. Pure.
+    """Divide a tree's chunks, in address order, into steps that are read ahead together, and decide which
+    chunks stay cached between steps. Pure.
 
     :param uses: the chunks in the order in which they are needed, repeats included, as positions in the
         manifest's list.
@@ -86,7 +86,7 @@ def plan_steps(
     cache_room = limits.kept
     position = 0
     while position < len(order):
-        # Gather the next group. `fetch` is an ordered set of its chunks that are not cached.
+        # Gather the next step. `fetch` is an ordered set of its chunks that are not cached.
         fetch: dict[int, None] = {}
         drop: list[int] = []
         nbytes = 0
@@ -102,7 +102,7 @@ def plan_steps(
         cached.difference_update(drop)
         cache_room += sum(bytes_of[number] for number in drop)
 
-        # Cache the fetched chunks that a later group needs, as far as there is room.
+        # Cache the fetched chunks that a later step needs, as far as there is room.
         stay = []
         for number in fetch:
             if last_use[number] >= position and bytes_of[number] <= cache_room:
@@ -189,7 +189,7 @@ class SequentialReader:
                 in_memory[chunk] = in_memory[chunk].copy()
 
     def _begin(self, step: ReadAheadStep) -> list[Future[dict[int, _Chunk]]]:
-        """Start reading one group of chunks (`step`) in the background, and return a future for
+        """Start reading a step's chunks in the background, and return a future for
         each request.
         """
         table = select_rows(self._table, np.sort(self._rows[np.array(step.fetch, dtype=np.int64)]))

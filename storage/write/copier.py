@@ -106,11 +106,7 @@ class SnapshotCopier:
                 # The writer skips the chunks that the tree's previous snapshot has, or that the group has
                 # stored.
                 broker = KnownChunks(self._target, history, group_broker)
-                reader = TreeReader(self._source, commit.nodes[tree].ref)
-                with self._open_writer(broker) as writer, self._open_sequential(reader) as sequential:
-                    for stream, pages in sequential.sources():
-                        writer.add_stream(stream.name, pages, _LANE, stream.size)
-                    manifest_by_tree[tree] = writer.finish(reader.metadata)
+                manifest_by_tree[tree], writer = self._copy_tree(commit.nodes[tree].ref, broker)
                 # A training deletes packs of its own entries right after marking them (`free_at_once.py`).
                 if not is_snapshot:
                     checks.packs_exist &= writer.packs_unmarked()
@@ -130,6 +126,14 @@ class SnapshotCopier:
         # Once more, since a prune deletes the pins and marks that have no commit.
         self._copy_pin_and_mark(commit.ref)
         return stats
+
+    def _copy_tree(self, original: ManifestRef, broker: ChunkBroker) -> tuple[ManifestRef, TreeWriter]:
+        """Store a tree in the target. Return the copy, and its finished writer."""
+        reader = TreeReader(self._source, original)
+        with self._open_writer(broker) as writer, self._open_sequential(reader) as sequential:
+            for stream, pages in sequential.sources():
+                writer.add_stream(stream.name, pages, _LANE, stream.size)
+            return writer.finish(reader.metadata), writer
 
     def _copy_pin_and_mark(self, ref: SnapshotRef) -> None:
         for name in (pin_name(ref), mark_name(ref.job, ref.snapshot)):

@@ -23,14 +23,11 @@ The time is measured by a clock that counts while the machine is suspended, so a
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from itertools import chain
 from typing import Any
 
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.backends import layout
-from cw_snapshot.storage.backends.backend import REQUEST_THREADS
 from cw_snapshot.storage.catalog import trash
 from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
 from cw_snapshot.storage.catalog.locations import ChunkSearch, object_sizes
@@ -39,6 +36,7 @@ from cw_snapshot.storage.errors import IntegrityError, PrunedMeanwhileError
 from cw_snapshot.storage.format.commit import Commit, NodeManifest, SnapshotRef
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.read.reader import load_manifest
+from cw_snapshot.storage.write import legacy
 
 
 @dataclass
@@ -149,8 +147,8 @@ def _seems_intact(
     repository: Repository, relied_on: ReliedOn, nodes: Sequence[NodeManifest], indexes: Sequence[str]
 ) -> bool:
     """Return whether there is no sign that something has been deleted before its time."""
-    if isinstance(relied_on, ChunkIndex):  # the nodes have checked no packs, so we do it here
-        return _packs_exist(repository, relied_on, indexes)
+    if isinstance(relied_on, ChunkIndex):
+        return legacy.packs_exist(repository, relied_on, indexes)
     if not relied_on.packs_exist:
         return False
     # A prune that has deleted packs since a node looked has also marked or deleted the node's manifest.
@@ -161,23 +159,6 @@ def _seems_intact(
     if any(map(marked.has_manifest, digests)) or marked.was_hurried():
         return False
     return None not in object_sizes(repository.backend, [layout.manifest_name(digest) for digest in digests])
-
-
-def _packs_exist(repository: Repository, index: ChunkIndex, indexes: Sequence[str]) -> bool:
-    """Return whether the store still has every pack that a new snapshot may need: those in `index` whose
-    chunks its take could reuse, and those that the take wrote, which the index objects `indexes` list.
-    """
-
-    def packs_in(digest: str) -> list[str]:
-        return [pack.digest for pack in repository.read_index(digest)]
-
-    with ThreadPoolExecutor(REQUEST_THREADS) as pool:
-        try:
-            written_packs = list(pool.map(packs_in, indexes))
-        except IntegrityError:  # a prune may have merged the index object with others
-            return False
-    needed = {*index.live_packs, *chain.from_iterable(written_packs)}
-    return needed <= repository.list_packs().keys()
 
 
 def _recheck(repository: Repository, nodes: Sequence[NodeManifest]) -> float:

@@ -17,7 +17,6 @@ for all shared state is `monitor.changed`, a condition variable (`pipeline.py`).
 
 from __future__ import annotations
 
-import math
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -26,52 +25,32 @@ from functools import partial
 from itertools import compress, repeat
 from operator import is_
 
-import numpy as np
-
 from cw_snapshot.errors import InternalError
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.errors import MemoryBudgetError, StoppedError
-from cw_snapshot.storage.format.chunker import ChunkerParams
+from cw_snapshot.storage.errors import StoppedError
 from cw_snapshot.storage.format.compression import Compression
 from cw_snapshot.storage.format.compressor import Compressor
 from cw_snapshot.storage.format.index import IndexedPack
 from cw_snapshot.storage.format.manifest import (
     check_stream_name,
 )
-from cw_snapshot.storage.format.packs import pack_capacity
+from cw_snapshot.storage.format.packs import Frames
 from cw_snapshot.storage.interfaces import ChunkBroker, Claim, PageSource
 from cw_snapshot.storage.pages import PAGE_SIZE, Run, check_runs, read_units, split_runs
-from cw_snapshot.storage.pipeline import BufferPool, PipelineMonitor, Turns, WorkerPool, WorkQueue
+from cw_snapshot.storage.pipeline import PipelineMonitor, Turns, WorkerPool, WorkQueue
 from cw_snapshot.storage.write.batches import (
     BatchBuffer,
-    Buffer,
     Chunker,
     StoredStream,
     StreamState,
     compute_ids,
     extent_bytes,
 )
+from cw_snapshot.storage.write.buffers import WriterBuffers
+from cw_snapshot.storage.write.buffers import WriterSizes as WriterSizes
+from cw_snapshot.storage.write.buffers import least_memory as least_memory
 from cw_snapshot.storage.write.pack_uploader import PackUploader
 from cw_snapshot.storage.write.stats import WriteStats
-
-
-@dataclass(frozen=True)
-class WriterSizes:
-    """The sizes of a writer's reads and packs."""
-
-    read_unit: int = 16 << 20
-    """Bytes that are read and chunked at once; whole pages. Each batch holds the GIL for a fixed time."""
-    pack_target: int = 32 << 20
-    """The size in bytes of compressed chunks at which a pack is closed and uploaded."""
-    pack_entries: int = 8192
-    """A pack is closed at this many chunks, however small they are."""
-    uploaders: int = 2
-    """The most threads that upload full packs."""
-    first_uploaders: int = 0
-    """The first limit on uploads, which then adapts to their speed. With 0 it is always `uploaders`."""
-    backlog: int | None = None
-    """Once full packs hold this many bytes, more are filled only to keep uploads busy. None for no limit."""
-
 
 LARGEST_PACK_TARGET = 256 << 20
 
@@ -88,53 +67,10 @@ def large_pack_target(stream_bytes: int, memory: int, uploads: int) -> int:
     return target
 
 
-@dataclass(frozen=True)
-class BufferCounts:
-    """The numbers of read buffers and pack buffers that fit in a memory budget."""
-
-    batches: int
-    packs: int
-
-
-_SPARE_BATCHES = 2
-"""Buffers of pages beyond one for each thread that hashes and compresses: one is being filled, and one waits.
-More would only push each other out of the CPU's cache.
-"""
-
 _SPARE_THREADS = 2
 """Threads beyond one for each CPU that we may use, for while others wait for a claim or their turn. More
 would finish nothing sooner, and each needs a buffer.
 """
-
-
-def _batch_cost(sizes: WriterSizes, params: ChunkerParams) -> int:
-    """Return the bytes of a `BatchBuffer`, plus its thread's scratch space for compressing one chunk."""
-    return sizes.read_unit + 3 * params.maximum
-
-
-def least_memory(sizes: WriterSizes, params: ChunkerParams) -> int:
-    """Return the smallest budget with which a writer works, in bytes: two buffers of each kind."""
-    pack_bytes = pack_capacity(sizes.pack_target, params.maximum, sizes.pack_entries)
-    return 2 * (pack_bytes + _batch_cost(sizes, params))
-
-
-def divide_memory(budget: int, sizes: WriterSizes, params: ChunkerParams, threads: int) -> BufferCounts:
-    """Divide a memory budget of `budget` bytes into buffers for reading pages and buffers for building packs,
-    and return the number of each, at least two. Reading gets half of the budget, or less if `threads`
-    compressing threads can't use that many buffers. The rest goes to packs, which queue up when the store is
-    slow.
-
-    :raises MemoryBudgetError: not even the minimum fits.
-    """
-    batch_bytes = _batch_cost(sizes, params)
-    pack_bytes = pack_capacity(sizes.pack_target, params.maximum, sizes.pack_entries)
-    packs = max(2, min(budget // 2, budget - 2 * batch_bytes) // pack_bytes)
-    batches = (budget - packs * pack_bytes) // batch_bytes
-    if batches < 2:
-        needed_mib = math.ceil(least_memory(sizes, params) / (1 << 20))
-        raise MemoryBudgetError(given=budget >> 20, needed=needed_mib)
-    batches = min(batches, threads + _SPARE_BATCHES)
-    return BufferCounts(batches=batches, packs=(budget - batches * batch_bytes) // pack_bytes)
 
 
 def _end_address(runs: Sequence[Run]) -> int:
@@ -213,29 +149,14 @@ class StreamWriter:
         self._compression = compression
         self._progress = progress
 
-        # The memory budget, and the buffers that it allows.
         sizes = sizes or WriterSizes()
-        params = repository.config.chunker
-        self._sizes = sizes
-        self._params = params
+        self._read_unit = sizes.read_unit
         threads = min(threads, len(os.sched_getaffinity(0)) + _SPARE_THREADS)
-        counts = divide_memory(memory, sizes, params, threads)
-        pack_size = pack_capacity(sizes.pack_target, params.maximum, sizes.pack_entries)
-        self._memory = memory
-        self._threads = threads
-        self._batch_cost = _batch_cost(sizes, params)
-        self._pack_cost = pack_size
-
-        self._buffers = BufferPool(monitor, lambda: BatchBuffer(sizes.read_unit, params), counts.batches)
-        self._pack_buffers: BufferPool[Buffer] = BufferPool(
-            monitor, lambda: np.empty(pack_size, np.uint8), counts.packs
-        )
-
-        # The threads.
+        self._buffers = WriterBuffers(monitor, memory, sizes, repository.config.chunker, threads)
         self._uploader = PackUploader(
             monitor,
             repository.backend.with_cancellation(monitor.failed),
-            self._pack_buffers,
+            self._buffers.packs,
             repository.cipher,
             target=sizes.pack_target,
             max_entries=sizes.pack_entries,
@@ -274,7 +195,7 @@ class StreamWriter:
     @property
     def buffer_bytes(self) -> int:
         """The most bytes that the buffers can occupy until the next `resize`."""
-        return self._buffers.capacity * self._batch_cost + self._pack_buffers.capacity * self._pack_cost
+        return self._buffers.capacity_bytes
 
     def resize(self, memory: int) -> None:
         """Change how many bytes the writer may use for its buffers. The value is clamped between the least
@@ -282,10 +203,7 @@ class StreamWriter:
 
         Buffers beyond the new budget are freed once their content is stored.
         """
-        memory = min(max(memory, 2 * (self._batch_cost + self._pack_cost)), self._memory)
-        counts = divide_memory(memory, self._sizes, self._params, self._threads)
-        self._buffers.resize(counts.batches)
-        self._pack_buffers.resize(counts.packs)
+        self._buffers.resize(memory)
 
     def add_stream(
         self, name: str, source: PageSource, lane: str, size: int | None = None, *, begin: float = 0
@@ -368,15 +286,13 @@ class StreamWriter:
         check_runs(runs)
         pages = sum(nbytes for _, nbytes in runs) // PAGE_SIZE
         earlier, later = split_runs(runs, int(begin * pages) * PAGE_SIZE)
-        unit = self._sizes.read_unit
-        chunker = Chunker(self._params, pages * PAGE_SIZE)
+        unit = self._read_unit
+        chunker = Chunker(self._repository.config.chunker, pages * PAGE_SIZE)
         workers_read = pages * PAGE_SIZE > unit and getattr(source, "reads_in_any_order", False)
-        # Read from `begin` to the end, and then wrap around. `stream.wrapped` later restores the address
-        # order.
-        for part in (later, earlier):
-            stream.wrapped = stream.submitted  # in the end, the number of batches of `later`
+
+        def queue_batches(part: Sequence[Run]) -> None:
             for pieces in read_units(part, unit):
-                buffer = self._buffers.take()
+                buffer = self._buffers.batches.take()
                 last = _end_address(pieces) == _end_address(part)
                 if not workers_read:
                     buffer.read(source, pieces)
@@ -392,6 +308,11 @@ class StreamWriter:
                     )
                 )
                 stream.submitted += 1
+
+        # Read from `begin` to the end, and then wrap around.
+        queue_batches(later)
+        stream.wrapped = stream.submitted
+        queue_batches(earlier)
         if workers_read:  # wait until all batches are cut, which shows that they have been read
             stream.cutting.wait(stream.submitted)
 
@@ -418,28 +339,13 @@ class StreamWriter:
         new_chunks = chunks.select(_flags_of(claims, Claim.YOURS))
         compressor.compress(new_chunks, self._compression.effort(uploads_wait=self._uploader.backlogged))
 
-        seen_bytes = extent_bytes(extents)
-        data_bytes = sum(chunks.sizes("raw"))
-        new_bytes = sum(new_chunks.sizes("raw"))
-        known_bytes = sum(compress(chunks.sizes("raw"), _flags_of(claims, Claim.KNOWN)))
-        self._add_stats(
-            WriteStats(
-                seen_bytes=seen_bytes,
-                zero_bytes=seen_bytes - data_bytes,
-                known_bytes=known_bytes,
-                peer_bytes=data_bytes - known_bytes - new_bytes,
-                new_bytes=new_bytes,
-                stored_bytes=sum(new_chunks.sizes("stored")),
-                chunks=len(chunks),
-                new_chunks=len(new_chunks),
-            )
-        )
+        self._add_stats(_stats_of(extents, chunks, new_chunks, claims))
 
         stream.packing.wait(batch.turn)
         stream.extents.append(extents)
         stream.ids.append(b"".join(ids))
         self._uploader.append(stream.lane, new_chunks, placed=stream.packing.end)
-        self._buffers.give(batch.buffer)
+        self._buffers.batches.give(batch.buffer)
 
     @contextmanager
     def _using_source(self, stream: StreamState) -> Iterator[None]:
@@ -466,3 +372,20 @@ class StreamWriter:
             self._stats = self._stats.plus(batch_stats)
             if self._progress is not None:
                 self._progress(self._stats)
+
+
+def _stats_of(extents: bytes, chunks: Frames, new_chunks: Frames, claims: Sequence[Claim]) -> WriteStats:
+    seen_bytes = extent_bytes(extents)
+    data_bytes = sum(chunks.sizes("raw"))
+    new_bytes = sum(new_chunks.sizes("raw"))
+    known_bytes = sum(compress(chunks.sizes("raw"), _flags_of(claims, Claim.KNOWN)))
+    return WriteStats(
+        seen_bytes=seen_bytes,
+        zero_bytes=seen_bytes - data_bytes,
+        known_bytes=known_bytes,
+        peer_bytes=data_bytes - known_bytes - new_bytes,
+        new_bytes=new_bytes,
+        stored_bytes=sum(new_chunks.sizes("stored")),
+        chunks=len(chunks),
+        new_chunks=len(new_chunks),
+    )

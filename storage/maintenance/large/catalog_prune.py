@@ -3,14 +3,14 @@ locations and metadata objects.
 
 A *large* repository is pruned in parts: first the catalog, and then each folder of packs (`folder_prune.py`).
 This part applies the retention rules, and frees the objects that no remaining commit names. It reads no
-manifest. It overrides steps of `PruneRun`; `maintenance/prune.py` lists those.
+manifest. It overrides steps of `PruneRun`.
 
 It also looks after three things that belong to no single folder:
 
 - the *fence*, an index object without packs, which makes older releases refuse to prune;
 - the *folder notes*, which say in which folders each commit has data (`catalog/folder_notes.py`);
-- older releases' index objects and trash entries (lists of objects to delete), which name packs of all
-  folders. Each is deleted once its packs are gone.
+- the index objects and trash entries from before `repo upgrade`, or of older releases, which name packs of
+  all folders. Each is deleted once its packs are gone.
 """
 
 from __future__ import annotations
@@ -78,9 +78,12 @@ class CatalogPrune(PruneRun):
         return self._any_exists(entry.packs)
 
     def _delete_orphans(self, scan: RepositoryScan) -> None:
-        """Also delete older releases' index objects whose packs are all gone, and replace a lost fence."""
         super()._delete_orphans(scan)
         self._update_notes()
+        self._update_indexes_without_folder()
+
+    def _update_indexes_without_folder(self) -> None:
+        """Delete those whose packs are all gone, and replace a lost fence."""
         has_fence = False
         keys_without_folder = [key for key in self._whole_repository.list_indexes() if "/" not in key]
         for key in keys_without_folder:
@@ -89,7 +92,7 @@ class CatalogPrune(PruneRun):
                 if not packs:  # the fence, which keeps older releases from pruning
                     has_fence = True
                 elif not self._any_exists(pack.digest for pack in packs):
-                    self._delete_if_permitted([layout.index_name(key)])
+                    self._deleter.delete_if_permitted([layout.index_name(key)])
         if not has_fence:
             with suppress(StoreFullError):
                 self._whole_repository.put_fence()
@@ -99,7 +102,7 @@ class CatalogPrune(PruneRun):
         names = {note.name for note in self._backend.list(layout.FOLDER_NOTES)}
         commits = self._whole_repository.list_commits()  # second, since a note is written after its commit
         valid = folder_notes.valid_notes(self._whole_repository.config.key, names, commits)
-        self._delete_if_permitted(names - valid.keys())
+        self._deleter.delete_if_permitted(names - valid.keys())
 
         def write(ref: SnapshotRef) -> None:
             # Without a note, each folder's prune reads the commit itself.

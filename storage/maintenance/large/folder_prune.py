@@ -2,7 +2,7 @@
 
 Packs lie in 256 folders. In a *large* repository, each folder has its own index objects (lists of its packs'
 chunks), and a commit names the folders that each of its trees relies on. A tree that names no folders, as
-from an older release, counts in all. `FolderPrune` runs the usual steps (`maintenance/prune.py`) on a *view*:
+from an older release, counts in all. `FolderPrune` runs the usual steps (`prune_run.py`) on a *view*:
 a `Repository` that shows only one folder's packs, and only the trees that rely on it.
 
 Invariant: if a folder has a chunk of a tree that relies on the folder, it keeps a copy of that chunk. A
@@ -89,7 +89,7 @@ class FooterReadingView(Repository):
         has_bad_footers = not all(isinstance(error, ObjectMissingError) for error in errors)
         if has_bad_footers:
             without_footer = unread.keys() - {pack.digest for pack in new_packs}
-            new_packs += self._in_older_indexes(without_footer, on_damage)
+            new_packs += self._in_indexes_without_folder(without_footer, on_damage)
         for error in errors:
             if isinstance(error, ObjectUnreadableError):  # the pack may hold anything
                 on_damage(error)
@@ -97,9 +97,9 @@ class FooterReadingView(Repository):
         self._footers.update((pack.digest, replace(pack, interim=True)) for pack in new_packs)
         yield select([self._footers[digest] for digest in unindexed_sizes if digest in self._footers])
 
-    def _in_older_indexes(self, digests: Set[str], on_damage: OnDamage) -> list[IndexedPack]:
-        """Look for these packs in older releases' index objects, which are in no folder. Through those a
-        restore can use a pack whose footer is damaged.
+    def _in_indexes_without_folder(self, digests: Set[str], on_damage: OnDamage) -> list[IndexedPack]:
+        """Look for these packs in the index objects from before `repo upgrade`, or of older releases.
+        Through those a restore can use a pack whose footer is damaged.
         """
         packs: list[IndexedPack] = []
         for key in Repository(self.backend, self.config).list_indexes():

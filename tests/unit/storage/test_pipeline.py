@@ -15,9 +15,9 @@ from cw_snapshot.storage.pipeline import (
     Turns,
     WorkerPool,
     WorkQueue,
-    run_with_prefetch,
     run_workers,
 )
+from cw_snapshot.storage.read.fetch_stage import run_with_prefetch
 from cw_snapshot.storage.request_window import RequestWindow
 from tests.support.engine import eventually
 
@@ -222,7 +222,7 @@ def test_more_fetchers_start_only_while_the_workers_wait(
 ) -> None:
     fetchers: set[threading.Thread] = set()
     done: list[int] = []
-    monkeypatch.setattr("cw_snapshot.storage.pipeline._REMOTE_SECONDS", 60)
+    monkeypatch.setattr("cw_snapshot.storage.read.fetch_stage._REMOTE_SECONDS", 60)
     awaited = count(step=slow == "fetch")
     monkeypatch.setattr(WorkQueue, "awaited_items", property(lambda _: next(awaited), lambda *_: None), False)
 

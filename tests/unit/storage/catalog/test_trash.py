@@ -7,7 +7,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cw_snapshot.storage.catalog.trash import (
-    decode_trash,
     mark_for_deletion,
     marked_among,
     read_trash,
@@ -15,6 +14,7 @@ from cw_snapshot.storage.catalog.trash import (
 )
 from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.errors import ForeignObjectError, StoreFullError, TrashDamagedError
+from cw_snapshot.storage.format.trash_entry import decode_trash
 from cw_snapshot.storage.pages import Bytes
 from tests.support.storage.doubles import Clock, FaultyBackend, MemoryBackend
 from tests.support.storage.strategies import damaged, survives

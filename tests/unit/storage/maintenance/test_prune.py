@@ -307,7 +307,7 @@ def test_another_prune_that_marks_the_other_copy(
 ) -> None:
     """Deleting lasts long, and meanwhile somebody marks the packs because of which it deletes others."""
     monkeypatch.setattr(
-        "cw_snapshot.storage.maintenance.prune_run.DELETERS", 1
+        "cw_snapshot.storage.maintenance.prune_deleter.DELETERS", 1
     )  # others may have begun to delete in time
     stream = {"mem": [(0, random_pages(200, 1))]}
     old = take(repository, stream)

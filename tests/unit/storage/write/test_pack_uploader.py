@@ -24,8 +24,8 @@ from cw_snapshot.storage.pipeline import BufferPool, PipelineMonitor
 from cw_snapshot.storage.read.bytes_streams import BytesSource
 from cw_snapshot.storage.read.reader import TreeReader
 from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.buffers import WriterSizes, divide_memory
 from cw_snapshot.storage.write.pack_uploader import PackUploader
-from cw_snapshot.storage.write.stream_writer import WriterSizes, divide_memory
 from tests.support.engine import eventually
 from tests.support.storage.doubles import (
     MIB,

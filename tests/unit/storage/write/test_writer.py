@@ -21,8 +21,8 @@ from cw_snapshot.storage.pages import PAGE_SIZE
 from cw_snapshot.storage.read.bytes_streams import BytesSource
 from cw_snapshot.storage.read.reader import TreeReader
 from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.buffers import WriterSizes, divide_memory
 from cw_snapshot.storage.write.stats import WriteStats
-from cw_snapshot.storage.write.stream_writer import WriterSizes, divide_memory
 from tests.support.storage.doubles import (
     MIB,
     SMALL_CHUNKS,
