@@ -15,6 +15,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, BinaryIO, Literal, TypeVar, Unpack, cast
 
 from cw_snapshot._system.launcher import NULL, HelperMode, HelperProcess, python_module
+from cw_snapshot._system.severity_label import level_of_line
 from cw_snapshot._types import Job, Options, Snapshot
 from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.storage.errors import SnapshotNotFoundError
@@ -309,7 +310,7 @@ def _call(command: str, options: list[str], argument: str | None, settings: Opti
         messages.seek(0)
         lines = messages.read().decode(errors="replace").splitlines()
         for line in lines:
-            _log.log(logging.WARNING if line.lower().startswith("warning") else logging.INFO, "%s", line)
+            _log.log(level_of_line(line), "%s", line)
         answer.seek(0)
         try:
             result = pickle.load(answer)  # noqa: S301 (only our child has this file)

@@ -42,7 +42,7 @@ def abort_command(context: CommandContext, operation: str) -> None:
     \b
     cw-snapshot abort latest:llama
     """
-    context.store()  # called for its effects: requires root, creates the state directory, and logs there
+    context.prepare_state_dir()
     target = locate(context.settings, operation)
     with audit.action(context.settings, "abort", operation=target.name):
         record = abort(target)

@@ -69,7 +69,7 @@ def agent_command(
     if missing and not is_local_only:
         raise UsageError(what=f"to serve the coordinator, the agent needs {', '.join(missing)}")
 
-    context.store()  # called for its effects: requires root, creates the state directory, and logs there
+    context.prepare_state_dir()
     context.mark_output_optional()
     stop_requested = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):

@@ -26,7 +26,7 @@ def export_command(context: CommandContext, plan: bool) -> int:
     with heavy_imports():
         from cw_snapshot.coordinator.admin.import_export.transfer import export_records
 
-    context.store()  # called for its effects: requires root, creates the state directory, and logs there
+    context.prepare_state_dir()
     status = run_transfer(context, "export", export_records(context.settings, plan_only=plan), plan=plan)
     if status == ExitCode.OK and not plan:
         note("now take `store` out of the cluster file, and run commands on this machine only")

@@ -42,7 +42,7 @@ def import_command(context: CommandContext, plan: bool) -> int:
     with heavy_imports():
         from cw_snapshot.coordinator.admin.import_export.transfer import import_records
 
-    context.store()  # called for its effects: requires root, creates the state directory, and logs there
+    context.prepare_state_dir()
     return run_transfer(context, "import", import_records(context.settings, plan_only=plan), plan=plan)
 
 

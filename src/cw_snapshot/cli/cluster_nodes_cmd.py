@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
-from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, settings_options, warn
 from cw_snapshot.cli.base.tables import print_table
 from cw_snapshot.errors import CwError
 
@@ -26,7 +26,7 @@ def open_membership(context: CommandContext, nodes: Sequence[str] = ()) -> Membe
     cluster = context.cluster()
     for node in nodes:
         cluster.address(node)  # raises for an unknown node
-    context.store()  # called for its effects: requires root, creates the state directory, and logs there
+    context.prepare_state_dir()
     return Membership.of(context.settings)
 
 
@@ -42,7 +42,7 @@ def _ask_agents(context: CommandContext, listing: NodeListing) -> dict[str, Node
             note_allocations(nodes, slurm.queue if slurm else ())
         return nodes
     except CwError as error:
-        note(f"warning: no agent was asked. {error}")
+        warn(f"no agent was asked. {error}")
         return {}
 
 
@@ -85,7 +85,7 @@ def nodes_command(context: CommandContext) -> None:
     """
     listing = open_membership(context).listing()
     for problem in listing.problems:
-        note(f"warning: {problem}")
+        warn(problem)
     overviews = _ask_agents(context, listing)
     rows = [_row(status, overviews.get(status.node), any_spare=listing.any_spare) for status in listing.nodes]
     document = asdict(listing)

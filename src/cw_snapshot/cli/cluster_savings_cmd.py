@@ -81,7 +81,7 @@ def savings_command(
     since = now - _seconds("--last", last, default=now)
     if last is not None and not last.strip()[-1].isalpha():
         raise UsageError(what=f"--last {last} has no unit: write {last}d for days, or {last}h for hours")
-    context.store()  # called for its effects: requires root, creates the state directory, and logs there
+    context.prepare_state_dir()
     recoveries = [
         recovery for recovery in read_recoveries(open_store(context.settings)) if recovery.at >= since
     ]

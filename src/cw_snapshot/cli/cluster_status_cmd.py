@@ -37,7 +37,7 @@ def status_command(context: CommandContext, watch: bool, timeout: str | None) ->
     if watch and context.json:
         raise UsageError(what="--json is one document, and --watch has no end; give one of them")
     limit = parse_timeout(timeout)
-    context.store()  # called for its effects: requires root, creates the state directory, and logs there
+    context.prepare_state_dir()
     while watch:
         overview = read_overview(context.settings, limit)
         click.clear()

@@ -58,7 +58,7 @@ def kubernetes_driver_command(
 
     api = KubernetesApi.in_cluster()
     volume = StandbyVolume(read_only_dir, node)
-    context.store()  # called for its effects: requires root, creates the state directory, and logs there
+    context.prepare_state_dir()
     documents = PodRunDocuments(KubernetesStore(api, runs_namespace(namespace)))
     PodDriver(context.settings, PodRunControl(api, documents, namespace), node).serve(standby_dir)
     # Serve volumes last. A pod starts once it has its volume, and asks the service above whether to resume.

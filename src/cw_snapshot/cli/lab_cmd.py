@@ -11,8 +11,7 @@ import os
 import re
 from collections.abc import Callable
 from copy import copy
-from itertools import groupby
-from typing import Any
+from dataclasses import asdict
 
 import click
 from click.core import ParameterSource
@@ -20,7 +19,7 @@ from click.core import ParameterSource
 from cw_snapshot.cli.base.command import CommandContext, absolute, command, settings_options
 from cw_snapshot.cli.base.groups import CommandGroup
 from cw_snapshot.cli.base.parameters import parse_seconds, renamed_option
-from cw_snapshot.cli.base.tables import print_table
+from cw_snapshot.cli.lab_output import fault_text, node_state, print_labs, status_of
 from cw_snapshot.coordinator.host.resource_limits import callers_core_limit
 from cw_snapshot.coordinator.records.directory import require_root
 from cw_snapshot.errors import ExitCode, UsageError
@@ -87,13 +86,13 @@ def up_command(
         nics = 1
     with callers_core_limit():  # agents pass it on to jobs
         lab, is_new = labs.up(name, nodes, nics, etcd=etcd, leaves=leaves, spines=spines)
-    document = {**_describe(lab), "made": is_new}
+    status = status_of(lab)
 
     def text() -> None:
-        _print_labs([document])
-        click.echo(f"\nexport CW_SNAPSHOT_CLUSTER={document['cluster_file']}")
+        print_labs([status])
+        click.echo(f"\nexport CW_SNAPSHOT_CLUSTER={lab.cluster_file}")
 
-    context.emit("lab-up", document, text)
+    context.emit("lab-up", {**asdict(status), "made": is_new}, text)
 
 
 @command("status", ExitCode.NOT_FOUND)
@@ -107,9 +106,15 @@ def status_command(context: CommandContext, name: str | None) -> None:
     """
     require_root()
     chosen_labs = [labs.find(name)] if name is not None else labs.list_labs()
-    descriptions = [_describe_if_there(lab) for lab in chosen_labs]
-    documents = [document for document in descriptions if document is not None]
-    context.answer("lab-status", {"labs": documents}, lambda: _print_labs(documents))
+    statuses = []
+    for lab in chosen_labs:
+        try:
+            statuses.append(status_of(lab))
+        except namespaces.IpFailedError:
+            is_shutting_down = network.missing_parts(lab.plan)
+            if not is_shutting_down:
+                raise
+    context.answer("lab-status", {"labs": list(map(asdict, statuses))}, lambda: print_labs(statuses))
 
 
 @command("down", ExitCode.NOT_FOUND)
@@ -251,26 +256,14 @@ def degrade_command(
     if is_cut:
         raise UsageError(what=f"that link is cut: run `cw-snapshot lab reconnect {source} {target}` first")
     fabric.degrade(lab.folder, link, loss or 0, queue or 0)
-    fault = {
+    fault: fabric.LinkFaultJson = {
         "source": link.source,
         "target": link.target,
         "cut": False,
         "loss": loss or 0,
         "queue_seconds": queue or 0,
     }
-    context.emit("lab-degrade", {"lab": name, **fault}, lambda: click.echo(_fault_text(fault)))
-
-
-def _fault_text(fault: dict[str, Any]) -> str:
-    direction = f"{fault['source']} -> {fault['target']}"
-    if fault["cut"]:
-        return f"{direction}: cut"
-    parts = []
-    if fault["loss"]:
-        parts.append(f"{100 * fault['loss']:g} % loss")
-    if fault["queue_seconds"]:
-        parts.append(f"a queue of {1e3 * fault['queue_seconds']:g} ms")
-    return f"{direction}: {', '.join(parts) or 'up'}"
+    context.emit("lab-degrade", {"lab": name, **fault}, lambda: click.echo(fault_text(fault)))
 
 
 @command("kill", ExitCode.NOT_FOUND)
@@ -384,97 +377,9 @@ def _change(
     else:
         with callers_core_limit():  # a new agent passes it on to jobs
             change(lab)
-        state = _state(lab, node, network.links(lab.plan))
+        state = node_state(lab, node, network.links(lab.plan))
     document = {"lab": name, "node": node, "state": state}
     context.emit("lab-node", document, lambda: click.echo(f"{node}: {state}"))
-
-
-def _state(lab: Lab, node: str, links: dict[str, network.LinkState]) -> str:
-    state = lab.state(node)
-    silent = links.get(lab.node(node).management.name) is network.LinkState.SILENT
-    return "isolated" if silent and state != "killed" else state
-
-
-def _describe_if_there(lab: Lab) -> dict[str, Any] | None:
-    try:
-        return _describe(lab)
-    except namespaces.IpFailedError:
-        if network.missing_parts(lab.plan):  # it is shutting down
-            return None
-        raise
-
-
-def _describe(lab: Lab) -> dict[str, Any]:
-    links = network.links(lab.plan)
-    return {
-        "lab": lab.name,
-        "cluster_file": str(lab.cluster_file),
-        "nodes": [
-            {
-                "node": node.name,
-                "address": node.address,
-                "state": _state(lab, node.name, links),
-                "nics": [nic.to_json() for nic in network.nics(node, links)],
-                "processes": len(namespaces.processes([node.namespace])),
-                "leaf": node.leaf or None,
-            }
-            for node in lab.plan.members
-        ],
-        "spines": list(lab.plan.routers[lab.plan.leaves :]),
-        "link_faults": fabric.faults(lab.folder),
-        "etcd": [
-            {"member": member, "endpoint": lab.etcd.endpoints[member], "state": lab.etcd.state(member)}
-            for member in lab.etcd_members("etcd")
-        ],
-    }
-
-
-def _print_labs(documents: list[dict[str, Any]]) -> None:
-    _print_nodes(documents)
-    _print_routers(documents)
-    _print_etcd_members(documents)
-
-
-def _print_nodes(documents: list[dict[str, Any]]) -> None:
-    rows = [
-        (
-            lab["lab"],
-            node["node"],
-            node["address"],
-            nic["nic"],
-            nic["ipv4"],
-            nic["ipv6"] or "-",
-            nic["link"],
-            str(node["processes"]),
-            node["state"],
-        )
-        for lab in documents
-        for node in lab["nodes"]
-        for nic in node["nics"]
-    ]
-    print_table(("LAB", "NODE", "MANAGEMENT", "NIC", "IPV4", "IPV6", "LINK", "PROCESSES", "STATE"), rows)
-
-
-def _print_routers(documents: list[dict[str, Any]]) -> None:
-    for lab in documents:
-        if not lab["spines"]:
-            continue
-        leaves = groupby(lab["nodes"], key=lambda node: node["leaf"])
-        rows_of_leaves = [
-            (lab["lab"], leaf, " ".join(node["node"] for node in leaf_nodes), " ".join(lab["spines"]))
-            for leaf, leaf_nodes in leaves
-        ]
-        click.echo()
-        print_table(("LAB", "LEAF", "NODES", "SPINES"), rows_of_leaves)
-        for fault in lab["link_faults"]:
-            click.echo(_fault_text(fault))
-
-
-def _print_etcd_members(documents: list[dict[str, Any]]) -> None:
-    members = [(lab["lab"], *member.values()) for lab in documents for member in lab["etcd"]]
-    if members:
-        click.echo()
-        print_table(("LAB", "ETCD", "ENDPOINT", "STATE"), members)
 
 
 for _command in (

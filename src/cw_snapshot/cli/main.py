@@ -149,7 +149,7 @@ def run(receive: Callable[[object], None] | None = None) -> int:
     words = arguments()
     output = make_streams_safe()
     set_up_logging("command", "warning")  # until the settings are read
-    output.wanted = receive is not None
+    output.wants_result = receive is not None
     status = _status(words, output)
     if receive:
         receive(output.result)
@@ -157,7 +157,7 @@ def run(receive: Callable[[object], None] | None = None) -> int:
     write_error = output.end()
     if write_error is None:
         return status
-    if status == ExitCode.OK and not output.reports:
+    if status == ExitCode.OK and not output.is_optional:
         return report_error(OutputLostError(why=write_error.strerror), as_json=False)
     consequence = (
         "the command has done its work; only its output was lost"

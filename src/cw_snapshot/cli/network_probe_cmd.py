@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 from click.core import ParameterSource
 
-from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options, warn
 from cw_snapshot.cli.base.nodes_option import NodeNames
 from cw_snapshot.cli.base.parameters import parse_seconds
 from cw_snapshot.cli.base.tables import printable, truncate
@@ -116,7 +116,7 @@ def probe_command(
     if off:
         errors = run.turn_off(context.settings, cluster_nodes)
         for error in errors.values():
-            note(f"warning: a node may still be probing. {error.message}")
+            warn(f"a node may still be probing. {error.message}")
         document = {"always": False, "left_out": {node: error.message for node, error in errors.items()}}
         context.emit(
             "network-probe-always",
@@ -131,7 +131,7 @@ def probe_command(
     if always:
         started, left_out = run.turn_on(context.settings, chosen_nodes, nics, choose_dscp(dscp))
         for name, why in left_out.items():
-            note(f"warning: {name} is left out: {why}")
+            warn(f"{name} is left out: {why}")
         document = {"always": True, "left_out": left_out}
         context.emit("network-probe-always", document, lambda: click.echo(f"{started}, from now on"))
         return int(ExitCode.WARNINGS if left_out else ExitCode.OK)
@@ -144,7 +144,7 @@ def probe_command(
         run.probing(context.settings, chosen_nodes, nics, choose_dscp(dscp), seconds, announce) as probes,
     ):
         for text in merge_lines(probes.notes):
-            note(f"warning: {text}")
+            warn(text)
         time.sleep(seconds)
         verdict = probes.verdict(required=chosen_nodes)
     lines = [*delay_lines(verdict), *verdict_lines(verdict)]

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options, warn
 from cw_snapshot.cli.base.parameters import UsuallyRequired
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.cli.base.tables import print_table, printable, size_text
@@ -124,7 +124,7 @@ def _explain(context: CommandContext, only: str | None, picture: Path | None, fi
     from cw_snapshot.coordinator.policy.runner import runner_is_active
     from cw_snapshot.coordinator.policy.schedule import clocks
 
-    context.store()  # called for its effects: requires root, creates the state directory, and logs there
+    context.prepare_state_dir()
     policy = parser.read_policy(file)
     settings = settings_of(policy, context.settings)
     overview = read_overview(settings, _TIMEOUT, snapshots=False) if settings.cluster else None
@@ -247,7 +247,7 @@ def _warn_of_witnesses(context: CommandContext, only: str | None) -> None:
         from cw_snapshot.coordinator.diagnostics.witness_health import witness_warnings
 
         for line in witness_warnings(jobs, context.cluster()):
-            note(f"warning: {line}")
+            warn(line)
 
 
 def _plot(target: Path, explanations: list[PolicyExplanation]) -> None:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options, warn
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
@@ -42,7 +42,13 @@ if TYPE_CHECKING:
         ExitCode.REFUSED: "another runner is using this state directory",
     },
 )
-@settings_options("repository", "threads", "limit_memory", "cluster")
+@settings_options(
+    "repository",
+    "threads",
+    "limit_memory",
+    "cluster",
+    json_help="Print an error that ends the runner as one JSON document. Nothing else goes to stdout.",
+)
 @click.option("--metrics", metavar="HOST:PORT", help="Serve Prometheus metrics at this address.")
 @click.option(
     "--metrics-file",
@@ -64,8 +70,7 @@ def run_command(
 
     The runner reloads FILE when it changes or on SIGHUP. If the new file has an error, the runner reports it
     and keeps the previous policies. SIGUSR1 announces that this node will be preempted: it starts an
-    immediate take of every job whose policy has the on_signal trigger. The log goes to stderr; --json has no
-    effect.
+    immediate take of every job whose policy has the on_signal trigger. The log goes to stderr.
 
     \b
     cw-snapshot policy run /etc/cw-snapshot/policy.yaml
@@ -99,9 +104,9 @@ def run_command(
     from cw_snapshot.coordinator.records.store.opening import kubernetes_api
     from cw_snapshot.snapshot.kernel.procfs import boot_id
 
-    context.store()  # called for its effects: requires root, creates the state directory, and logs there
+    context.prepare_state_dir()
     settings = context.settings
-    _try_store(settings_of(read_policy(file, obeyed=True), settings))
+    _try_repository(settings_of(read_policy(file, obeyed=True), settings))
     fabric = FabricMonitor(partial(read_verdict, settings), note)
     healing = HealingContext(HealingStateStore(settings.state_dir, boot_id()), note, fabric=fabric)
     election = Election(settings, note)
@@ -111,22 +116,24 @@ def run_command(
     api = kubernetes_api(settings)
     kubernetes_fleet = KubernetesFleet(api, settings, lambda: election.leads, _log_event) if api else None
 
-    # Where no metrics are wanted, `list` and `dict` serve as sources that return nothing.
     wants_metrics = metrics or metrics_file
-    node_metrics = _node_metrics(settings, lambda: election.leads, slurm_fleet) if wants_metrics else list
+    watched_cluster = settings.cluster if wants_metrics else None
+    node_metrics = _node_metrics(settings, lambda: election.leads, slurm_fleet) if watched_cluster else None
+
+    def node_and_fleet_metrics() -> list[Metric]:
+        node_families = node_metrics() if node_metrics else []
+        fleet = combined(slurm_fleet.view(), kubernetes_fleet.view() if kubernetes_fleet else None)
+        return [*node_families, *fleet_families(fleet)]
+
+    expiries = _expiries(watched_cluster) if watched_cluster else dict
     policy_metrics = PolicyMetrics(
         metrics_file,
         healing.supervisors.values(),
         takes.newest,
-        _expiries(settings) if wants_metrics else dict,
+        expiries,
         election,
         fabric,
-        lambda: [
-            *node_metrics(),
-            *fleet_families(
-                combined(slurm_fleet.view(), kubernetes_fleet.view() if kubernetes_fleet else None)
-            ),
-        ],
+        node_and_fleet_metrics,
     )
     # The server is started at the end, under the runner's lock. `apply_policy` is first called after that.
     server: PageServer | None = None
@@ -177,21 +184,17 @@ def run_command(
             policy_metrics.publish = server.publish
             for line in server.addresses():
                 note(line)
-        if settings.cluster and wants_metrics:
+        if watched_cluster:
             # Only the leader: in Kubernetes every node has a runner, and each reading asks all nodes.
             fabric.follow(RUNNER_INTERVAL, lambda: election.leads)
         runtime.run_main(work())
 
 
-def _expiries(settings: Settings) -> Callable[[], dict[tuple[str, str], float]]:
-    """Start to follow the expiry of the cluster's certificates. Return a function that gives the earliest
-    expiries; without a cluster, it gives an empty dict.
-    """
-    if settings.cluster is None:
-        return dict
+def _expiries(cluster_file: Path) -> Callable[[], dict[tuple[str, str], float]]:
+    """Start to follow the cluster's certificates. Return a function that gives the earliest expiries."""
     from cw_snapshot.coordinator.diagnostics.certificate_expiry import CertificateExpiry
 
-    expiry = CertificateExpiry(settings.cluster)
+    expiry = CertificateExpiry(cluster_file)
     expiry.start()
     return expiry.earliest
 
@@ -199,11 +202,7 @@ def _expiries(settings: Settings) -> Callable[[], dict[tuple[str, str], float]]:
 def _node_metrics(
     settings: Settings, leads: Callable[[], bool], fleet: SlurmFleet
 ) -> Callable[[], list[Metric]]:
-    """Start to follow the cluster's nodes. Return a function that gives their metrics; without a cluster, it
-    gives an empty list.
-    """
-    if settings.cluster is None:
-        return list
+    """Start to follow the cluster's nodes. Return a function that gives their metrics."""
     from cw_snapshot.coordinator.admin.status.node_metrics import NodeMetrics, read_nodes
 
     nodes = NodeMetrics(lambda: read_nodes(settings, fleet.queue()), leads, note)
@@ -211,7 +210,7 @@ def _node_metrics(
     return nodes.families
 
 
-def _try_store(settings: Settings) -> None:
+def _try_repository(settings: Settings) -> None:
     """Open the repository, to report its problems now rather than at the first take. An unreachable store is
     only a warning, since it may be back by then.
     """
@@ -222,7 +221,7 @@ def _try_store(settings: Settings) -> None:
     except CwError as error:
         if error.exit_code is not ExitCode.UNREACHABLE:
             raise
-        note(f"warning: {error}")
+        warn(str(error))
 
 
 def _log_event(text: str) -> None:

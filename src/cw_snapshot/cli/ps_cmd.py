@@ -6,7 +6,7 @@ of the jobs that may be running; without --all, only those are read.
 
 The command works in this order:
 
-1. It reads the records, and asks the nodes.
+1. It reads the records, and asks the nodes (`ps_nodes.py`).
 2. It corrects the indexes: a job on nodes that has ended is removed, and with --all, missing jobs are added.
 3. It finds out which jobs are *down* because they have lost nodes, and for each job with --same-step, whether
    a recovery would now lose no step (docs/guides/same-step.md).
@@ -16,16 +16,16 @@ The command works in this order:
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from cw_snapshot._text import first_names
-from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options, warn
 from cw_snapshot.cli.base.tables import print_table, printable, truncate
+from cw_snapshot.cli.ps_nodes import ListedJobAnswers, ask_nodes, down_jobs, newest_record, same_step_states
 from cw_snapshot.coordinator.node.gpu import choice
-from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.records.jobs import lost_work, running_findings, start_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, JobRecords
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobView, read_records, to_json
@@ -37,7 +37,6 @@ from cw_snapshot.snapshot.kernel import tree
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.admin.status.cluster_status import TreeAnswers
     from cw_snapshot.coordinator.cluster.agents import Cluster
     from cw_snapshot.coordinator.cluster.hook_states import Readiness
 
@@ -53,116 +52,6 @@ def _processes(view: JobView) -> str:
         return str(len(tree.find(view.record.root_pid).members))
     except (ProcessGoneError, tree.TreeGoneError):
         return "-"
-
-
-@dataclass(slots=True)
-class _JobAnswers:
-    """What the nodes have said of one job."""
-
-    job: ClusterJob
-    state: str
-    """`running` if all trees run, `partial` if some do, `unknown` if a node does not answer, and otherwise
-    `ended` or `lost`.
-    """
-    trees: TreeAnswers = field(default_factory=dict)
-    errors: set[str] = field(default_factory=set)
-    """Why nodes have not answered."""
-    findings: list[Finding] = field(default_factory=list)
-
-
-def _cluster_for(context: CommandContext, jobs: list[ClusterJob]) -> Cluster:
-    """Return the cluster, set up to skip those nodes and witnesses of `jobs` that are unreachable or off, so
-    that no later call waits for them.
-    """
-    from cw_snapshot.coordinator.cluster.connections.reachability import skipping_unreachable
-    from cw_snapshot.coordinator.cluster.loss.evidence import marked_off
-    from cw_snapshot.coordinator.diagnostics.witness_health import witnesses_of
-
-    cluster = context.cluster()
-    nodes = {node for job in jobs for node in job.nodes}
-    nodes |= {node for job in jobs if not job.stopped for node in witnesses_of(job, cluster)}
-    return skipping_unreachable(cluster, nodes, marked_off(context.settings, nodes & cluster.nodes.keys()))
-
-
-def _ask_all(
-    context: CommandContext, store: ClusterJobStore, records: list[ClusterJob], indexed_ids: set[str]
-) -> tuple[dict[str, _JobAnswers], Cluster | None]:
-    """Ask the nodes of all jobs together. Return their answers by job, and the cluster if it was usable.
-
-    :param indexed_ids: the jobs in the index of those that may be running.
-    """
-    if not records:  # gRPC is slow to import
-        return {}, None
-    from cw_snapshot.coordinator.cluster.connections.reachability import for_each_job
-
-    try:
-        cluster = _cluster_for(context, records)
-    except CwError as error:
-        return {job.id: _without_answers(job, error) for job in records}, None
-    return for_each_job(records, lambda job: _ask(cluster, store, job, indexed_ids)), cluster
-
-
-def _without_answers(job: ClusterJob, error: CwError) -> _JobAnswers:
-    return _JobAnswers(job, "ended") if job.stopped else _JobAnswers(job, "unknown", errors={str(error)})
-
-
-def _ask(cluster: Cluster, store: ClusterJobStore, job: ClusterJob, indexed_ids: set[str]) -> _JobAnswers:
-    """Ask one job's nodes for the state of its trees. If none runs, also remove the job from the index."""
-    from cw_snapshot.coordinator.cluster.jobs import current_tree_states, findings_of, note_if_ended
-    from cw_snapshot.coordinator.cluster.loss.node_survey import listed_state, survey_of_answers
-
-    try:
-        current_job, trees = current_tree_states(store, job, cluster)
-        if job.id in indexed_ids:
-            note_if_ended(store, current_job, trees, cluster)
-    except CwError as error:
-        return _without_answers(job, error)
-    errors = {str(answer) for answer in trees.values() if isinstance(answer, CwError)}
-    return _JobAnswers(
-        current_job,
-        listed_state(survey_of_answers(current_job, trees)),
-        trees,
-        errors,
-        findings_of(current_job, trees),
-    )
-
-
-def _down_jobs(
-    context: CommandContext,
-    cluster: Cluster | None,
-    answers_by_job: dict[str, _JobAnswers],
-    indexed_ids: set[str],
-    *,
-    store_usable: bool,
-) -> dict[str, str]:
-    """Return the cause for each job in the index that is down, by the rule of `cluster status`."""
-    active = [answers for job, answers in answers_by_job.items() if job in indexed_ids]
-    jobs_in_doubt = [
-        (answers.job, answers.trees) for answers in active if answers.state in ("unknown", "partial", "lost")
-    ]
-    if not (jobs_in_doubt and cluster):
-        return {}
-    # Slow to import, so only when a job is in doubt.
-    from cw_snapshot.coordinator.admin.status.cluster_status import find_outages
-    from cw_snapshot.coordinator.schedulers.membership import Membership
-
-    try:
-        listing = Membership.of(context.settings).listing()
-        outages = find_outages(jobs_in_doubt, listing, cluster, store_usable=store_usable)
-    except CwError:  # the jobs stay `unknown`, and a note says why the nodes can't be asked
-        return {}
-    return {job: outage.cause for job, outage in outages.items()}
-
-
-def _read_again(store: ClusterJobStore, job: ClusterJob, answers: _JobAnswers) -> ClusterJob:
-    """Return a job's newest record: the stored one if that has changed while the nodes were asked, and
-    otherwise the one in `answers`, which may include a migration that only the nodes know of.
-    """
-    with suppress(CwError):
-        record = store.find(job.id)
-        if record and record != job:
-            return record
-    return answers.job
 
 
 def _local_row(view: JobView) -> tuple[str, ...]:
@@ -191,19 +80,6 @@ def _cluster_rows(jobs: list[ClusterJob], states: dict[str, str]) -> list[tuple[
         )
         for job in jobs
     ]
-
-
-def _same_step_states(
-    cluster: Cluster | None, jobs: list[ClusterJob], states: dict[str, str]
-) -> dict[str, Readiness]:
-    """Return how a node's death would be recovered now, for each running job that has --same-step."""
-    same_step_jobs = [job for job in jobs if states[job.id] == "running" and wants_same_step(job.labels)]
-    if not (same_step_jobs and cluster):
-        return {}
-    from cw_snapshot.coordinator.cluster.connections.reachability import for_each_job
-    from cw_snapshot.coordinator.cluster.hook_states import readiness
-
-    return for_each_job(same_step_jobs, lambda job: readiness(job, cluster))
 
 
 def _same_step_fields(state: Readiness | None) -> dict[str, Any]:
@@ -296,7 +172,7 @@ def ps_command(context: CommandContext, everything: bool) -> None:
     views, records = _read_jobs(store, everything=everything)
     indexed_ids = cluster_store.listed()
     local_findings = {view.record.id: running_findings.of_view(view) for view in views}
-    answers_by_job, cluster = _ask_all(context, cluster_store, records, indexed_ids)
+    answers_by_job, cluster = ask_nodes(context, cluster_store, records, indexed_ids)
     states = {job: answers.state for job, answers in answers_by_job.items()}
 
     if everything:
@@ -306,13 +182,13 @@ def ps_command(context: CommandContext, everything: bool) -> None:
         running = {job for job, state in states.items() if state in ("running", "partial")}
         cluster_store.list_again(running - indexed_ids)
 
-    records = [_read_again(cluster_store, job, answers_by_job[job.id]) for job in records]
+    records = [newest_record(cluster_store, job, answers_by_job[job.id]) for job in records]
     cluster_jobs = [job for job in records if everything or states[job.id] not in _FINAL_STATES]
     store_outage = _store_outage(cluster_store, list(states))
-    cause_by_down_job = _down_jobs(
+    cause_by_down_job = down_jobs(
         context, cluster, answers_by_job, indexed_ids, store_usable=store_outage is None
     )
-    same_step = _same_step_states(cluster, cluster_jobs, states)
+    same_step = same_step_states(cluster, cluster_jobs, states)
 
     live_jobs = [job for job in cluster_jobs if states[job.id] not in _FINAL_STATES]
 
@@ -350,7 +226,9 @@ def ps_command(context: CommandContext, everything: bool) -> None:
     _note_failures(store, views, answers_by_job)
 
 
-def _note_failures(store: JobRecords, views: list[JobView], answers_by_job: dict[str, _JobAnswers]) -> None:
+def _note_failures(
+    store: JobRecords, views: list[JobView], answers_by_job: dict[str, ListedJobAnswers]
+) -> None:
     """Say which jobs have failed after a restore, while they repeated the work since their snapshot.
     That includes jobs that have just ended, which the table shows only with --all.
     """
@@ -378,10 +256,10 @@ def _note_problems(
 
         with suppress(CwError):  # the note below says why the cluster can't be asked
             for line in witness_warnings(live_jobs, cluster):
-                note(printable(f"warning: {line}"))
+                warn(printable(line))
 
 
-def _note_states(cause_by_down_job: dict[str, str], answers_by_job: dict[str, _JobAnswers]) -> None:
+def _note_states(cause_by_down_job: dict[str, str], answers_by_job: dict[str, ListedJobAnswers]) -> None:
     """Say on stderr why jobs are down, and why the state of other jobs is unknown."""
     for job, cause in cause_by_down_job.items():
         note(printable(f"note: job {job} is down: {cause}."))

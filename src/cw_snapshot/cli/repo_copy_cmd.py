@@ -14,6 +14,7 @@ from cw_snapshot.cli.base.command import (
     command,
     note,
     settings_options,
+    warn,
     warn_if_no_conditional_writes,
 )
 from cw_snapshot.cli.base.parameters import renamed_option
@@ -21,6 +22,7 @@ from cw_snapshot.cli.base.passphrases import ask_passphrase, can_ask
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.tables import print_table, size_text
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.thread_priority import yield_to_job
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import CwError, ExitCode, UsageError
@@ -115,7 +117,62 @@ def _warn_of_name(target: Repository, name: str | None) -> None:
     try:
         target.check_name_free(name)
     except CwError as error:
-        note(f"warning: {error.message}; restore these snapshots by their ids")
+        warn(f"{error.message}; restore these snapshots by their ids")
+
+
+class _CopyRun:
+    """Copies snapshots one after the other, each with its progress and its audit line."""
+
+    def __init__(
+        self, settings: Settings, source: Repository, target: Repository, display: TerminalProgress
+    ) -> None:
+        from cw_snapshot.coordinator.node.phases.upload import share_memory, tree_writer
+        from cw_snapshot.storage.write.copier import SnapshotCopier
+
+        self._settings = settings
+        self._source = source
+        self._target = target
+        self._display = display
+        self._total_bytes = 0
+        """The size of the snapshot that is being copied."""
+        writer_settings, limits = share_memory(settings)
+
+        def open_writer(broker: ChunkBroker) -> TreeWriter:
+            return tree_writer(target, broker, writer_settings, self._show_progress)
+
+        self._copier = SnapshotCopier(
+            source,
+            target,
+            open_writer,
+            threads=writer_settings.threads,
+            worker_init=yield_to_job,
+            limits=limits,
+        )
+
+    def copy(self, ref: SnapshotRef, title: str) -> _CopyResult:
+        """Copy one snapshot. Its damage is returned and not raised, since the others may be intact."""
+        from cw_snapshot.coordinator.protocol.messages.summary import summary_of
+        from cw_snapshot.storage.write.stats import WriteStats
+
+        kind = None
+        try:
+            commit = self._source.read_commit(ref)
+            kind = kind_of(commit)
+            if self._copier.has(commit):
+                return _CopyResult(ref, "present", WriteStats(), kind=kind)
+            _warn_of_name(self._target, commit.name)
+            self._display.phase(title)
+            seen_bytes = summary_of(commit).get("take", {}).get("pages", {}).get("seen_bytes", 0)
+            self._total_bytes = seen_bytes or tensor_summary(commit).get("tensor_bytes", 0)
+            with audit.on_repository(
+                self._settings, "copy", self._source, ref, to=self._target.backend.location
+            ):
+                return _CopyResult(ref, "copied", self._copier.copy(commit), kind=kind)
+        except (IntegrityError, SnapshotNotFoundError) as error:
+            return _CopyResult(ref, "failed", WriteStats(), error, kind)
+
+    def _show_progress(self, stats: WriteStats) -> None:
+        self._display.bytes_done(stats.seen_bytes, self._total_bytes)
 
 
 @command("copy", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
@@ -152,82 +209,53 @@ def copy_command(
     cw-snapshot repo copy latest:llama --to-repo s3://bucket/backup
     cw-snapshot repo copy --all --to-repo /mnt/backup
     """
-    from cw_snapshot.coordinator.node.phases.upload import share_memory, tree_writer
-    from cw_snapshot.coordinator.protocol.messages.summary import summary_of
-    from cw_snapshot.storage.write.copier import SnapshotCopier
-    from cw_snapshot.storage.write.stats import WriteStats
-
     source = context.repository()
     target = _open_target(to, to_passphrase_file, to_key_file)
     warn_if_no_conditional_writes(target)
     if source.cipher.encrypts and not target.cipher.encrypts:
-        note(
-            "warning: the target is not encrypted: its readers can see the memory of the copied jobs. "
+        warn(
+            "the target is not encrypted: its readers can see the memory of the copied jobs. "
             "`repo init --encrypt` creates an encrypted repository"
         )
 
     refs = chosen(source, snapshots, job, every)
-    outcomes: list[_CopyResult] = []
+    results: list[_CopyResult] = []
     with TerminalProgress() as display:
-        # The size of the snapshot that is being copied. The loop below sets it, and `progress` reads it.
-        total_bytes = 0
-
-        def progress(stats: WriteStats) -> None:
-            display.bytes_done(stats.seen_bytes, total_bytes)
-
-        settings, limits = share_memory(context.settings)
-
-        def open_writer(broker: ChunkBroker) -> TreeWriter:
-            return tree_writer(target, broker, settings, progress)
-
-        copier = SnapshotCopier(
-            source, target, open_writer, threads=settings.threads, worker_init=yield_to_job, limits=limits
-        )
+        run = _CopyRun(context.settings, source, target, display)
         for number, ref in enumerate(refs, 1):
-            kind = None
             try:
-                commit = source.read_commit(ref)
-                kind = kind_of(commit)
-                if copier.has(commit):
-                    outcomes.append(_CopyResult(ref, "present", WriteStats(), kind=kind))
-                    continue
-                _warn_of_name(target, commit.name)
-                display.phase(f"{ref.job}/{ref.snapshot} ({number} of {len(refs)})")
-                total_bytes = summary_of(commit).get("take", {}).get("pages", {}).get("seen_bytes", 0)
-                total_bytes = total_bytes or tensor_summary(commit).get("tensor_bytes", 0)
-                with audit.on_repository(context.settings, "copy", source, ref, to=target.backend.location):
-                    outcomes.append(_CopyResult(ref, "copied", copier.copy(commit), kind=kind))
-            except (IntegrityError, SnapshotNotFoundError) as error:  # the others may be intact
-                # What looks like damage may be a deletion: a training deletes its oldest checkpoints as soon
-                # as they expire, and those are the ones that are copied first.
-                if source.backend.head(ref.name) is None:
-                    if len(refs) == 1:
-                        raise SnapshotNotFoundError(token=f"{ref.job}/{ref.snapshot}") from error
-                    note(f"note: {ref.job}/{ref.snapshot} was deleted before it was copied")
-                    continue
-                outcomes.append(_CopyResult(ref, "failed", WriteStats(), error, kind))
+                result = run.copy(ref, f"{ref.job}/{ref.snapshot} ({number} of {len(refs)})")
             except CwError as error:
-                copied_refs = [outcome.ref for outcome in outcomes if outcome.outcome == "copied"]
+                copied_refs = [earlier.ref for earlier in results if earlier.outcome == "copied"]
                 error.evidence += [f"copied before: {copied.job}/{copied.snapshot}" for copied in copied_refs]
                 raise
+            # What looks like damage may be a deletion: a training deletes its oldest checkpoints as soon as
+            # they expire, and those are the ones that are copied first.
+            was_deleted = result.error and source.backend.head(ref.name) is None
+            if not was_deleted:
+                results.append(result)
+            elif len(refs) == 1:
+                raise SnapshotNotFoundError(token=f"{ref.job}/{ref.snapshot}") from result.error
+            else:
+                note(f"note: {ref.job}/{ref.snapshot} was deleted before it was copied")
     context.emit(
-        "repo-copy", {"to": to, "snapshots": [outcome.to_json() for outcome in outcomes]}, _text(outcomes)
+        "repo-copy", {"to": to, "snapshots": [result.to_json() for result in results]}, _text(results)
     )
-    for outcome in outcomes:
-        if outcome.error is not None:
-            note(f"{outcome.ref.job}/{outcome.ref.snapshot} was not copied: {outcome.error}")
-    return int(ExitCode.INTEGRITY) if any(outcome.error for outcome in outcomes) else 0
+    for result in results:
+        if result.error is not None:
+            note(f"{result.ref.job}/{result.ref.snapshot} was not copied: {result.error}")
+    return int(ExitCode.INTEGRITY) if any(result.error for result in results) else 0
 
 
-def _text(outcomes: list[_CopyResult]) -> Callable[[], None]:
+def _text(results: list[_CopyResult]) -> Callable[[], None]:
     labels = {"copied": "copied", "present": "was there", "failed": "NOT COPIED"}
 
-    def row(outcome: _CopyResult) -> tuple[str, ...]:
-        sizes = (outcome.stats.seen_bytes, outcome.stats.stored_bytes)
-        shown = map(size_text, sizes) if outcome.outcome == "copied" else ("-", "-")
-        return outcome.ref.snapshot, outcome.ref.job, *shown, labels[outcome.outcome]
+    def row(result: _CopyResult) -> tuple[str, ...]:
+        sizes = (result.stats.seen_bytes, result.stats.stored_bytes)
+        shown = map(size_text, sizes) if result.outcome == "copied" else ("-", "-")
+        return result.ref.snapshot, result.ref.job, *shown, labels[result.outcome]
 
     def text() -> None:
-        print_table(("SNAPSHOT", "JOB", "SIZE", "STORED", ""), [row(outcome) for outcome in outcomes])
+        print_table(("SNAPSHOT", "JOB", "SIZE", "STORED", ""), [row(result) for result in results])
 
     return text

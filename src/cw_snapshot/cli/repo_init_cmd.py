@@ -9,6 +9,7 @@ from cw_snapshot.cli.base.command import (
     command,
     note,
     settings_options,
+    warn,
     warn_if_no_conditional_writes,
 )
 from cw_snapshot.cli.base.passphrases import ask_new_passphrase
@@ -84,7 +85,7 @@ def init_command(context: CommandContext, encrypt: bool, chunk_size: str | None,
         note("Back up the passphrase or key file: without a key, nothing in the repository can be read.")
         for path in (context.settings.key_file, context.settings.passphrase_file):
             if path is not None and path.stat().st_mode & 0o077:
-                note(f"warning: others can read {path}; fix: chmod 600 {path}")
+                warn(f"others can read {path}; fix: chmod 600 {path}")
     elif not context.own_repository:  # a user can't put memory images there
         note(
             "Memory images hold secrets: anyone who can read this repository can read the memory of its "

@@ -1,13 +1,6 @@
 """`cw-snapshot repo prune`: apply retention rules and free unused data.
 
-A prune first deletes the snapshots that no rule keeps. It then *marks* the packs that are not needed any
-more, and deletes those that were marked at least a *grace* period (--free-after) ago. A `versioned` bucket
-keeps deleted objects, so deleting frees nothing there.
-
-A *large* repository (`repo init --large`) is pruned by *folders*, packs/00/ to packs/ff/, which can be spread
-over the cluster's agents.
-
-The work is in storage/maintenance/prune.py. This file checks the options and prints the result.
+The work is in storage/maintenance/prune.py, which calls --free-after the *grace* period.
 """
 
 from __future__ import annotations
@@ -22,19 +15,19 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 import click
 from click.core import ParameterSource
 
-from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options, warn
 from cw_snapshot.cli.base.parameters import renamed_option
-from cw_snapshot.cli.base.tables import size_text
+from cw_snapshot.cli.repo_prune_output import note_problems, print_prune, prune_document
 from cw_snapshot.cli.verify_cmd import parse_share
 from cw_snapshot.coordinator.config.settings import parse_age, parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
-from cw_snapshot.storage.errors import FolderNotPrunedError, SnapshotNotFoundError
+from cw_snapshot.storage.errors import SnapshotNotFoundError
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.prune_on_agents import FolderPruneDispatcher
     from cw_snapshot.storage.catalog.repository import Repository
     from cw_snapshot.storage.catalog.retention import RetentionPolicy
-    from cw_snapshot.storage.maintenance.prune import PruneOptions, PruneResult
+    from cw_snapshot.storage.maintenance.prune import PruneOptions
 
 _RULES = {
     "last": "the newest N snapshots",
@@ -79,42 +72,6 @@ def _policy(counts: dict[str, int], within: str | None, zone: str) -> RetentionP
         within=None if within is None else _duration(within, "--keep-within", parse_age),
         zone=time_zone,
     )
-
-
-def _print(result: PruneResult, options: PruneOptions, *, versioned: bool) -> None:
-    would_be = "would be " if options.dry_run else ""
-    outcome = "deleted, but not freed" if versioned else "freed"
-    removed = set(result.removed)
-    for decision in result.decisions:
-        if decision.stays:
-            why = f"kept: {', '.join(decision.reasons)}"
-        elif decision.ref in removed:
-            why = f"{would_be}deleted"
-        else:
-            why = "could not be deleted"
-        click.echo(f"{decision.ref.job}/{decision.ref.snapshot}  {why}")
-    click.echo(
-        f"{size_text(result.deleted_bytes)} {would_be}{outcome}: {result.deleted} packs"
-        + ("" if options.at_once else " that were marked for deletion earlier")
-    )
-    if result.copied_bytes:
-        click.echo(f"{size_text(result.copied_bytes)} {would_be}copied out of packs that are mostly garbage")
-    if result.marked or not options.at_once:
-        click.echo(f"{size_text(result.marked_bytes)} {would_be}marked for deletion: {result.marked} packs")
-    waiting = result.waiting_bytes
-    if waiting:
-        click.echo(
-            f"{size_text(waiting)} marked for deletion earlier, and still within the --free-after period"
-        )
-    if result.fresh_bytes:
-        advice = (
-            "; --free-after 0 frees it now"
-            if options.alone
-            else ", but a running take may need it; a later prune checks again"
-        )
-        click.echo(f"{size_text(result.fresh_bytes)} too new to delete: no snapshot needs it{advice}")
-    if result.marked or waiting:
-        click.echo("to free the marked data, prune again when the --free-after period has passed")
 
 
 @command("prune", ExitCode.REFUSED, ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
@@ -240,7 +197,7 @@ def prune_command(
 
     versioned = bool(result.deleted or result.marked) and repository.backend.keeps_deleted()
     skipped = agreed_grace is None
-    document = _document(result, dry_run=dry_run, versioned=versioned, skipped=skipped)
+    document = prune_document(result, dry_run=dry_run, versioned=versioned, skipped=skipped)
     ran_on_agents = agents is not None and bool(agents.folders_by_node)
     # Warn if prunes are too slow for the rate at which takes store packs.
     pace_warning = falling_behind(
@@ -259,10 +216,10 @@ def prune_command(
             lambda: click.echo("skipped: another scheduled prune is running, or has run within 50 minutes"),
         )
         return 0
-    print_result("repo-prune", document, lambda: _print(result, options, versioned=versioned))
+    print_result("repo-prune", document, lambda: print_prune(result, options, versioned=versioned))
     if pace_warning:
-        note(f"warning: {pace_warning}")
-    _note_problems(result, versioned=versioned)
+        warn(pace_warning)
+    note_problems(result, versioned=versioned)
     return int(ExitCode.INTEGRITY) if result.problems else 0
 
 
@@ -284,7 +241,7 @@ def _note_empty_folders(repository: Repository, folders: tuple[str, ...]) -> Non
         return
     for folder in folders:
         if not any(True for _ in repository.backend.list(layout.in_folder(layout.PACKS, folder))):
-            note(f"warning: folder {folder} is empty: there are no packs below packs/{folder}/")
+            warn(f"folder {folder} is empty: there are no packs below packs/{folder}/")
 
 
 def _check_combination(options: PruneOptions, *, scheduled: bool, on_agents: bool) -> None:
@@ -324,53 +281,3 @@ def _agents(
     from cw_snapshot.coordinator.config.open_repository import repository_url
 
     return FolderPruneDispatcher(context.cluster(), repository, repository_url(context.settings), note)
-
-
-def _note_problems(result: PruneResult, *, versioned: bool) -> None:
-    if versioned:
-        note(
-            "warning: the bucket keeps deleted objects as old versions (versioning, object lock or soft "
-            "delete). Their space is freed when a lifecycle rule expires noncurrent versions, and their "
-            "retention is over"
-        )
-    if result.retained:
-        note(f"{result.retained} objects are retained: the file system or server refuses to delete them")
-    if result.full:
-        note(f"{result.full.message} Not everything could be marked for deletion or copied: prune again")
-    if result.interrupted:
-        note("another prune is running; the next prune frees the rest")
-    for problem in result.problems:
-        if problem.code == FolderNotPrunedError.code:
-            note("\n  ".join([problem.message, *problem.evidence]))
-        else:
-            note(f"not copied: {problem.message}")
-    for fix in dict.fromkeys(problem.fix for problem in result.problems):
-        note(f"Fix: {fix}")
-
-
-def _document(result: PruneResult, *, dry_run: bool, versioned: bool, skipped: bool) -> dict[str, object]:
-    return {
-        "dry_run": dry_run,
-        "snapshots": [
-            {
-                "job": decision.ref.job,
-                "snapshot": decision.ref.snapshot,
-                "kind": decision.kind.value,
-                "kept": list(decision.reasons),
-            }
-            for decision in result.decisions
-        ],
-        "deleted": [f"{ref.job}/{ref.snapshot}" for ref in result.removed],
-        "freed_packs": 0 if versioned else result.deleted,
-        "freed_bytes": 0 if versioned else result.deleted_bytes,
-        "versioned_bytes": result.deleted_bytes if versioned else 0,
-        "copied_bytes": result.copied_bytes,
-        "condemned_packs": result.marked,
-        "condemned_bytes": result.marked_bytes,
-        "waiting_bytes": result.waiting_bytes,
-        "fresh_bytes": result.fresh_bytes,
-        "retained": result.retained,
-        "interrupted": result.interrupted,
-        "skipped": skipped,
-        "problems": [problem.message for problem in result.problems],
-    }

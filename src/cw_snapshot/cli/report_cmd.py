@@ -57,7 +57,7 @@ def report_command(
     if operation is None:
         write_status_page(context, output, timeout, force=force)
         return
-    context.store()  # called for its effects: requires root, creates the state directory, and logs there
+    context.prepare_state_dir()
     if output == "-" and context.json:
         raise UsageError(what="--output - and --json both need stdout; give only one")
     folder = find_operation(context.settings.state_dir, operation)

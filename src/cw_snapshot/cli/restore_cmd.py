@@ -22,6 +22,7 @@ from cw_snapshot.cli.base.command import (
     heavy_imports,
     note,
     settings_options,
+    warn,
 )
 from cw_snapshot.cli.base.nodes_option import NodeNames, all_nodes
 from cw_snapshot.cli.base.parameters import plan_option
@@ -228,7 +229,7 @@ def restore_command(
     repository = context.repository()
     ref = repository.find(snapshot)
     if ref in bad_snapshots(repository, ref.job):
-        note(f"warning: {ref.snapshot} is marked as damaged; `cw-snapshot verify` shows what is wrong")
+        warn(f"{ref.snapshot} is marked as damaged; `cw-snapshot verify` shows what is wrong")
     targets = []
     if into is not None:
         from cw_snapshot.coordinator.node.jobs.containers import named_target

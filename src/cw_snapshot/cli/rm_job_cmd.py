@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import click
 
-from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, settings_options, warn
 from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.directory import BusyError
@@ -101,7 +101,7 @@ def _remove_from_nodes(context: CommandContext, job: str) -> None:
         jobs.forget(job)
     unconfirmed_nodes = [node for node in cluster.nodes if not isinstance(answers.get(node), dict)]
     if unconfirmed_nodes:
-        note(
-            f"warning: logs of {job} may be left on {nodes_text(unconfirmed_nodes)}; "
+        warn(
+            f"logs of {job} may be left on {nodes_text(unconfirmed_nodes)}; "
             f"run `rm-job {job}` on those nodes to remove the logs"
         )

@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options, warn
 from cw_snapshot.cli.base.tables import print_table, size_text, truncate
 from cw_snapshot.coordinator.admin.status.recoveries import fold_restores, recovery_text
 from cw_snapshot.coordinator.admin.status.unhealed import unhealed_jobs
@@ -137,7 +137,7 @@ def status_command(context: CommandContext, job: str | None, everything: bool) -
     # unreachable, so the second leaves out the jobs on nodes and does not wait for it again.
     unhealed = list(unhealed_jobs(context.settings, records, job, problems.append, on_nodes=not problems))
     for problem in problems:
-        note(f"warning: {problem}")
+        warn(problem)
     operations = shown(all_operations, everything=everything)
 
     def text() -> None:

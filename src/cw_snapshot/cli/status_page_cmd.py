@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from cw_snapshot.cli.base.command import CommandContext, absolute, command, note, settings_options
+from cw_snapshot.cli.base.command import CommandContext, absolute, command, settings_options, warn
 from cw_snapshot.cli.base.tables import size_text
 from cw_snapshot.coordinator.config.settings import parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
@@ -89,14 +89,14 @@ def write_status_page(
     from cw_snapshot.coordinator.admin.status.report_bundle import write_private
     from cw_snapshot.coordinator.admin.status.risk import RiskLevel
 
-    context.store()  # called for its effects: requires root, creates the state directory, and logs there
+    context.prepare_state_dir()
     if output == "-" and context.json:
         raise UsageError(what="--output - and --json both need stdout; give only one")
     limit = parse_timeout(timeout)
     target = output_file(output, "cw-snapshot-report.html", force=force)
     overview = read_overview(context.settings, limit)
     for problem in overview.unread:
-        note(f"warning: {problem}")
+        warn(problem)
     if target is None:
         sys.stdout.buffer.write(render(overview))
         return

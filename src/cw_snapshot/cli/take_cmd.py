@@ -13,6 +13,7 @@ from cw_snapshot.cli.base.command import (
     heavy_imports,
     note,
     settings_options,
+    warn,
     warn_if_no_conditional_writes,
 )
 from cw_snapshot.cli.base.notice_options import notice_of, notice_options
@@ -38,8 +39,8 @@ def _warn(report: TakeReport) -> None:
         note(f"WARNING: {remark}")
     if report.local:
         for line in report.local.without_shadow:
-            note(
-                "warning: a process could not be forked for copy-on-write, so its memory was read "
+            warn(
+                "a process could not be forked for copy-on-write, so its memory was read "
                 f"during the pause [{line}]"
             )
         remark = pause_warning(report.local.predicted, report.pause_seconds)

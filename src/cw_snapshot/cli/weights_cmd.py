@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 import click
 
-from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options, warn
 from cw_snapshot.cli.base.groups import CommandGroup
 from cw_snapshot.cli.base.parameters import parse_seconds
 from cw_snapshot.cli.base.path_option import GivenPath
@@ -159,7 +159,7 @@ def _follow(replica: Replica, copy: FolderCopy, then: str | None, every: float) 
             last_warning = ""
         except (StoreError, IntegrityError, TensorsDamagedError, ThenFailedError) as error:
             if last_warning != error.message:
-                note(f"warning: {error.message} Trying again every {_RETRY_SECONDS:.0f} s.")
+                warn(f"{error.message} Trying again every {_RETRY_SECONDS:.0f} s.")
             last_warning = error.message
             pause = _RETRY_SECONDS
         raise_if_interrupted()

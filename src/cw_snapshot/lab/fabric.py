@@ -23,7 +23,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import NotRequired, TypedDict
 
 from cw_snapshot._system.launcher import NULL, PIPE, HelperMode, HelperProcess, bare_python
 from cw_snapshot.errors import CwError, ExitCode
@@ -65,6 +65,18 @@ class LabLink:
     @property
     def reverse(self) -> LabLink:
         return LabLink(self.target, self.source, self.exit, self.entry)
+
+
+class LinkFaultJson(TypedDict):
+    """What is wrong with one direction of a cable."""
+
+    source: str
+    target: str
+    cut: bool
+    loss: float
+    queue_seconds: float
+    pid: NotRequired[int]
+    """Only in the fault's file: the process that fills the queue, or 0."""
 
 
 def _address(plan: LabTopology, router: str, other: str) -> str:
@@ -190,10 +202,17 @@ def find_link(plan: LabTopology, source: str, target: str) -> LabLink:
     raise NoSuchLinkError(lab=plan.name, one=source, other=target, fix=fix if plan.leaves else flat)
 
 
-def faults(folder: Path) -> list[dict[str, Any]]:
-    """Return `source`, `target`, `cut`, `loss` and `queue_seconds` of each link that is not healthy."""
-    records = [json.loads(file.read_text()) for file in sorted(folder.glob(f"{_FAULTS}/*.json"))]
-    return [{key: value for key, value in fault.items() if key != "pid"} for fault in records]
+def faults(folder: Path) -> list[LinkFaultJson]:
+    """Return the fault of each link that is not healthy."""
+    records = [_read_fault(file) for file in sorted(folder.glob(f"{_FAULTS}/*.json"))]
+    for fault in records:
+        fault.pop("pid", None)
+    return records
+
+
+def _read_fault(file: Path) -> LinkFaultJson:
+    fault: LinkFaultJson = json.loads(file.read_text())
+    return fault
 
 
 def _fault_file(folder: Path, link: LabLink) -> Path:
@@ -216,7 +235,7 @@ def degrade(
 
     # Remove the earlier queue, and the process that filled it.
     with suppress(FileNotFoundError, ProcessLookupError):
-        previous_sender = json.loads(fault_file.read_text())["pid"]
+        previous_sender = _read_fault(fault_file)["pid"]
         if previous_sender in namespaces.processes([entry_namespace]):
             os.kill(previous_sender, signal.SIGKILL)
     with suppress(namespaces.IpFailedError):  # it has none
@@ -246,15 +265,11 @@ def degrade(
     fault_file.unlink(missing_ok=True)
     has_fault = loss or queue_seconds or cut
     if has_fault:
-        fault = {
-            "source": link.source,
-            "target": link.target,
-            "cut": cut,
-            "loss": loss,
-            "queue_seconds": queue_seconds,
-        }
+        fault = LinkFaultJson(
+            source=link.source, target=link.target, cut=cut, loss=loss, queue_seconds=queue_seconds, pid=pid
+        )
         fault_file.parent.mkdir(exist_ok=True)
-        fault_file.with_suffix(".new").write_text(json.dumps(fault | {"pid": pid}))
+        fault_file.with_suffix(".new").write_text(json.dumps(fault))
         fault_file.with_suffix(".new").replace(fault_file)
 
 

@@ -10,10 +10,9 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from enum import StrEnum
 from ipaddress import IPv4Network
-from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.lab import fabric, namespaces
@@ -71,9 +70,6 @@ class NicState:
     ipv4: str
     ipv6: str
     link: LinkState
-
-    def to_json(self) -> dict[str, Any]:
-        return asdict(self)
 
 
 def networks_in_use() -> Iterator[IPv4Network]:

@@ -16,6 +16,7 @@ from cw_snapshot.cli import user_service
 from cw_snapshot.cli.base import user_client, user_limits
 from cw_snapshot.cli.base.user_rules import ALLOWED, UserRequest, check
 from cw_snapshot.cli.main import main
+from cw_snapshot.cli.user_relay import OutputRelay
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 
@@ -87,10 +88,7 @@ def test_a_client_that_reads_nothing_does_not_hold_a_take() -> None:
     child = os.posix_spawn(words[0], words, os.environ, file_actions=[(os.POSIX_SPAWN_DUP2, writer, 1)])
     os.close(writer)
     with ours, client, os.fdopen(reader):
-        assert (
-            user_service.OutputRelay(ours, child, {reader: user_client.STDOUT}, may_wait=False).until_end()
-            == 7
-        )
+        assert OutputRelay(ours, child, {reader: user_client.STDOUT}, is_read_only=False).until_end() == 7
 
 
 @pytest.mark.parametrize(("may_wait", "size", "status"), [(True, 9 << 20, b"x3"), (False, 1 << 20, b"x0")])
@@ -104,7 +102,7 @@ def test_a_client_that_stops_reading_is_given_up_and_told(
     os.close(writer)
     with client, os.fdopen(reader):
         with ours:
-            relay = user_service.OutputRelay(ours, child, {reader: user_client.STDOUT}, may_wait=may_wait)
+            relay = OutputRelay(ours, child, {reader: user_client.STDOUT}, is_read_only=may_wait)
             relay.finish(relay.until_end())
         *_, text, last = iter(lambda: client.recv(1 << 16), b"")
     assert b"limit on time that a client reads nothing" in text and last == status

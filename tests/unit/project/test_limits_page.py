@@ -6,7 +6,7 @@ import re
 from dataclasses import fields
 from pathlib import Path
 
-from cw_snapshot.cli import network_probe_cmd, policy_page, user_service
+from cw_snapshot.cli import network_probe_cmd, policy_http, user_relay
 from cw_snapshot.cli.base import user_limits
 from cw_snapshot.coordinator.admin.status import report_bundle
 from cw_snapshot.coordinator.config import input_files, node_lists, strict_yaml
@@ -89,7 +89,7 @@ def test_the_page_has_the_values_of_the_code() -> None:
             in_c("native/standby/standby.c", "RESTART_SECONDS")
         ],
         "time that a client reads nothing": [user_limits.UNREAD_SECONDS],
-        "unread output of a command that changes something": [user_service._LARGEST_BACKLOG],
+        "unread output of a command that changes something": [user_relay._LARGEST_BACKLOG],
         "operations of an owner on a node": [calls.EACH, calls.TOTAL],
         "disk reserved for records": [RESERVE],
         "size of our own logs: errors; all records": [
@@ -109,7 +109,7 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "jobs that keep their newest records": [expiry.MAX_JOBS],
         "clients without a key on one port": [acceptor.MAX_CLIENTS],
         "time for a handshake": [acceptor.HANDSHAKE.total_seconds()],
-        "time for a request to the page or the metrics": [policy_page.CLIENT_TIME.total_seconds()],
+        "time for a request to the page or the metrics": [policy_http.CLIENT_TIME.total_seconds()],
         "handshakes at the net plugin's port": [in_c("native/nccl_net/acceptor.cc", "kMaxHandshakes")],
         "time that a take waits for the end of a step": [
             deadlines.step_wait(None, stop=stop).total_seconds() for stop in (False, True)

@@ -17,19 +17,20 @@ import logging
 import os
 import signal
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
-from click.shell_completion import CompletionItem
 
 from cw_snapshot._system.given_path import given_path
-from cw_snapshot.cli.base.parameters import Decorator, RenamedOption, SettingOption
-from cw_snapshot.cli.base.path_option import GivenPath
+from cw_snapshot._system.severity_label import labelled_as_warning
+from cw_snapshot.cli.base.command_class import CliCommand as CliCommand
+from cw_snapshot.cli.base.command_class import command as command
+from cw_snapshot.cli.base.parameters import Decorator
+from cw_snapshot.cli.base.setting_options import add_options, with_key_settings
 from cw_snapshot.cli.base.streams import CommandOutput, print_json_error
 from cw_snapshot.cli.base.tables import printable
 from cw_snapshot.coordinator.config.settings import Settings, load_settings, with_jobs_gpu_features
@@ -40,9 +41,7 @@ from cw_snapshot.coordinator.host.unexpected_errors import FILE_ONLY
 from cw_snapshot.coordinator.records.directory import make_private_dir, require_root
 from cw_snapshot.coordinator.records.permissions import secure_state_dir
 from cw_snapshot.coordinator.schedulers.node_lines import error_text
-from cw_snapshot.errors import CwError, ExitCode, InternalError, UsageError
-from cw_snapshot.errors.base import EXIT_MEANING
-from cw_snapshot.storage.format.compression import Compression
+from cw_snapshot.errors import CwError, InternalError, UsageError
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.agents import Cluster
@@ -53,12 +52,11 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 _NAME_A_REPOSITORY = "to work on a repository of your own instead, name it with --repo"
 
-# gRPC, numpy and cryptography take three quarters of the startup time, so commands import them lazily.
-
 
 @contextmanager
 def heavy_imports() -> Iterator[None]:
     """Wrap the large imports that a command does inside its function, so that its help stays fast.
+    gRPC, numpy and cryptography take three quarters of the startup time.
 
     As in cli/entry.py, SIGINT is deferred until they end, and the garbage collector never scans the objects
     that they create.
@@ -93,18 +91,20 @@ class CommandContext:
         if not self.own_repository:
             require_root(_NAME_A_REPOSITORY if _needs_only_repository() else "")
 
+    def prepare_state_dir(self) -> None:
+        """Require root, create and secure the state directory, and start logging there."""
+        require_root()
+        secure_state_dir(make_private_dir(self.settings.state_dir))
+        _set_up_logging(self.settings, to_files=True)
+
     def store(self) -> JobRecords:
         """Return the job records, limited to the caller's own if the agent runs this command for a user.
-
-        It first raises an error unless this process is root, creates and secures the state directory, and
-        starts logging there. Commands that need no job records call it for these effects alone.
+        Calls `prepare_state_dir` first.
         """
         from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
         from cw_snapshot.coordinator.records.jobs.user_view import UserJobRecords
 
-        require_root()
-        secure_state_dir(make_private_dir(self.settings.state_dir))
-        _set_up_logging(self.settings, to_files=True)
+        self.prepare_state_dir()
         uid = caller_context.ordinary_uid()
         if uid is not None:
             return UserJobRecords(self.settings.state_dir, uid, self.settings)
@@ -128,7 +128,7 @@ class CommandContext:
         uid = caller_context.ordinary_uid()
         if uid is not None:
             repository = UserRepository(repository, uid)
-        repository.warn = lambda problem: note(f"warning: {problem}")
+        repository.warn = lambda problem: warn(str(problem))
         return audit.audit_deletions(self.settings, repository)
 
     def cluster(self) -> Cluster:
@@ -166,7 +166,7 @@ class CommandContext:
         """
         output = click.get_current_context().find_object(CommandOutput)
         if output is not None:
-            output.reports = True
+            output.is_optional = True
 
     def answer(self, name: str, document: Mapping[str, Any], text: Callable[[], None]) -> None:
         """Print a result that is the command's purpose, as JSON or by calling `text`. Unlike with
@@ -188,118 +188,24 @@ def note(message: str) -> None:
     click.echo(_printable_lines(message), err=True)
 
 
+def warn(message: str) -> None:
+    """As `note`, for what the user can and should act on."""
+    note(labelled_as_warning(message))
+
+
 def warn_if_no_conditional_writes(repository: Repository) -> None:
     """Print a warning if the repository's store ignores conditional writes (If-None-Match). Its snapshots are
     then safe only while one command at a time writes to it.
     """
     if not repository.config.conditional_writes:
-        note(
-            "warning: the repository's server ignores If-None-Match: snapshots are safe only as "
+        warn(
+            "the repository's server ignores If-None-Match: snapshots are safe only as "
             "long as one command at a time writes to this repository"
         )
 
 
 def _printable_lines(text: str) -> str:
     return "\n".join(map(printable, text.split("\n")))
-
-
-class CliCommand(click.Command):
-    """A command whose help lists its own options, then the settings, then its exit statuses."""
-
-    exit_codes: Sequence[ExitCode] = ()
-    hidden_codes: Sequence[ExitCode] = ()
-    """Exit codes that the command returns only when it is used with a deprecated, hidden option. The help
-    leaves them out.
-    """
-    meanings: Mapping[ExitCode, str] = EXIT_MEANING
-
-    def option_sections(self, ctx: click.Context) -> dict[str, list[tuple[str, str]]]:
-        """Return the spelling and help of each visible option, under the headings that the help shows."""
-        sections: dict[str, list[tuple[str, str]]] = {}
-        options = [option for option in self.get_params(ctx) if isinstance(option, click.Option)]
-        # False sorts first: the command's own options, then --json, --help and the settings.
-        options.sort(
-            key=lambda option: (
-                isinstance(option, SettingOption),
-                "--help" in option.opts,
-                "--json" in option.opts,
-            )
-        )
-        for option in options:
-            record = option.get_help_record(ctx)
-            if record:
-                title = "Settings" if isinstance(option, SettingOption) else "Options"
-                sections.setdefault(title, []).append(record)
-        return sections
-
-    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        for title, records in self.option_sections(ctx).items():
-            with formatter.section(title):
-                formatter.write_dl(records)
-
-    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
-        former_spellings = {option.opts[1] for option in self.params if isinstance(option, RenamedOption)}
-        return [
-            completion
-            for completion in super().shell_complete(ctx, incomplete)
-            if completion.value not in former_spellings
-        ]
-
-    def exit_statuses(self) -> list[tuple[str, str]]:
-        codes = sorted({ExitCode.OK, ExitCode.INTERNAL, ExitCode.USAGE, *self.exit_codes})
-        return [(str(int(code)), self.meanings[code]) for code in codes]
-
-    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("EXIT STATUS"):
-            formatter.write_dl(self.exit_statuses())
-        super().format_epilog(ctx, formatter)
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        typed_words = list(args)
-        try:
-            return super().parse_args(ctx, args)
-        except click.NoSuchOption as error:
-            matching_words = (word for word in typed_words if word.startswith(error.option_name))
-            word = next(matching_words, "").partition("=")[0]
-            has_whole_word = error.option_name.startswith("--") or len(word) <= len(error.option_name)
-            if has_whole_word:
-                raise
-            # click reads `-job-id` as `-j`. Name the whole word, so that it can suggest `--job-id`.
-            option_names = [name for option in self.params for name in option.opts]
-            raise click.NoSuchOption(word, possibilities=option_names, ctx=error.ctx) from error
-
-    def invoke(self, ctx: click.Context) -> Any:
-        if not gc.isenabled():  # cli/entry.py turned it off for the imports
-            gc.freeze()
-            gc.enable()
-        # Interrupts that cli/entry.py deferred arrive here as KeyboardInterrupt.
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
-        return super().invoke(ctx)
-
-
-def command(
-    name: str,
-    *codes: ExitCode,
-    cls: type[CliCommand] = CliCommand,
-    meanings: Mapping[ExitCode, str] | None = None,
-    hidden_codes: Sequence[ExitCode] = (),
-    **attributes: Any,
-) -> Callable[[Callable[..., Any]], CliCommand]:
-    """Return a decorator that turns a function into a click command whose help lists its exit codes.
-
-    :param codes: its exit codes besides those of every command: 0, 1 (internal error), 2 (wrong usage) and 9
-        (not permitted).
-    :param meanings: the help for those exit codes that mean something particular for this command.
-    """
-
-    def decorate(function: Callable[..., Any]) -> CliCommand:
-        cli_command = click.command(name, cls=cls, **attributes)(function)
-        cli_command.exit_codes = (*codes, ExitCode.NOT_PERMITTED)
-        cli_command.hidden_codes = hidden_codes
-        cli_command.meanings = {**EXIT_MEANING, **(meanings or {})}
-        return cli_command
-
-    return decorate
 
 
 def _callers_settings(overrides: Mapping[str, Any], config: Path | None) -> Settings:
@@ -309,79 +215,13 @@ def _callers_settings(overrides: Mapping[str, Any], config: Path | None) -> Sett
     return with_jobs_gpu_features(settings, user.environment) if user else settings
 
 
-def settings_options(*names: str) -> Decorator:
+def settings_options(*names: str, json_help: str = "Print one JSON document.") -> Decorator:
     """Add --json, --state-dir, --config, and an option for each of the settings `names`.
 
     The command receives their values as a :class:`CommandContext`. An ordinary user's command is sent to the
     agent instead, before any file that an option names is read.
     """
-    option = partial(click.option, cls=SettingOption)
-    option_by_setting: dict[str, Decorator] = {
-        "repository": option(
-            "--repo",
-            "repository",
-            metavar="URL",
-            help="The repository: a path, or an s3://, gs:// or az:// URL.",
-        ),
-        "cluster": option(
-            "--cluster",
-            metavar="FILE",
-            help="The cluster file: the nodes' addresses and the coordinator's certificate.",
-        ),
-        "passphrase_file": option(
-            "--passphrase-file",
-            metavar="FILE",
-            help="File with the passphrase of an encrypted repository.",
-        ),
-        "key_file": option("--key-file", metavar="FILE", help="Key file of an encrypted repository."),
-        "max_pause": option(
-            "--max-pause",
-            metavar="DURATION",
-            help="Abort if the job would pause for longer than this (5s, plus 1s for every 1,000 "
-            "sockets; 10m for"
-            " a migration with GPUs).",
-        ),
-        "carry_size": option(
-            "--carry-size",
-            metavar="SIZE",
-            help=(
-                "Store the large files that the job is writing in the snapshot, up to this total size (32M)."
-            ),
-        ),
-        "gpu_custom_storage": option(
-            "--gpu-custom-storage",
-            is_flag=True,
-            default=None,
-            help="Copy GPU memory to pinned memory outside the job. Needs driver 615.",
-        ),
-        "threads": option(
-            "--threads", type=int, help="How many threads read, compress and store the job's memory."
-        ),
-        "trust": option(
-            "--trust",
-            is_flag=True,
-            default=None,
-            help="Restore setuid files too, and uids or capabilities that the job's owner lacks.",
-        ),
-        "limit_memory": option(
-            "--limit-memory",
-            metavar="SIZE",
-            help="Memory for buffers (a quarter of what is available, up to 8G in a take).",
-        ),
-        "compression": option(
-            "--compression",
-            type=click.Choice([choice.value for choice in Compression]),
-            help=(
-                "fast saves CPU time; small saves space; auto compresses more while uploads are the "
-                "bottleneck (auto)."
-            ),
-        ),
-    }
-
-    # Any repository may be encrypted, so the options for its key always come with --repo.
-    if "repository" in names:
-        after = names.index("repository") + 1
-        names = (*names[:after], "passphrase_file", "key_file", *names[after:])
+    names = with_key_settings(names)
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
         def with_context(**values: Any) -> Any:
@@ -408,13 +248,7 @@ def settings_options(*names: str) -> Decorator:
 
         with_context.__doc__ = function.__doc__
         with_context.__click_params__ = getattr(function, "__click_params__", [])  # type: ignore[attr-defined]
-        wrapped: Callable[..., Any] = with_context
-        wrapped = option("--config", type=GivenPath(), help="Another configuration file.")(wrapped)
-        wrapped = option("--state-dir", type=GivenPath(), help="Another state directory.")(wrapped)
-        wrapped = click.option("--json", is_flag=True, help="Print one JSON document.")(wrapped)
-        for name in reversed(names):
-            wrapped = option_by_setting[name](wrapped)
-        return wrapped
+        return add_options(with_context, names, json_help)
 
     return decorate
 

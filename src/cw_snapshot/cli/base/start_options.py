@@ -15,7 +15,7 @@ from typing import Any
 
 import click
 
-from cw_snapshot.cli.base.command import CommandContext, absolute, note
+from cw_snapshot.cli.base.command import CommandContext, absolute, note, warn
 from cw_snapshot.cli.base.nodes_option import NodeNames
 from cw_snapshot.coordinator.config.settings import parse_duration, parse_variables
 from cw_snapshot.coordinator.host import caller_context, slurm_allocation
@@ -270,8 +270,8 @@ def print_start_notes(request: StartRequest, *, on_nodes: bool) -> None:
         )
     malformed = slurm_allocation.malformed_variables(caller_environment())
     if malformed:
-        note(
-            f"warning: {', '.join(malformed)} of job {request.job} is ignored: Slurm sets no such value. "
+        warn(
+            f"{', '.join(malformed)} of job {request.job} is ignored: Slurm sets no such value. "
             "Policies will not know the job's label or time limit"
         )
     if request.gpu:
@@ -283,7 +283,7 @@ def print_start_notes(request: StartRequest, *, on_nodes: bool) -> None:
     if reads_file_on_nodes and not lost_input:
         lost_input = f"{request.stdin.file}, which the nodes may not have"
     if lost_input:
-        note(
-            f"warning: job {request.job} does not get the input of this command ({lost_input}); its stdin is "
+        warn(
+            f"job {request.job} does not get the input of this command ({lost_input}); its stdin is "
             "empty. On one node, you can pass a file with `< FILE`"
         )

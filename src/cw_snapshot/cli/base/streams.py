@@ -56,7 +56,7 @@ class CommandOutput:
     """
 
     sink: _NeverFailingFile
-    reports: bool = False
+    is_optional: bool = False
     """True if the command's stdout only reports on work whose result the exit status also tells, so that
     losing it is no failure. False if printing is the command's whole purpose.
     """
@@ -64,7 +64,7 @@ class CommandOutput:
     """Whether the command was given --json; None if its command line could not be parsed."""
     result: object = None
     """The command's result or its error, for the Python API."""
-    wanted: bool = False
+    wants_result: bool = False
     """Whether a caller of the Python API reads `result`."""
 
     def end(self) -> OSError | None:

@@ -82,10 +82,9 @@ def ask(path: Path, words: list[str], output: CommandOutput) -> int:
         }
     elif input_of() != NO_INPUT:
         warn_once("the job does not get the input of this command; its stdin is empty")
-    request = json.dumps(asdict(UserRequest(words, environment, output.wanted))).encode()
+    request = json.dumps(asdict(UserRequest(words, environment, output.wants_result))).encode()
     is_plan = "--plan" in words or "--dry-run" in words
-    # `reports` means that the exit status tells the result, so that lost output is no failure.
-    output.reports = words[0] in (*CHANGING, "wait") and not is_plan
+    output.is_optional = words[0] in (*CHANGING, "wait") and not is_plan
 
     # The agent reads the limits for a new job from this process.
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as agent, callers_limits():
@@ -122,7 +121,7 @@ def _pass_signals_on(agent: socket.socket) -> None:
 
 def _print_answer(agent: socket.socket, output: CommandOutput) -> int:
     """Print the agent's packets until the exit status comes, and return it. Set `output.result` if the Python
-    API (`output.wanted`) or --json needs it.
+    API (`output.wants_result`) or --json needs it.
     """
     result_pickle = bytearray()
     while True:
@@ -136,17 +135,17 @@ def _print_answer(agent: socket.socket, output: CommandOutput) -> int:
             stream = (sys.stdout if kind == STDOUT else sys.stderr).buffer
             stream.write(payload)
             stream.flush()
-            if nobody_reads() and not output.reports:
+            if nobody_reads() and not output.is_optional:
                 return 0
         elif kind == RESULT:
             result_pickle += payload
         elif kind == STATUS:
-            needs_result = output.wanted or output.as_json
+            needs_result = output.wants_result or output.as_json
             if result_pickle and needs_result:
                 output.result = result_pickles.loads(bytes(result_pickle), int(payload))
             # An agent that refuses a request without reading it has not seen --json, and has printed only
             # text. So the error's JSON document is printed here.
-            if not output.wanted and isinstance(output.result, CwError):
+            if not output.wants_result and isinstance(output.result, CwError):
                 print_json_error(output.result)
             return int(payload)
         else:

@@ -1,0 +1,117 @@
+"""The class of all commands: its help with exit statuses, its completion, and its parsing."""
+
+from __future__ import annotations
+
+import gc
+import signal
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+from click.shell_completion import CompletionItem
+
+from cw_snapshot.cli.base.parameters import RenamedOption, SettingOption
+from cw_snapshot.errors import ExitCode
+from cw_snapshot.errors.base import EXIT_MEANING
+
+if TYPE_CHECKING:
+    pass
+
+
+class CliCommand(click.Command):
+    """A command whose help lists its own options, then the settings, then its exit statuses."""
+
+    exit_codes: Sequence[ExitCode] = ()
+    hidden_codes: Sequence[ExitCode] = ()
+    """Exit codes that the command returns only when it is used with a deprecated, hidden option. The help
+    leaves them out.
+    """
+    meanings: Mapping[ExitCode, str] = EXIT_MEANING
+
+    def option_sections(self, ctx: click.Context) -> dict[str, list[tuple[str, str]]]:
+        """Return the spelling and help of each visible option, under the headings that the help shows."""
+        sections: dict[str, list[tuple[str, str]]] = {}
+        options = [option for option in self.get_params(ctx) if isinstance(option, click.Option)]
+        # False sorts first: the command's own options, then --json, --help and the settings.
+        options.sort(
+            key=lambda option: (
+                isinstance(option, SettingOption),
+                "--help" in option.opts,
+                "--json" in option.opts,
+            )
+        )
+        for option in options:
+            record = option.get_help_record(ctx)
+            if record:
+                title = "Settings" if isinstance(option, SettingOption) else "Options"
+                sections.setdefault(title, []).append(record)
+        return sections
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        for title, records in self.option_sections(ctx).items():
+            with formatter.section(title):
+                formatter.write_dl(records)
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        former_spellings = {option.opts[1] for option in self.params if isinstance(option, RenamedOption)}
+        return [
+            completion
+            for completion in super().shell_complete(ctx, incomplete)
+            if completion.value not in former_spellings
+        ]
+
+    def exit_statuses(self) -> list[tuple[str, str]]:
+        codes = sorted({ExitCode.OK, ExitCode.INTERNAL, ExitCode.USAGE, *self.exit_codes})
+        return [(str(int(code)), self.meanings[code]) for code in codes]
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        with formatter.section("EXIT STATUS"):
+            formatter.write_dl(self.exit_statuses())
+        super().format_epilog(ctx, formatter)
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        typed_words = list(args)
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            matching_words = (word for word in typed_words if word.startswith(error.option_name))
+            word = next(matching_words, "").partition("=")[0]
+            has_whole_word = error.option_name.startswith("--") or len(word) <= len(error.option_name)
+            if has_whole_word:
+                raise
+            # click reads `-job-id` as `-j`. Name the whole word, so that it can suggest `--job-id`.
+            option_names = [name for option in self.params for name in option.opts]
+            raise click.NoSuchOption(word, possibilities=option_names, ctx=error.ctx) from error
+
+    def invoke(self, ctx: click.Context) -> Any:
+        if not gc.isenabled():  # cli/entry.py turned it off for the imports
+            gc.freeze()
+            gc.enable()
+        # Interrupts that cli/entry.py deferred arrive here as KeyboardInterrupt.
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
+        return super().invoke(ctx)
+
+
+def command(
+    name: str,
+    *codes: ExitCode,
+    cls: type[CliCommand] = CliCommand,
+    meanings: Mapping[ExitCode, str] | None = None,
+    hidden_codes: Sequence[ExitCode] = (),
+    **attributes: Any,
+) -> Callable[[Callable[..., Any]], CliCommand]:
+    """Return a decorator that turns a function into a click command whose help lists its exit codes.
+
+    :param codes: its exit codes besides those of every command: 0, 1 (internal error), 2 (wrong usage) and 9
+        (not permitted).
+    :param meanings: the help for those exit codes that mean something particular for this command.
+    """
+
+    def decorate(function: Callable[..., Any]) -> CliCommand:
+        cli_command = click.command(name, cls=cls, **attributes)(function)
+        cli_command.exit_codes = (*codes, ExitCode.NOT_PERMITTED)
+        cli_command.hidden_codes = hidden_codes
+        cli_command.meanings = {**EXIT_MEANING, **(meanings or {})}
+        return cli_command
+
+    return decorate
