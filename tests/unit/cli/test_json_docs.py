@@ -15,5 +15,6 @@ def test_every_schema_is_in_the_docs() -> None:
     described = set(re.findall(r"`([a-z-]+)`", documented))
     for heading in re.findall(r"^## (.*)$", documented, re.MULTILINE):
         described |= set(re.split(r",? ", heading))
+        described |= {command.replace(" ", "-") for command in heading.split(", ")}
     assert len(names) > 20
     assert not names - described
