@@ -14,9 +14,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from cw_snapshot.storage.backends.directory_root import DirectoryRoot
-from cw_snapshot.storage.errors import (
-    StoreError,
-)
+from cw_snapshot.storage.errors import StoreError
 
 TRIAL_FOLDER = ".tmp/"
 """The folder for trial writes. Older releases stage all their objects there."""

@@ -12,9 +12,7 @@ from typing import TypeVar
 from cw_snapshot.storage.backends.directory_retries import DirectoryRetries
 from cw_snapshot.storage.backends.readers import Readers
 from cw_snapshot.storage.backends.safe_open import descriptor_path, open_in
-from cw_snapshot.storage.errors import (
-    StoreUnreachableError,
-)
+from cw_snapshot.storage.errors import StoreUnreachableError
 
 _ABSENT = {errno.ENOENT, errno.ENOTDIR}
 _FOLDER_FLAGS = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC

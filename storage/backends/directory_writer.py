@@ -24,9 +24,7 @@ from cw_snapshot.storage.backends.directory_retries import TRANSIENT
 from cw_snapshot.storage.backends.directory_root import UNSUPPORTED, DirectoryRoot, fsync_directory
 from cw_snapshot.storage.backends.readers import Readers, readers_of
 from cw_snapshot.storage.backends.safe_open import descriptor_path
-from cw_snapshot.storage.errors import (
-    StoreError,
-)
+from cw_snapshot.storage.errors import StoreError
 from cw_snapshot.storage.pages import Bytes
 
 _Retry = Callable[[str, Callable[[], bool]], bool]

@@ -9,20 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from cw_snapshot.storage.backends.backend import (
-    check_name,
-)
+from cw_snapshot.storage.backends.backend import check_name
 from cw_snapshot.storage.backends.clouds import google_s3
 from cw_snapshot.storage.backends.s3_address import S3Address
 from cw_snapshot.storage.backends.s3_clients import S3Clients
 from cw_snapshot.storage.backends.s3_direct import DirectClient
-from cw_snapshot.storage.backends.s3_errors import (
-    ABSENT,
-    BEYOND_END,
-    CLIENT_ERRORS,
-    code_of,
-    translate_error,
-)
+from cw_snapshot.storage.backends.s3_errors import ABSENT, BEYOND_END, CLIENT_ERRORS, code_of, translate_error
 from cw_snapshot.storage.backends.s3_upload import UploadBody, checksum_arguments, encryption_arguments
 from cw_snapshot.storage.errors import (
     StoreError,

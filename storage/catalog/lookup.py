@@ -14,10 +14,7 @@ from cw_snapshot.storage.errors import (
     SnapshotAmbiguousError,
     SnapshotNotFoundError,
 )
-from cw_snapshot.storage.format.commit import (
-    Commit,
-    SnapshotRef,
-)
+from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 
 
 class _SnapshotCatalog(Protocol):

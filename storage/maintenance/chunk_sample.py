@@ -9,23 +9,14 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.errors import (
-    ChunkDamagedError,
-    IntegrityError,
-)
+from cw_snapshot.storage.errors import ChunkDamagedError, IntegrityError
 from cw_snapshot.storage.format.chunk_ids import id_hex
 from cw_snapshot.storage.format.index import IndexedPack
 from cw_snapshot.storage.maintenance.chunk_marks import ChunkMarks
 from cw_snapshot.storage.maintenance.index_pass import index_for_reading
 from cw_snapshot.storage.pipeline import PipelineMonitor
 from cw_snapshot.storage.read.fetch import ChunkFetcher
-from cw_snapshot.storage.read.read_plan import (
-    ChunkTable,
-    PackRead,
-    ReadLimits,
-    plan_reads,
-    select_rows,
-)
+from cw_snapshot.storage.read.read_plan import ChunkTable, PackRead, ReadLimits, plan_reads, select_rows
 from cw_snapshot.storage.read.reader import ProgressCallback, ProgressCounter
 
 

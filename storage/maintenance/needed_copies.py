@@ -23,11 +23,7 @@ from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.locations import object_sizes
 from cw_snapshot.storage.catalog.pack_catalog import OnDamage
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.errors import (
-    ChunkMissingError,
-    IntegrityError,
-    ObjectUnreadableError,
-)
+from cw_snapshot.storage.errors import ChunkMissingError, IntegrityError, ObjectUnreadableError
 from cw_snapshot.storage.format.chunk_ids import Ids, id_hex
 from cw_snapshot.storage.format.commit import Commit, NodeManifest, SnapshotRef
 from cw_snapshot.storage.format.index import ChunkIndex, IndexedPack

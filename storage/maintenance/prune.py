@@ -22,9 +22,7 @@ from collections.abc import Callable
 from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.catalog import trash
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.errors import (
-    NoRoomToPruneError,
-)
+from cw_snapshot.storage.errors import NoRoomToPruneError
 from cw_snapshot.storage.maintenance.large.prune_by_folder import FolderPruner, prune_large
 from cw_snapshot.storage.maintenance.prune_options import PruneOptions, PruneResult
 from cw_snapshot.storage.maintenance.prune_run import PruneRun

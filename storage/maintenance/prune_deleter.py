@@ -8,14 +8,9 @@ from contextlib import suppress
 
 from cw_snapshot.storage.catalog import trash
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.errors import (
-    StoreNotPermittedError,
-)
+from cw_snapshot.storage.errors import StoreNotPermittedError
 from cw_snapshot.storage.maintenance.prune_options import PruneResult
-from cw_snapshot.storage.maintenance.prune_scan import (
-    RepositoryScan,
-    read_own_trash,
-)
+from cw_snapshot.storage.maintenance.prune_scan import RepositoryScan, read_own_trash
 from cw_snapshot.storage.pipeline import PipelineMonitor, run_workers
 
 DELETERS = 8

@@ -34,10 +34,7 @@ from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.catalog.retention import RetentionPolicy
 from cw_snapshot.storage.catalog.trash import TrashEntry
-from cw_snapshot.storage.errors import (
-    PruneRefusedError,
-    StoreFullError,
-)
+from cw_snapshot.storage.errors import PruneRefusedError, StoreFullError
 from cw_snapshot.storage.format.commit import SnapshotRef
 from cw_snapshot.storage.maintenance.index_pass import IndexPass, detached
 from cw_snapshot.storage.maintenance.merge_index import merge_indexes
@@ -45,11 +42,7 @@ from cw_snapshot.storage.maintenance.prune_deleter import PruneDeleter
 from cw_snapshot.storage.maintenance.prune_options import PruneOptions, PruneResult
 from cw_snapshot.storage.maintenance.prune_pace import DeletionRateMeter
 from cw_snapshot.storage.maintenance.prune_plan import PackInfo, PackState, PruneLimits, PrunePlan, plan_prune
-from cw_snapshot.storage.maintenance.prune_scan import (
-    RepositoryScan,
-    UsageScanner,
-    scan_repository,
-)
+from cw_snapshot.storage.maintenance.prune_scan import RepositoryScan, UsageScanner, scan_repository
 from cw_snapshot.storage.maintenance.repack import repack
 from cw_snapshot.storage.maintenance.usage import scan_usage
 from cw_snapshot.storage.write.stream_writer import WriterSizes

@@ -19,11 +19,7 @@ import numpy as np
 from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
 from cw_snapshot.storage.catalog.locations import read_locations
 from cw_snapshot.storage.catalog.pack_catalog import OnDamage
-from cw_snapshot.storage.errors import (
-    IntegrityError,
-    ObjectMissingError,
-    SnapshotNotFoundError,
-)
+from cw_snapshot.storage.errors import IntegrityError, ObjectMissingError, SnapshotNotFoundError
 from cw_snapshot.storage.format.commit import Commit, NodeManifest, SnapshotRef
 from cw_snapshot.storage.format.index import IndexedPack
 from cw_snapshot.storage.format.manifest import ManifestRef

@@ -51,10 +51,7 @@ from cw_snapshot.storage.maintenance.chunk_sample import VerifiedSample
 from cw_snapshot.storage.maintenance.index_pass import IndexPass
 from cw_snapshot.storage.maintenance.usage import StoredPacks, TreeUsage, scan_usage
 from cw_snapshot.storage.pipeline import PipelineMonitor, run_workers
-from cw_snapshot.storage.read.read_plan import (
-    ReadLimits,
-    find_wrong_length,
-)
+from cw_snapshot.storage.read.read_plan import ReadLimits, find_wrong_length
 from cw_snapshot.storage.read.reader import ProgressCallback
 
 T = TypeVar("T")

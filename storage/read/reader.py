@@ -25,10 +25,7 @@ from numpy.typing import NDArray
 
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.errors import (
-    ManifestDamagedError,
-    StreamMissingError,
-)
+from cw_snapshot.storage.errors import ManifestDamagedError, StreamMissingError
 from cw_snapshot.storage.format.chunk_ids import Ids
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.format.manifest import (

@@ -12,23 +12,11 @@ from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog import trash
 from cw_snapshot.storage.catalog.locations import ChunkSearch
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.errors import (
-    ChunkMissingError,
-    ManifestDamagedError,
-)
+from cw_snapshot.storage.errors import ChunkMissingError, ManifestDamagedError
 from cw_snapshot.storage.format.chunk_ids import id_hex
 from cw_snapshot.storage.format.index import ChunkIndex
-from cw_snapshot.storage.format.manifest import (
-    Extents,
-    Manifest,
-    ManifestRef,
-)
-from cw_snapshot.storage.read.read_plan import (
-    ChunkTable,
-    chunk_table,
-    find_wrong_length,
-    wanted_chunks,
-)
+from cw_snapshot.storage.format.manifest import Extents, Manifest, ManifestRef
+from cw_snapshot.storage.read.read_plan import ChunkTable, chunk_table, find_wrong_length, wanted_chunks
 
 
 class TreeIndex:

@@ -12,10 +12,7 @@ from cw_snapshot.storage.errors import MemoryBudgetError
 from cw_snapshot.storage.format.chunker import ChunkerParams
 from cw_snapshot.storage.format.packs import pack_capacity
 from cw_snapshot.storage.pipeline import BufferPool, PipelineMonitor
-from cw_snapshot.storage.write.batches import (
-    BatchBuffer,
-    Buffer,
-)
+from cw_snapshot.storage.write.batches import BatchBuffer, Buffer
 
 
 @dataclass(frozen=True)

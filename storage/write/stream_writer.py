@@ -31,9 +31,7 @@ from cw_snapshot.storage.errors import StoppedError
 from cw_snapshot.storage.format.compression import Compression
 from cw_snapshot.storage.format.compressor import Compressor
 from cw_snapshot.storage.format.index import IndexedPack
-from cw_snapshot.storage.format.manifest import (
-    check_stream_name,
-)
+from cw_snapshot.storage.format.manifest import check_stream_name
 from cw_snapshot.storage.format.packs import Frames
 from cw_snapshot.storage.interfaces import ChunkBroker, Claim, PageSource
 from cw_snapshot.storage.pages import PAGE_SIZE, Run, check_runs, read_units, split_runs
