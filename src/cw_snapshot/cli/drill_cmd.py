@@ -74,7 +74,7 @@ def drill_command(
 
     limit = parse_run_for(run_for)
     min_age = parse_run_for(gap, "--gap") if gap else timedelta()
-    context.store()  # called for its effects: requires root, creates the state directory, and logs there
+    context.prepare_state_dir()
     # Start this same command again in namespaces of its own. Only that second run gets past this block.
     if _INSIDE not in os.environ:
         os.environ[_INSIDE] = "1"

@@ -7,11 +7,11 @@ The options become one `StartRequest`. Those that later commands must know are s
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from datetime import timedelta
 from functools import wraps
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -31,6 +31,9 @@ from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.gpu.environment import for_snapshots, why_no_preload
 from cw_snapshot.snapshot.wall_clock import parse_names
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.messages.records import FindingJson
 
 _OPTIONS = (
     click.option("--job-id", required=True, help="The job's name, used to find its snapshots."),
@@ -251,7 +254,7 @@ def _gpu_note(job: str, *, on_nodes: bool, keep: bool = False) -> str:
     return " ".join(["set for snapshots of the job's GPUs:", *assignments, f"({preload})"])
 
 
-def print_start_findings(job: str, findings: Iterable[Mapping[str, Any]]) -> None:
+def print_start_findings(job: str, findings: Iterable[FindingJson]) -> None:
     """Print a warning for each finding that the checks at a job's start have recorded."""
     for line in start_findings.warnings(job, findings):
         note(line)

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from mmap import PAGESIZE
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -24,6 +24,7 @@ from cw_snapshot.snapshot.findings import Finding, Severity, label, merge_simila
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.node.phases.take_report import CollapseReport, TreeTakeReport
     from cw_snapshot.coordinator.operations.reports import TakePlan, TakeReport
+    from cw_snapshot.coordinator.protocol.messages.take import PredictionJson
     from cw_snapshot.snapshot.preflight.prediction.predict import PauseParts, Prediction, TreeSize
 
 _LEAST_SHOWN = 50e-6
@@ -126,7 +127,7 @@ def collapse_lines(report: CollapseReport, *, planned: bool) -> Iterator[str]:
         yield f"the collapse ended early: {collapse['stopped']}"
 
 
-def compared_lines(compared: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
+def compared_lines(compared: Mapping[str, Mapping[str, float | None]]) -> Iterator[str]:
     """Yield a line for each figure of a take, with its actual and its predicted value. Accepts records of any
     version.
     """
@@ -139,14 +140,12 @@ def compared_lines(compared: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
     }
     for name, (title, to_text) in formats.items():
         figure = compared.get(name, {})
-        if figure.get("actual") is None:
+        actual = figure.get("actual")
+        if actual is None:
             continue
-        predictions = []
-        if figure.get("predicted") is not None:
-            predictions.append(f"predicted {to_text(figure['predicted'])}")
-        if figure.get("at_most") is not None:
-            predictions.append(f"at most {to_text(figure['at_most'])}")
-        yield f"{title:<14}{to_text(figure['actual']):<12}{', '.join(predictions)}"
+        expected = {"predicted": figure.get("predicted"), "at most": figure.get("at_most")}
+        predictions = [f"{kind} {to_text(value)}" for kind, value in expected.items() if value is not None]
+        yield f"{title:<14}{to_text(actual):<12}{', '.join(predictions)}"
 
 
 def print_plan(plan: TakePlan) -> None:
@@ -202,7 +201,7 @@ def _print_nodes_plan(plan: TakePlan) -> None:
     click.echo("\n".join([*remarks, *(findings or ["findings      none"])]))
 
 
-def _notable_nodes(predictions: Mapping[str, Mapping[str, Any]]) -> tuple[list[str], list[str]]:
+def _notable_nodes(predictions: Mapping[str, PredictionJson]) -> tuple[list[str], list[str]]:
     """Return the nodes that get a row, and lines about the others. Up to `SPELLED_OUT` nodes all get one. Of
     a larger job, the rows are those of the most usual node and of the nodes that differ most.
     """
@@ -223,7 +222,7 @@ def _notable_nodes(predictions: Mapping[str, Mapping[str, Any]]) -> tuple[list[s
     return [typical_node, *differing[:SPELLED_OUT]], remarks
 
 
-def _deviation_by_node(predictions: Mapping[str, Mapping[str, Any]]) -> dict[str, float]:
+def _deviation_by_node(predictions: Mapping[str, PredictionJson]) -> dict[str, float]:
     """Return each node's largest relative distance from the median, over the main predicted figures."""
     deviation = dict.fromkeys(predictions, 0.0)
     for figure in ("processes", "pause_seconds", "read_bytes", "durable_seconds"):
