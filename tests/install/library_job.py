@@ -63,14 +63,14 @@ def refusals():
 
 
 def imports():
-    """Import every module, but for those that need a framework or the extra `s3`."""
+    """Import every module, but for those that need a framework or a store's extra."""
     optional = {"accelerate", "lightning", "peft", "torchtitan", "transformers"}
-    optional |= {"boto3", "botocore", "tenacity", "urllib3"}
+    optional |= {"azure", "boto3", "botocore", "google", "google_crc32c", "requests", "tenacity", "urllib3"}
     for module in pkgutil.walk_packages(cw_snapshot.__path__, "cw_snapshot."):
         try:
             import_module(module.name)
         except ModuleNotFoundError as error:
-            assert error.name in optional, error
+            assert error.name.partition(".")[0] in optional, error
 
 
 globals()[sys.argv[1]](*sys.argv[2:])

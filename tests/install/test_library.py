@@ -114,9 +114,9 @@ def test_the_floors_suffice_and_the_command_verifies_the_result(
     run(Path(sys.executable).with_name("cw-snapshot"), "repo", "verify", "--read-data", "--repo", as_root)
 
 
-def test_either_distribution_can_be_removed_from_beside_the_other(wheel: Path, tmp_path: Path) -> None:
-    run(sys.executable, "-m", "pip", "wheel", "--no-deps", f"--wheel-dir={tmp_path}", SOURCE)
-    (full,) = tmp_path.glob("*.whl")
+def test_either_distribution_can_be_removed_from_beside_the_other(
+    wheel: Path, wheel_from_git: Path, tmp_path: Path
+) -> None:
     run(sys.executable, "-m", "venv", tmp_path / "venv")
     pip = (tmp_path / "venv/bin/pip", "--quiet")
     ask = "import cw_snapshot.storage.format.native as n; print(n.LIBRARY._name)"
@@ -127,7 +127,7 @@ def test_either_distribution_can_be_removed_from_beside_the_other(wheel: Path, t
 
     run(*pip, "install", "--no-compile", wheel)
     assert used() == "cw_snapshot_torch"
-    run(*pip, "install", "--no-deps", full)
+    run(*pip, "install", "--no-deps", wheel_from_git)
     assert used() == "cw_snapshot"
     run(*pip, "uninstall", "--yes", "cw-snapshot-torch")
     assert used() == "cw_snapshot"

@@ -140,12 +140,11 @@ def test_the_wheel_leads_to_setup_criu(release: Path, tmp_path: Path, suite: str
     run_in(debian(suite, python=True), release, tmp_path, script)
 
 
-def test_pip_installs_from_a_git_url(release: Path, tmp_path: Path) -> None:
+def test_pip_installs_from_a_git_url(release: Path, wheel_from_git: Path, tmp_path: Path) -> None:
     """Built by this machine's compiler, and run by the newest Debian's Python."""
     wheels = tmp_path / "given"
-    run(sys.executable, "-m", "pip", "wheel", "--no-deps", f"--wheel-dir={wheels}", f"git+file://{SOURCE}")
     options = ["--only-binary=:all:", "--python-version=3.13", f"--dest={wheels}"]
-    run(sys.executable, "-m", "pip", "download", *options, one(wheels, ".whl"))
+    run(sys.executable, "-m", "pip", "download", *options, wheel_from_git)
     script = f"""
         python3 -m venv /opt/venv
         PATH=/opt/venv/bin:$PATH
