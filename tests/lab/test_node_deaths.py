@@ -28,23 +28,24 @@ def faulty(engine: Engine, make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch) -
 
 
 TAKE_PHASES = [phase.value for phase in TAKE]
-EVERY_MOMENT = [False, pytest.param(True, marks=pytest.mark.slow)]
-"""The usual run takes a third of the moments, of each victim other ones; the slow tests take all."""
+IS_REST = [False, pytest.param(True, marks=pytest.mark.slow)]
+"""The usual run takes a third of the moments, of each victim other ones; the slow tests take the rest."""
 
 
-def moments(victim: str, phases: Sequence[str], *, every: bool) -> Iterator[tuple[str, str]]:
+def moments(victim: str, phases: Sequence[str], *, is_rest: bool) -> Iterator[tuple[str, str]]:
     shift = VICTIMS.index(victim)
     for number, moment in enumerate(product(phases, SIDES)):
-        if every or (number + shift) % 3 == 0:
+        is_usual = (number + shift) % 3 == 0
+        if is_usual != is_rest:
             yield moment
 
 
-@pytest.mark.parametrize("every", EVERY_MOMENT)
+@pytest.mark.parametrize("is_rest", IS_REST)
 @pytest.mark.parametrize("victim", ["worker", "agent", "guard", "kill"])
-def test_somebody_dies_in_a_take(faulty: Faulty, undisturbed: Losses, victim: str, every: bool) -> None:
+def test_somebody_dies_in_a_take(faulty: Faulty, undisturbed: Losses, victim: str, is_rest: bool) -> None:
     faulty.train("n1,n2", run=("--nproc-per-node", "1"))
     phases = [*TAKE_PHASES, "commit"] if victim == "kill" else TAKE_PHASES
-    for phase, side in moments(victim, phases, every=every):
+    for phase, side in moments(victim, phases, is_rest=is_rest):
         row = f"{victim} {side} {phase}"
         known = faulty.snapshots()
         done = faulty.strike(victim, side, phase, "take", "train", "--json")
@@ -137,13 +138,13 @@ def test_criu_dies_in_a_take(faulty: Faulty) -> None:
 RESTORE_PHASES = [phase.value for phase in RESTORE]
 
 
-@pytest.mark.parametrize("every", EVERY_MOMENT)
+@pytest.mark.parametrize("is_rest", IS_REST)
 @pytest.mark.parametrize("victim", VICTIMS)
-def test_somebody_dies_in_a_restore(faulty: Faulty, undisturbed: Losses, victim: str, every: bool) -> None:
+def test_somebody_dies_in_a_restore(faulty: Faulty, undisturbed: Losses, victim: str, is_rest: bool) -> None:
     faulty.train("n1,n2", run=("--nproc-per-node", "1"))
     faulty.take()
     faulty.kill()
-    for phase, side in moments(victim, RESTORE_PHASES, every=every):
+    for phase, side in moments(victim, RESTORE_PHASES, is_rest=is_rest):
         faulty.restore_fails(victim, side, phase)
     faulty.restore("latest:train", "n2,n1")
     faulty.wait_steps(3)
