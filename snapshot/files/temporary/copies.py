@@ -50,8 +50,10 @@ class TemporaryCopies:
         current = {entry.path: self._copies[entry.path] for entry in entries if self.has(entry)}
         self._copies = {path: copy for path, copy in current.items() if copy.is_settled}
 
-    def read(self, entry: ListedEntry) -> None:
-        """Copy a file, unless it has changed since it was listed. Call it with its user's credentials."""
+    def read(self, entry: ListedEntry) -> bool:
+        """Copy a file, unless it has changed since it was listed, and return whether that worked. Call it
+        with its user's credentials.
+        """
         version = _version(entry.stat)
         is_settled = mtimes.is_past(entry.stat.st_ctime_ns, time.time_ns())
         with suppress(OSError):  # the take warns about each file that has no copy
@@ -59,13 +61,15 @@ class TemporaryCopies:
                 with open_path(dirname(entry.path), self._root) as folder:
                     text = os.readlink(os.fsencode(basename(entry.path)), dir_fd=folder.fd)
                 self._copies[entry.path] = _TemporaryCopy(version, FileContents([(0, text)], len(text)), True)
-                return
+                return True
             with open_path(entry.path, self._root) as file:
                 if _version(file.stat) != version:
-                    return
+                    return False
                 contents = FileContents.read(file.path, entry.stat.st_size)
                 if _version(os.fstat(file.fd)) == version:
                     self._copies[entry.path] = _TemporaryCopy(version, contents, is_settled)
+                    return True
+        return False
 
     def pack(self, entries: Collection[ListedEntry]) -> tuple[list[FileRecord], dict[str, FileContents]]:
         """Put the copies of these files into streams (the named blobs of a snapshot). Returns the files'

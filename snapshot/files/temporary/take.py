@@ -78,6 +78,13 @@ _MAYBE_LACKING = replace(
     what="temporary files that may be the job's are left behind",
     fix="give the job a TMPDIR of its own: `export TMPDIR=$(mktemp -d)` in its script",
 )
+_MAYBE_STALE = replace(
+    _LACKING,
+    what="closed files in /dev/shm are copied outside the pause, so their copies are wrong if the job writes "
+    "them through a mapping during the take",
+    fix=f"the pause copies {IN_PAUSE_FILES} files and {IN_PAUSE_BYTES >> 20} MiB. Have the job keep such "
+    "files mapped, or keep them on a disk",
+)
 _NOT_REMADE = replace(
     _LACKING,
     what="the job's user could not make its TMPDIR again, so a restore needs that folder",
@@ -114,6 +121,7 @@ class TemporaryFiles:
         self._copies = TemporaryCopies(root)
         self._listing = TemporaryListing()
         self._listing_done: Future[None] | None = None
+        self._read_in_pause: set[str] = set()
         self._held: Collection[str] = ()
         self._argument_paths: set[str] = set()
         """The job's arguments that are paths below a TMPDIR, such as a data set that was staged there."""
@@ -156,7 +164,9 @@ class TemporaryFiles:
         self.access.call(find_candidates)
         self._ownership.search(pids, memory_search.BUDGET_BYTES, is_stopped=False)
         self.access.call(self._update_listing)
-        self._record_outcome(self._choose_files())
+        chosen = self._choose_files()
+        expected_in_pause = _fitting_the_pause(filter(_may_change_unnoticed, chosen))
+        self._record_outcome(chosen, {entry.path for entry in expected_in_pause})
 
     def prefetch(self) -> None:
         self._copies.drop_outdated(self._listing.entries.values())
@@ -189,18 +199,17 @@ class TemporaryFiles:
         job_files = self._choose_files()
         candidates = [entry for entry in files if not self._ownership.is_own(entry.path)]
         to_store = job_files + candidates
-        # Files in /dev/shm are always copied again: a write through a mapping does not change their times.
-        to_copy = [
-            entry for entry in to_store if is_within(entry.path, SHARED_MEMORY) or not self._copies.has(entry)
-        ]
+        to_copy = [entry for entry in to_store if _may_change_unnoticed(entry) or not self._copies.has(entry)]
+        self._read_in_pause = set()
 
         def copy() -> None:
             # Files that have no copy yet come first.
             by_urgency = sorted(to_copy, key=self._copies.has)
-            for entry in _within_budget(by_urgency, IN_PAUSE_BYTES)[:IN_PAUSE_FILES]:
+            for entry in _fitting_the_pause(by_urgency):
                 if not left():
                     raise PauseSpentError(path=entry.path)
-                self._copies.read(entry)
+                if self._copies.read(entry):
+                    self._read_in_pause.add(entry.path)
 
         if to_copy:
             self.access.call(copy)
@@ -223,7 +232,7 @@ class TemporaryFiles:
         chosen = self._choose_files()
         self._copy_missing(chosen)
         copied = list(filter(self._copies.has, chosen))
-        self._record_outcome(copied)
+        self._record_outcome(copied, self._read_in_pause)
         self._records, streams = self._copies.pack(copied)
         if copied:
             left_files.remember(self._uid, self._began_ms, (entry.stat for entry in copied))
@@ -301,7 +310,7 @@ class TemporaryFiles:
         if missing:
             self.access.call(read)
 
-    def _record_outcome(self, stored: Sequence[ListedEntry]) -> None:
+    def _record_outcome(self, stored: Sequence[ListedEntry], read_in_pause: Collection[str]) -> None:
         """Note the folders and the findings of a snapshot that has these closed files."""
         is_own = self._ownership.is_own
         self._stored = {entry.path for entry in stored}
@@ -311,7 +320,10 @@ class TemporaryFiles:
         unfinished = {path: top for path, top in self._listing.unfinished.items() if is_own(top)}
         lost_count = Counter([*(dirname(entry.path) for entry in unstored), *unfinished])
         self._places = self._find_places(stored, lost_count)
-        self.findings = _left_behind(unstored, unfinished) + self._doubt_findings()
+        unproven = [
+            entry for entry in stored if _may_change_unnoticed(entry) and entry.path not in read_in_pause
+        ]
+        self.findings = _left_behind(unstored, unfinished) + _maybe_stale(unproven) + self._doubt_findings()
 
     def _find_places(self, stored: Sequence[ListedEntry], lost_count: Counter[str]) -> list[RequiredPath]:
         """Return the folders around the stored files, the user's TMPDIRs, and the job's folders and FIFOs.
@@ -396,6 +408,18 @@ def _is_dispensable(path: str) -> bool:
     return bool(COMPILE_CACHE.match(path)) and not path.endswith(".h")
 
 
+def _may_change_unnoticed(entry: ListedEntry) -> bool:
+    """Return whether only a copy made in the pause is sure to be right. In /dev/shm, a write through a
+    mapping need not change a file's times.
+    """
+    can_be_mapped = stat.S_ISREG(entry.stat.st_mode) and entry.stat.st_size > 0
+    return can_be_mapped and is_within(entry.path, SHARED_MEMORY)
+
+
+def _fitting_the_pause(entries: Iterable[ListedEntry]) -> list[ListedEntry]:
+    return _within_budget(entries, IN_PAUSE_BYTES)[:IN_PAUSE_FILES]
+
+
 def _within_budget(entries: Iterable[ListedEntry], budget: int) -> list[ListedEntry]:
     chosen = []
     for entry in entries:
@@ -416,3 +440,9 @@ def _left_behind(unstored: Iterable[ListedEntry], unfinished: dict[str, str]) ->
         top: "not all could be listed" for path, top in unfinished.items() if not _is_dispensable(path)
     }
     return [replace(_LACKING, evidence=f"{top}: {reasons[top]}") for top in sorted(reasons)[:_MOST_WARNINGS]]
+
+
+def _maybe_stale(entries: Iterable[ListedEntry]) -> list[Finding]:
+    """Return a warning for each of the job's outermost entries that has one of these files."""
+    tops = {entry.top for entry in entries}
+    return [replace(_MAYBE_STALE, evidence=top) for top in sorted(tops)[:_MOST_WARNINGS]]

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import subprocess
 import sys
+import tempfile
 import time
 from contextlib import ExitStack
+from datetime import timedelta
 
 import pytest
 
-from cw_snapshot.snapshot.files.temporary import listing, memory_search, ownership
+from cw_snapshot.snapshot.files.temporary import listing, memory_search, ownership, take
 from cw_snapshot.snapshot.files.temporary.locations import TemporaryLocation, locations_of
 from cw_snapshot.snapshot.files.temporary.memory_search import NameSearch
 from cw_snapshot.snapshot.files.temporary.ownership import TemporaryFileOwnership
@@ -131,3 +134,29 @@ def test_a_tmpdir_is_the_batch_jobs_own_by_its_name(tmp_path, name, is_private):
 def test_some_values_make_no_tmpdir(tmpdir):
     locations = locations_of([{"TMPDIR": tmpdir, "HOME": "/usr/lib"}], ROOT)
     assert not any(location.is_tmpdir for location in locations)
+
+
+@pytest.mark.parametrize("exceeded", [None, "IN_PAUSE_BYTES", "IN_PAUSE_FILES"])
+def test_shared_memory_is_stored_as_in_the_pause_or_gets_a_warning(tmp_path, knowing, monkeypatch, exceeded):
+    if exceeded:
+        monkeypatch.setattr(take, exceeded, 0)
+    began = begin()
+    with tempfile.NamedTemporaryFile(dir="/dev/shm", buffering=0) as block:
+        block.write(b"old")
+        time.sleep(0.05)  # a copy of a file that has just changed is not kept
+        pids = [knowing(block.name)]
+        files = take.TemporaryFiles(ROOT, pids, os.getuid(), began, ())
+        files.survey(pids, ())
+        predicted = [finding for finding in files.findings if block.name in finding.evidence]
+        files.prefetch()
+        with mmap.mmap(block.fileno(), 0) as mapping:
+            assert mapping[:] == b"old"  # after this read, the write causes no fault and sets no time
+            mapping[:] = b"new"
+        files.start_listing()
+        files.at_stop((), lambda: timedelta.max)
+        streams = files.capture(tmp_path, pids, in_pause=False)
+    stored = [bytes(part) for stream in streams.values() for _, part in stream.parts]
+    warnings = [finding for finding in files.findings if block.name in finding.evidence]
+    assert b"new" in stored or warnings
+    assert len(warnings) == (1 if exceeded else 0)
+    assert warnings == predicted
