@@ -12,9 +12,9 @@ import re
 import stat
 import struct
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.snapshot.criu import images
 
@@ -148,14 +148,29 @@ class FileRecord:
         """Return whether `now` describes the same inode that the job had at the snapshot."""
         return stat.S_ISREG(now.st_mode) and (now.st_dev, now.st_ino) == (self.dev, self.ino)
 
-    def to_json(self) -> dict[str, Any]:
-        # Older versions refuse a snapshot with a field that they don't know.
-        left_out = () if self.settled else ("settled",)
-        return {
-            attribute.name: getattr(self, attribute.name)
-            for attribute in fields(self)
-            if attribute.compare and attribute.name not in left_out
+    def to_json(self) -> FileJson:
+        document: FileJson = {
+            "id": self.id,
+            "path": self.path,
+            "flags": self.flags,
+            "pos": self.pos,
+            "size": self.size,
+            "mode": self.mode,
+            "uid": self.uid,
+            "gid": self.gid,
+            "mtime_ns": self.mtime_ns,
+            "dev": self.dev,
+            "ino": self.ino,
+            "build_id": self.build_id,
+            "digest": self.digest,
+            "sampled": self.sampled,
+            "mapped": self.mapped,
+            "carried": self.carried,
         }
+        # Older versions refuse a snapshot with a field that they don't know.
+        if self.settled:
+            document["settled"] = True
+        return document
 
     @classmethod
     def from_json(cls, data: FileJson) -> FileRecord:

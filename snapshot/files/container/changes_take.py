@@ -23,7 +23,7 @@ from dataclasses import asdict, dataclass, field, replace
 from datetime import timedelta
 from enum import Enum, auto
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.container import changes_format
@@ -53,6 +53,9 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, as_its_user, open_beneath
 from cw_snapshot.snapshot.kernel.access.trusted_paths import stat_path
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import MetadataParts
 
 MAX_ENTRIES = 100_000
 MAX_BYTES = 4 << 30
@@ -442,7 +445,7 @@ class TakenChanges:
         self._reported = scan.losses()
         return findings + self._reported
 
-    def expected_metadata(self) -> dict[str, Any]:
+    def expected_metadata(self) -> MetadataParts:
         """Return what :meth:`metadata` would say of the files that :meth:`preflight` has listed."""
         return self._summary(self._survey.copies, held=(), size=self._survey.spent)
 
@@ -522,14 +525,14 @@ class TakenChanges:
         """
         return [finding for finding in self._pause_scan.losses() if finding not in self._reported]
 
-    def metadata(self, held: Iterable[str]) -> dict[str, Any]:
+    def metadata(self, held: Iterable[str]) -> MetadataParts:
         """Return the summary of the files that the container has written, to be added to the tree's metadata.
 
         :param held: the changed files that the job has open or mapped.
         """
         return self._summary(self._pause_scan.copies, held, self._data_bytes)
 
-    def _summary(self, paths: Collection[str], held: Iterable[str], size: int) -> dict[str, Any]:
+    def _summary(self, paths: Collection[str], held: Iterable[str], size: int) -> MetadataParts:
         areas = sorted({innermost(path, self._areas.points) for path in paths})
         origin = root_identity(self._root)
         return {KEY: asdict(ChangesSummary(areas, sorted(set(held)), len(paths), size, origin))}

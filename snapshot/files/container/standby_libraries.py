@@ -16,13 +16,14 @@ import fcntl
 import os
 import re
 import stat
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final, TypedDict
 
+from cw_snapshot._system.json_types import DocumentError, checked, matching
 from cw_snapshot.snapshot.files.container.changes_format import ChangesUnreadableError
 from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.library_builds import (
@@ -42,10 +43,24 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, open_path
 from cw_snapshot.snapshot.runtimes import lookup
 
 if TYPE_CHECKING:
-    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
+    from cw_snapshot.snapshot.tree_metadata import MetadataParts, TreeMetadata
 
 KEY: Final = "libraries"
 """The key in a tree's metadata for the builds of our NCCL and RDMA libraries that the snapshot stores."""
+
+
+_LibraryName = Annotated[str, STORED_LIBRARIES.__contains__]
+_LibrarySize = Annotated[int, range(1, MAX_BUILD_BYTES + 1)]
+
+
+class _StoredBuildJson(TypedDict):
+    folder: str
+    name: Annotated[str, matching(NAME)]
+    sizes: Annotated[dict[_LibraryName, _LibrarySize], _fit_one_build]
+
+
+def _fit_one_build(sizes: dict[str, int]) -> bool:
+    return 0 < sum(sizes.values()) <= MAX_BUILD_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,41 +97,23 @@ def _own_libraries(records: Iterable[FileRecord]) -> list[tuple[FileRecord, str,
     return libraries
 
 
-def _are_valid_sizes(sizes: Mapping[Any, Any]) -> bool:
-    """Return whether a stored build lists only libraries of ours, within the size limit."""
-    for file, size in sizes.items():
-        if file not in STORED_LIBRARIES:
-            return False
-        if type(size) is not int or size <= 0:
-            return False
-    return 0 < sum(sizes.values()) <= MAX_BUILD_BYTES
-
-
 def stored_builds(metadata: TreeMetadata) -> list[StoredBuild]:
     """Read and validate the list, in a tree's metadata, of the builds of our NCCL and RDMA libraries that the
     snapshot stores. Raises :class:`ChangesUnreadableError`.
     """
-
-    def parse(entry: object) -> StoredBuild:
-        match entry:
-            case {"folder": str(folder), "name": str(name), "sizes": dict(sizes)}:
-                if re.fullmatch(NAME, name) and _are_valid_sizes(sizes):
-                    return StoredBuild(folder, name, sizes)
-        raise ChangesUnreadableError(why="the snapshot's list of cw-snapshot's libraries is malformed")
-
-    entries = metadata.get(KEY, [])
-    if not isinstance(entries, list):
-        entries = [None]  # refused like a malformed entry
-    return [parse(entry) for entry in entries]
+    try:
+        builds = checked(metadata.get(KEY, []), list[_StoredBuildJson])
+    except DocumentError as error:
+        why = "the snapshot's list of cw-snapshot's libraries is malformed"
+        raise ChangesUnreadableError(why=why) from error
+    return [StoredBuild(build["folder"], build["name"], build["sizes"]) for build in builds]
 
 
-def take(
-    records: Iterable[FileRecord], root: ContainerRoot
-) -> tuple[dict[str, Any], dict[str, FileContents]]:
+def take(records: Iterable[FileRecord], root: ContainerRoot) -> tuple[MetadataParts, dict[str, FileContents]]:
     """Read the builds of our NCCL and RDMA libraries that a container's job has loaded, after the pause.
     Returns additions to the tree's metadata, and the libraries' contents by the names to store them under.
     """
-    builds = []
+    builds: list[_StoredBuildJson] = []
     streams = dict[str, FileContents]()
     folders = {folder for _, folder, _ in _own_libraries(records)}
     beside_standby = sorted(
@@ -127,10 +124,10 @@ def take(
         if files:
             sizes = {name: len(content) for name, content in files.items()}
             build = StoredBuild(folder, build_name(files), sizes)
-            builds.append(asdict(build))
+            builds.append({"folder": folder, "name": build.name, "sizes": sizes})
             for name, content in files.items():
                 streams[build.stream(name)] = FileContents([(0, content)], len(content))
-    metadata = {KEY: builds} if builds else {}
+    metadata: MetadataParts = {KEY: builds} if builds else {}
     return metadata, streams
 
 

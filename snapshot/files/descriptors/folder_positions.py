@@ -25,7 +25,7 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 from cw_snapshot.snapshot.tree_metadata import FolderPosition
 
 if TYPE_CHECKING:
-    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
+    from cw_snapshot.snapshot.tree_metadata import MetadataParts, TreeMetadata
 
 KEY: Final = "folder_positions"
 """The key in a tree's metadata. Snapshots of the first three releases lack it."""
@@ -46,7 +46,7 @@ class NameComparison(Enum):
     """An entry that the job has not read yet is not where it was, so the position means something else."""
 
 
-def to_metadata(folder: Path, root: Root) -> dict[str, list[FolderPosition]]:
+def to_metadata(folder: Path, root: Root) -> MetadataParts:
     """Return the metadata about each folder that the job has begun to list, by criu's images in `folder`."""
     positions = set()
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):

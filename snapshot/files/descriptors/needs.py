@@ -5,10 +5,10 @@ from __future__ import annotations
 import socket
 import stat
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, fields
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.descriptors import locks as file_locks
@@ -16,7 +16,7 @@ from cw_snapshot.snapshot.files.descriptors.locks import JobFileLock
 from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, absolute
 
 if TYPE_CHECKING:
-    from cw_snapshot.snapshot.tree_metadata import SpecialFileJson, TreeMetadata
+    from cw_snapshot.snapshot.tree_metadata import HugePagesJson, NodeNeedsJson, SpecialFileJson, TreeMetadata
 
 KEY: Final = "node_needs"
 """The key of :class:`NodeNeeds` in a tree's metadata. Snapshots of the first two releases lack it."""
@@ -56,26 +56,30 @@ class NodeNeeds:
     """The ports, as `tcp:PORT` or `udp:PORT`, of the job's IPv6 sockets that are bound to every IPv4 address
     too. They must also be free for IPv4.
     """
-    huge_pages: list[dict[str, int]] = field(default_factory=list)
+    huge_pages: list[HugePagesJson] = field(default_factory=list)
     """The hugetlb memory that the job needs, as one dict for each page size: `bytes` is the amount, and
     `exponent` is log2 of the page size (0 for the node's default size).
     """
 
-    def to_json(self) -> dict[str, Any]:
-        return {name: need for name, need in asdict(self).items() if need}
+    def to_json(self) -> NodeNeedsJson:
+        return cast("NodeNeedsJson", {name: need for name, need in asdict(self).items() if need})
 
 
 def from_metadata(metadata: TreeMetadata) -> NodeNeeds:
     """Read from a tree's metadata what its descriptors and mappings need of a node. Fields that a later
     version adds are skipped.
     """
-    document: Mapping[str, Any] = metadata.get(KEY, {})
-    known_fields = {
-        known_field.name: document[known_field.name]
-        for known_field in fields(NodeNeeds)
-        if known_field.name in document
-    }
-    return NodeNeeds(**{**known_fields, "locks": [JobFileLock(**lock) for lock in document.get("locks", ())]})
+    document = metadata.get(KEY, {})
+    return NodeNeeds(
+        locks=[JobFileLock(**lock) for lock in document.get("locks", ())],
+        special_files=document.get("special_files", []),
+        deleted_in=document.get("deleted_in", []),
+        filled_fifos=document.get("filled_fifos", []),
+        abstract_names=document.get("abstract_names", []),
+        interfaces=document.get("interfaces", []),
+        dual_stack=document.get("dual_stack", []),
+        huge_pages=document.get("huge_pages", []),
+    )
 
 
 def from_images(folder: Path) -> NodeNeeds:

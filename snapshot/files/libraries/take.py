@@ -19,7 +19,7 @@ from contextlib import suppress
 from functools import partial
 from mmap import PROT_EXEC
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.build_ids import build_id
@@ -38,7 +38,7 @@ from cw_snapshot.snapshot.kernel.tree import TreeProcess
 # A running agent of release 56b7c01c loads this module after an upgrade, but can't load `access.owner`.
 if TYPE_CHECKING:
     from cw_snapshot.snapshot.files.access.owner import OwnerAccess
-    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
+    from cw_snapshot.snapshot.tree_metadata import MetadataParts, TreeMetadata
 
 KEY: Final = "library_copies"
 """The key in a tree's metadata that maps each copied library's path to the name under which the snapshot
@@ -167,11 +167,13 @@ class TakenLibraries:
         """
         return {path: stream for path, (stream, source) in self._opened.items() if source.intact}
 
-    def metadata(self) -> dict[str, Any]:
-        fields: dict[str, dict[str, str]] = {}
+    def metadata(self) -> MetadataParts:
+        fields: MetadataParts = {}
         for path, stream in self.copied.items():
-            key = small_inputs.KEY if path in self._inputs else KEY
-            fields.setdefault(key, {})[path] = stream
+            if path in self._inputs:
+                fields.setdefault(small_inputs.KEY, {})[path] = stream
+            else:
+                fields.setdefault(KEY, {})[path] = stream
         return fields
 
     def close(self) -> None:

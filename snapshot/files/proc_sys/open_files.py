@@ -16,14 +16,14 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.proc_sys.cgroup_files import CgroupFile, CgroupView, of_processes
 from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, absolute
 
 if TYPE_CHECKING:
-    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
+    from cw_snapshot.snapshot.tree_metadata import KernelFileJson, MetadataParts, TreeMetadata
 
 KEY: Final = "kernel_files"
 """The key in a tree's metadata for the list of the files of /proc and /sys that the job holds."""
@@ -232,9 +232,10 @@ def from_images(folder: Path, root: CgroupView, pids: Iterable[int]) -> list[Ker
     return [replace(file, group=groups.locate(file.path)) for file in distinct_files]
 
 
-def to_metadata(files: list[KernelFile]) -> dict[str, Any]:
-    def to_json(file: KernelFile) -> dict[str, Any]:
-        return {name: value for name, value in asdict(file).items() if value} | {"kind": file.kind.value}
+def to_metadata(files: list[KernelFile]) -> MetadataParts:
+    def to_json(file: KernelFile) -> KernelFileJson:
+        non_defaults = {name: value for name, value in asdict(file).items() if value}
+        return cast("KernelFileJson", non_defaults | {"kind": file.kind.value})
 
     return {KEY: [to_json(file) for file in files]} if files else {}
 

@@ -27,7 +27,7 @@ import shlex
 import stat
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any
+from typing import NotRequired, TypedDict
 
 from cw_snapshot.snapshot.files.kinds import FileKind
 from cw_snapshot.snapshot.files.records import FileRecord
@@ -145,6 +145,17 @@ class CurrentFile:
         return _FILE_TYPE_NAMES.get(stat.S_IFMT(self.mode), "something that is not a file")
 
 
+class FileDecisionJson(TypedDict):
+    """A :class:`FileDecision` in a restore's plan. Only a file that is created has an owner and a mode."""
+
+    path: str
+    act: str
+    why: str
+    uid: NotRequired[int]
+    gid: NotRequired[int]
+    mode: NotRequired[str]
+
+
 @dataclass(frozen=True, slots=True)
 class FileDecision:
     """What a restore will do with one file, and why."""
@@ -178,9 +189,9 @@ class FileDecision:
         file_is_missing = not self.inode
         return self.act in creating_actions or (self.act is FileAction.KEEP and file_is_missing)
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> FileDecisionJson:
         record = self.record
-        document: dict[str, Any] = {"path": record.path, "act": self.act.value, "why": str(self.why)}
+        document: FileDecisionJson = {"path": record.path, "act": self.act.value, "why": str(self.why)}
         if self.creates:
             document |= {"uid": record.uid, "gid": record.gid, "mode": f"{record.mode & _PERMISSIONS:04o}"}
         return document

@@ -20,7 +20,7 @@ import stat
 import struct
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any, Final
@@ -104,10 +104,18 @@ class RequiredPath:
         is_above = self.need is PathKind.ABOVE and any(is_within(tmpdir, self.path) for tmpdir in tmpdirs)
         return replace(self, in_tmpdir=True) if is_inside or is_above else self
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> RequiredPathJson:
         # Older versions refuse a snapshot with a field that they don't know. So the fields that are declared
         # with `compare=False` are left out.
-        return {part.name: getattr(self, part.name) for part in fields(self) if part.compare}
+        return {
+            "path": self.path,
+            "need": self.need.value,
+            "mode": self.mode,
+            "uid": self.uid,
+            "gid": self.gid,
+            "made": self.made,
+            "entries": self.entries,
+        }
 
     @classmethod
     def from_json(cls, data: RequiredPathJson) -> RequiredPath:

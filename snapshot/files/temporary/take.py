@@ -29,7 +29,7 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path, PurePosixPath
 from posixpath import dirname
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
@@ -54,6 +54,9 @@ from cw_snapshot.snapshot.findings import LEFT_BEHIND, Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, stat_path
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import MetadataParts
 
 MOST_BYTES = 256 << 20
 IN_PAUSE_BYTES = 64 << 20
@@ -254,7 +257,7 @@ class TemporaryFiles:
             shared=self._shared,
         )
 
-    def metadata(self, places: Iterable[RequiredPath]) -> dict[str, Any]:
+    def metadata(self, places: Iterable[RequiredPath]) -> MetadataParts:
         """Return what the tree's metadata records about its temporary files.
 
         :param places: all paths that a restore may recreate.

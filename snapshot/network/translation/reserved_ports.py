@@ -18,6 +18,7 @@ import subprocess
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import TypedDict
 
 from cw_snapshot.snapshot.kernel.id_lists import parse_id_list
 from cw_snapshot.snapshot.kernel.net import nft
@@ -26,6 +27,11 @@ from cw_snapshot.snapshot.network.translation.route_records import RECORDS_FOLDE
 
 _SETTING = Path("/proc/sys/net/ipv4/ip_local_reserved_ports")
 """It belongs to the network namespace of the thread that opens it."""
+
+
+class _ReservedPortsJson(TypedDict):
+    tables: dict[str, list[int]]
+    added: list[int]
 
 
 class NotReservedError(Exception):
@@ -109,7 +115,7 @@ def _record_path() -> Path:
 def _read() -> tuple[dict[str, list[int]], set[int]]:
     """Return the ports that each table needs, and those that we have reserved."""
     try:
-        record = json.loads(_record_path().read_text())
+        record: _ReservedPortsJson = json.loads(_record_path().read_text())
     except FileNotFoundError:
         return {}, set()
     return record["tables"], set(record["added"])
@@ -118,7 +124,7 @@ def _read() -> tuple[dict[str, list[int]], set[int]]:
 def _store(tables: dict[str, list[int]], added: Iterable[int]) -> None:
     path = _record_path()
     draft = path.with_name(f"{path.name}.new")
-    draft.write_text(json.dumps({"tables": tables, "added": sorted(added)}))
+    draft.write_text(json.dumps(_ReservedPortsJson(tables=tables, added=sorted(added))))
     draft.replace(path)
 
 

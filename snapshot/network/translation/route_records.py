@@ -9,8 +9,9 @@ are text, and an IPv4 address is never written in its IPv4-mapped IPv6 form.
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, NotRequired, TypedDict
 
@@ -51,6 +52,18 @@ class Redirect(NamedTuple):
     to: str
 
 
+class _RouteRecordJson(TypedDict):
+    """The file of a :class:`RouteRecord`. Each tuple is a list there."""
+
+    version: int
+    flows: Sequence[tuple[Flow, str]]
+    aliases: Sequence[Redirect]
+    redirects: Sequence[Redirect]
+    retired: Sequence[str]
+    here: Sequence[str]
+    fenced: Sequence[tuple[Flow, str, str]]
+
+
 @dataclass(frozen=True, slots=True)
 class RouteRecord:
     """The connections and ports of one tree whose addresses must be translated because of migrations. The
@@ -88,11 +101,19 @@ class RouteRecord:
         """Whether the tree has nothing to translate or block, and so needs no nftables table."""
         return not any((self.flows, self.aliases, self.redirects, self.retired, self.fenced))
 
-    def to_json(self) -> dict[str, Any]:
-        return {"version": 1, **{part.name: getattr(self, part.name) for part in fields(self)}}
+    def to_json(self) -> _RouteRecordJson:
+        return {
+            "version": 1,
+            "flows": self.flows,
+            "aliases": self.aliases,
+            "redirects": self.redirects,
+            "retired": self.retired,
+            "here": self.here,
+            "fenced": self.fenced,
+        }
 
     @classmethod
-    def from_json(cls, document: dict[str, Any]) -> RouteRecord:
+    def from_json(cls, document: _RouteRecordJson) -> RouteRecord:
         return cls(
             tuple((Flow(*flow), wire) for flow, wire in document["flows"]),
             tuple(Redirect(*alias) for alias in document["aliases"]),
