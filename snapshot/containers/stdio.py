@@ -78,6 +78,7 @@ def find_streams(tree: Tree, init: int) -> ContainerStdio:
                 stdio.streams[name] = NULL
             elif is_replaceable and pid in (init, tree.root.pid):
                 stdio.streams.setdefault(name, descriptor.fd)
+                # `srun --unbuffered` passes output through a terminal, for which criu has a second name.
                 if is_task_wrapper and descriptor.target.startswith("/dev/pts/"):
                     stdio.streams.setdefault(
                         _terminal_name(file_stat.st_rdev, file_stat.st_dev), descriptor.fd

@@ -1,8 +1,7 @@
 """Keeps a tree's connections working when their other ends migrate (docs/internals/routes.md).
 
 An open socket keeps its peer's old address, and nftables translates it. So a connection has two forms: a
-`flow` has the addresses that the socket sees, and a `wire` has those in the packets on the network. Where a
-flow is paired with its wire, the wire is only the remote address.
+`flow` has the addresses that the socket sees, and a `wire` has those in the packets on the network.
 
 A migration calls these methods of :class:`TreeRoutes`:
 
@@ -24,7 +23,6 @@ from __future__ import annotations
 
 import fcntl
 import logging
-import os
 import socket
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -33,8 +31,8 @@ from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.net import conntrack, nft, tcp_diag
-from cw_snapshot.snapshot.network import netns, socket_peers
+from cw_snapshot.snapshot.kernel.net import conntrack, nft
+from cw_snapshot.snapshot.network import netns, route_tables, stale_flows
 from cw_snapshot.snapshot.network.translation import (
     old_addresses,
     real_addresses,
@@ -145,8 +143,8 @@ class TreeRoutes:
                     flow = flows_by_wire.get(wire) or _as_socket_sees(wire)
                     new_address = routes["moves"][wire.remote]
                     fenced.append((flow, wire.remote, new_address))
-                _store(folder, replace(record, fenced=tuple(fenced)))
-                _destroy_closed_twins(wire.to(routes["moves"][wire.remote]) for wire in wires)
+                route_tables.store(folder, replace(record, fenced=tuple(fenced)))
+                stale_flows.destroy_closed_twins(wire.to(routes["moves"][wire.remote]) for wire in wires)
 
     def switch(self, routes: RouteChanges) -> None:
         """Send this tree's packets for migrated trees to their new nodes from now on. This applies to new
@@ -166,16 +164,16 @@ class TreeRoutes:
             # back at the address that the socket sees. Conntrack tracks them again, and their first packet
             # would clash with a stale NAT entry. So those entries are deleted before the fence goes.
             untranslated = [flow.to(old) for flow, old, new in before.fenced if new == flow.remote]
-            _forget([*map(Flow._make, routes["own"]), *untranslated])
+            stale_flows.forget([*map(Flow._make, routes["own"]), *untranslated])
 
             targets = _targets(routes)
             redirects = [list(redirect) for redirect in old_addresses.single_ports(targets)]
             after = switched(before, routes | {"redirects": redirects})
-            _store(folder, after)
+            route_tables.store(folder, after)
             self._reserve_ports(folder, after)
             # The other fenced connections lose their conntrack entries only now. Until the translation was
             # installed, only its entry kept a redirected connection from sending to the old address.
-            _forget(flow.to(old) for flow, old, new in before.fenced if new != flow.remote)
+            stale_flows.forget(flow.to(old) for flow, old, new in before.fenced if new != flow.remote)
             if not after.redirects:
                 self._ended_redirects |= {
                     (redirect.address, redirect.port)
@@ -190,7 +188,7 @@ class TreeRoutes:
                 table = old_addresses.table_name(self.job)
                 old_addresses.update(table, self._former, routes["former"], all_tcp=not has_bpf_table)
 
-            _forget_pending_connects(before, routes)
+            stale_flows.forget_pending_connects(before, routes)
 
     def _reserve_ports(self, folder: Path, record: RouteRecord) -> None:
         try:
@@ -241,7 +239,9 @@ class TreeRoutes:
     def _forget_stale_entries(self, record: RouteRecord) -> None:
         conntrack.forget(conntrack.tracked_at(socket.IPPROTO_TCP, self._ended_redirects))
         if record.redirects:
-            conntrack.forget_by_replies(_misleading_replies(conntrack.flows(socket.IPPROTO_TCP), record))
+            conntrack.forget_by_replies(
+                stale_flows.misleading_replies(conntrack.flows(socket.IPPROTO_TCP), record)
+            )
 
     def cancel(self) -> None:
         """After an aborted migration, stop dropping packets on the tree's connections, and undo
@@ -252,24 +252,7 @@ class TreeRoutes:
                 remove_ended()
             elif folder.exists():
                 with _locked(folder):
-                    _store(folder, replace(route_records.read(folder), fenced=()))
-
-
-def _forget_pending_connects(before: RouteRecord, routes: RouteChanges) -> None:
-    """Delete the conntrack entries of unanswered connects to redirected ports that lead to a source node.
-
-    NAT is decided at a connection's first SYN, which the source node has dropped. A SYN that was repeated
-    just now leads to the target node already, and must stay tracked.
-    """
-    ports = {port for _, _, port, _ in (*before.redirects, *routes["redirects"])}
-    if ports:
-        dialling = tcp_diag.sockets(tcp_diag.TcpState.SYN_SENT)
-        redirected = (_ends_of(sock) for sock in dialling if sock.remote_port in ports)
-        conntrack.forget_leading_to(routes["moves"], redirected)
-
-
-def _ends_of(sock: tcp_diag.TcpSocket) -> conntrack.Endpoints:
-    return sock.local, sock.local_port, sock.remote, sock.remote_port
+                    route_tables.store(folder, replace(route_records.read(folder), fenced=()))
 
 
 def _targets(routes: RouteChanges) -> dict[str, str]:
@@ -278,45 +261,12 @@ def _targets(routes: RouteChanges) -> dict[str, str]:
     return usable_targets(ports | (routes["former"] or {}), set(routes["moves"].values()))
 
 
-def _misleading_replies(
-    tracked: Iterable[tuple[conntrack.Endpoints, conntrack.Endpoints]], record: RouteRecord
-) -> list[conntrack.Endpoints]:
-    """Find this node's closed TCP connections whose conntrack entry leads elsewhere than their port is
-    redirected to now, and return the ends of their replies.
-
-    :param tracked: the ends of each connection before NAT, and those of its replies.
-    """
-    leads_to = {
-        (redirect.address, redirect.port): redirect.to
-        for redirect in record.redirects
-        if redirect.kind == "tcp"
-    }
-    replies = {}
-    for (local, local_port, remote, remote_port), reply in tracked:
-        flow = Flow("tcp", str(local), local_port, str(remote), remote_port)
-        tracked_target, *_ = reply
-        present_target = leads_to.get((flow.remote, flow.remote_port))
-        if flow.local in record.here and present_target not in (None, str(tracked_target)):
-            replies[flow] = reply
-    # An open connection may be another job's, and would break without its entry.
-    return [replies[flow] for flow in _closed(replies)]
-
-
-def _closed(flows: Iterable[Flow]) -> set[Flow]:
-    """Return those of the flows that no socket of our network namespace has."""
-    closed = set(flows)
-    for _ in range(3):  # a listing may skip a socket when others come and go
-        if closed:
-            closed = closed - socket_peers.flows()
-    return closed
-
-
 def switched(record: RouteRecord, routes: RouteChanges) -> RouteRecord:
     """Return the record of a tree's address translations as it is after a migration's changes. No I/O, and
     idempotent.
     """
     aliases = tuple(Redirect(*fields) for fields in routes["aliases"])
-    flows = {flow: routes["moves"].get(wire, wire) for flow, wire in record.flows}
+    flows = {flow: routes["moves"].get(real_remote, real_remote) for flow, real_remote in record.flows}
     if routes["connections"]:  # otherwise any fence is an aborted migration's
         flows |= {flow: new for flow, _, new in record.fenced}
     flows |= {flow: flow.remote for flow in map(Flow._make, routes["own"])}
@@ -325,9 +275,9 @@ def switched(record: RouteRecord, routes: RouteChanges) -> RouteRecord:
         (alias.kind, address, alias.port) for alias in aliases for address in (alias.address, alias.to)
     }
     needed_flows = tuple(
-        (flow, wire)
-        for flow, wire in flows.items()
-        if flow.remote != wire or (flow.kind, wire, flow.remote_port) in aliased
+        (flow, real_remote)
+        for flow, real_remote in flows.items()
+        if flow.remote != real_remote or (flow.kind, real_remote, flow.remote_port) in aliased
     )
     # Port 0 stands for all other ports of an address. The BPF table handles those, and nftables does not.
     redirects = tuple(redirect for redirect in map(Redirect._make, routes["redirects"]) if redirect.port)
@@ -340,22 +290,6 @@ def switched(record: RouteRecord, routes: RouteChanges) -> RouteRecord:
     )
 
 
-def _forget(flows: Iterable[Flow]) -> None:
-    """Delete the conntrack entries of those flows that are TCP connections."""
-    conntrack.forget(real_addresses.conntrack_ends(flow) for flow in flows if flow.kind == "tcp")
-
-
-def _destroy_closed_twins(wires: Iterable[Flow]) -> None:
-    """Destroy the closed sockets that have the ends which a tree's connections will have on the wire.
-
-    An earlier incarnation may have left one for the node to which the peer now migrates. It repeats its FIN,
-    and the migrated peer would accept that.
-    """
-    wire_ends = {real_addresses.conntrack_ends(wire) for wire in wires if wire.kind == "tcp"}
-    closed = tcp_diag.sockets(*tcp_diag.DELIVERING)
-    tcp_diag.destroy_closed(ends for ends in map(_ends_of, closed) if ends in wire_ends)
-
-
 def _as_socket_sees(wire: Flow) -> Flow:
     flow = real_addresses.across_nat(wire, incoming=True)
     if flow.to(wire.remote) != wire:
@@ -365,57 +299,17 @@ def _as_socket_sees(wire: Flow) -> Flow:
     return flow
 
 
-def _store(folder: Path, record: RouteRecord) -> None:
-    """Write a tree's record, and make its nftables tables match. An empty record removes all of that."""
-    holder = RouteHolder(folder)
-    route_records.write(folder, record)  # first, so that whoever comes after our death can finish
-    if record.empty:
-        holder.remove()
-    else:
-        holder.start()
-        holder.install(record)
-
-
 @contextmanager
 def _locked(folder: Path, how: int = fcntl.LOCK_EX) -> Iterator[None]:
-    """Create and flock the folder that records a tree's address translations. Turns failures into
-    :class:`RoutesFailedError`.
-    """
+    """Lock a tree's folder, and turn failures in the block into :class:`RoutesFailedError`."""
     try:
-        route_records.RECORDS_FOLDER.mkdir(mode=0o700, exist_ok=True)
-        while True:
-            folder.mkdir(mode=0o700, exist_ok=True)
-            try:
-                fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-            except FileNotFoundError:
-                continue
-            try:
-                fcntl.flock(fd, how)
-                if os.fstat(fd).st_nlink:  # else whoever had the lock removed it
-                    with _remove_if_tree_ends(folder):
-                        yield
-                    return
-            finally:
-                os.close(fd)
+        with route_tables.locked(folder, how):
+            yield
     except (OSError, nft.NftError, conntrack.ConntrackError) as error:
         # When a tree ends, its holder removes the folder while we use it.
         is_missing = isinstance(error, ProcessLookupError | FileNotFoundError)
         if not is_missing or route_records.tree_is_alive(folder):
             raise RoutesFailedError(why=error) from error
-
-
-@contextmanager
-def _remove_if_tree_ends(folder: Path) -> Iterator[None]:
-    """Remove the tree's nftables tables after the block if the tree has ended meanwhile. cw-routes, which
-    normally removes them, does not take our lock, so a table that we made just afterwards would stay for
-    ever.
-    """
-    was_alive = route_records.tree_is_alive(folder)
-    try:
-        yield
-    finally:
-        if was_alive and not route_records.tree_is_alive(folder):
-            RouteHolder(folder).remove()
 
 
 def abandoned() -> list[Path]:
@@ -465,42 +359,9 @@ def _maintain_here() -> None:
     for folder in route_records.folders():
         try:
             with _locked(folder, fcntl.LOCK_EX | fcntl.LOCK_NB):
-                _maintain_one(folder)
+                route_tables.maintain(folder)
         except RoutesFailedError as error:
             # A folder that another process has locked is just skipped.
             if not isinstance(error.__cause__, BlockingIOError):
                 _log.warning("warning: %s: %s", folder, error.message)
     reserved_ports.release_unused()
-
-
-def _maintain_one(folder: Path) -> None:
-    """Remove one tree's tables if they are not needed. Otherwise repair them and, unless the tree is paused,
-    drop closed connections and leftover fences.
-    """
-    holder = RouteHolder(folder)
-    record = route_records.read(folder)
-    if record.empty or not route_records.tree_is_alive(folder):
-        if not holder.is_running():
-            holder.remove()
-            return
-        # A holder without a record file has been started ahead of a migration, and must stay.
-        if record.empty and (folder / "record").exists():
-            holder.remove()
-        return
-    if _paused(route_records.top_of(folder)):
-        if not holder.is_running() or record.fenced:  # otherwise keep out of the pause's way
-            holder.repair(record)
-        return
-    holder.repair(record)
-    closed = _closed(flow for flow, _ in record.flows)
-    open_flows = tuple((flow, wire) for flow, wire in record.flows if flow not in closed)
-    # A tree that runs has no migration to wait for: its guard resumed it. So any fence can go.
-    needed = replace(record, flows=open_flows, fenced=())
-    if needed != record:
-        _store(folder, needed)
-
-
-def _paused(top: int) -> bool:
-    with suppress(procfs.ProcessGoneError):
-        return any(procfs.read_stat(pid).state in "TtD" for pid in (top, *procfs.children(top)))
-    return True

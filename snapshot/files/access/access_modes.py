@@ -2,8 +2,7 @@
 the job's owner still has it. It also finds the files that root has opened as the job's stdin, stdout or
 stderr, which are exempt. Those are called "given" streams.
 
-`folder` is always the folder of criu's images. In their files.img, an entry's `reg` is a file that criu opens
-by path, `tty` is a terminal, and `ify.wd` lists inotify watches.
+`folder` is always the folder of criu's images.
 """
 
 from __future__ import annotations

@@ -5,8 +5,7 @@ Our library in criu switches to the owner's credentials for these system calls
 hold a deleted file that its owner can't recreate, such as a system library that was updated. That file is
 recreated in another folder, which does no harm because it is deleted again at once.
 
-In criu's images, a "ghost" is the copy of a deleted file, a `reg` entry is an open file with its path, and a
-`usk` entry is a unix socket.
+In criu's images, a "ghost" is the copy of a deleted file.
 """
 
 from __future__ import annotations

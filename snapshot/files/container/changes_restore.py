@@ -1,12 +1,7 @@
 """Writes the files that the snapshot's container had changed into a new container.
 
-A file of the container's image can't be brought back once a restore has overwritten or deleted it. So a
-restore first records its start time in an extended attribute of the container, which only the host's root can
-see or change. If it fails and can't undo everything, the attribute stays. A later restore into that container
-is then refused, unless it overwrites every file that has changed since that time.
-
-A second attribute records that a job has run in the container. That job's changes to the overlay are
-overwritten only with `--files rewind`. Both attributes are called "marks" here.
+What a restore overwrites of the container's image is lost, so it leaves marks for later restores
+(:mod:`.restore_marks`).
 
 An "area" is a writable mount that vanishes with the container, such as its overlay or its /dev/shm.
 `carried` lists the areas whose files a snapshot stores (:mod:`.areas`). Throughout, `entries` is what the old
@@ -15,10 +10,8 @@ container had changed, and `existing` is what the new one has changed itself, bo
 
 from __future__ import annotations
 
-import errno
 import os
 import stat
-import time
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
@@ -40,6 +33,12 @@ from cw_snapshot.snapshot.files.container.changes_format import (
 from cw_snapshot.snapshot.files.container.changes_walk import WalkedEntry, root_identity, walk
 from cw_snapshot.snapshot.files.container.changes_write import ChangeWriter
 from cw_snapshot.snapshot.files.container.hook_changes import written_by_hooks
+from cw_snapshot.snapshot.files.container.restore_marks import (
+    JOB_RAN_MARK,
+    START_MARK,
+    RestoreMarks,
+    UnreadableMarkError,
+)
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.restore.file_changes import WriteStoredFile, backup_name
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
@@ -51,10 +50,6 @@ from cw_snapshot.snapshot.runtimes.injected_files import is_hook_folder
 if TYPE_CHECKING:
     from cw_snapshot.snapshot.tree_metadata import MetadataParts
 
-_START_MARK = "trusted.cw-snapshot.begun"
-"""The extended attribute with the start time of a restore that has not completed, in nanoseconds; else 0."""
-_JOB_RAN_MARK = "trusted.cw-snapshot.ran"
-"""The extended attribute that is 1 once a restored job has run in the container."""
 _MAX_LISTED = 10
 _MAX_EXISTING = 500_000
 
@@ -81,7 +76,7 @@ class RestoredChanges:
         self._root = root
         self._policy = policy
         self._areas = of_container(root)
-        self._mark_folder = _marked_folder(self._areas)
+        self._marks = RestoreMarks(root, self._areas)
         self._open_mounts = ExitStack()
         self._writer: ChangeWriter | None = None
         self._start_ns = 0
@@ -104,7 +99,7 @@ class RestoredChanges:
         # Older releases also stored the folders that the runtime's hooks fill.
         areas = (area for area in self._summary.areas if not is_hook_folder(area))
         _refuse([f"{area}: {why}" for area in areas if area not in self._areas.carried])
-        if self._read_mark(_START_MARK):
+        if self._read_mark(START_MARK):
             what = (
                 "a failed restore has left files in this container: this restore must replace all of these "
                 "files"
@@ -183,7 +178,7 @@ class RestoredChanges:
             }
             start_mark_is_ours = self._start_ns != 0
             if start_mark_is_ours and changed <= writer.existing_folders:
-                self._set_mark(_START_MARK, 0)
+                self._marks.write(START_MARK, 0)
 
     def end(self, *, running: bool) -> None:
         """Close our descriptors of the container's mounts. After a successful restore, also record in an
@@ -204,26 +199,11 @@ class RestoredChanges:
             for area in self._areas.carried
         }
         # The start time of an earlier restore that failed stays, so that its leftovers are still recognized.
-        if not self._read_mark(_START_MARK):
-            self._start_ns = self._await_clock_tick()
-            self._set_mark(_START_MARK, self._start_ns)
+        if not self._read_mark(START_MARK):
+            self._start_ns = self._marks.await_clock_tick()
+            self._marks.write(START_MARK, self._start_ns)
         self._writer = ChangeWriter(self._areas, area_fds)
         return self._writer
-
-    def _await_clock_tick(self) -> int:
-        """Wait until the coarse clock that stamps the container's files advances, and return its new time in
-        nanoseconds. Every earlier change then has a smaller ctime, so the restore's own changes can be told
-        apart.
-        """
-        # Setting a mark updates its folder's ctime, which is how we read that clock. The time is 0 if the
-        # container has no folder for marks.
-        first_ns = self._set_mark(_START_MARK, 0)
-        now_ns = first_ns
-        while first_ns and now_ns == first_ns:
-            time.sleep(0.001)
-            self._set_mark(_START_MARK, first_ns)  # ext4 ignores a value that stays the same
-            now_ns = self._set_mark(_START_MARK, 0)
-        return now_ns
 
     def _drop_covered_entries(self, entries: Mapping[str, ChangeEntry]) -> dict[str, ChangeEntry]:
         """Return the snapshot's list of the paths that the old container had changed, without those that a
@@ -270,7 +250,7 @@ class RestoredChanges:
             # A folder that is not opaque must still show the files that the container's image has in it.
             return stat.S_ISDIR(walked.stat.st_mode) and not walked.opaque
 
-        failed_start_ns = self._read_mark(_START_MARK)
+        failed_start_ns = self._read_mark(START_MARK)
         if failed_start_ns:
             leftovers = [
                 walked.path
@@ -282,7 +262,7 @@ class RestoredChanges:
     def _is_used(self) -> bool:
         """Return whether a job has run in this container: a restored one, or the one that was taken."""
         identity = root_identity(self._root)
-        if self._read_mark(_JOB_RAN_MARK):
+        if self._read_mark(JOB_RAN_MARK):
             return True
         return bool(identity) and identity == self._summary.origin
 
@@ -313,48 +293,18 @@ class RestoredChanges:
         return changed_paths
 
     def _read_mark(self, name: str) -> int:
-        """Return a mark's value; 0 if it is not set, or if the container has no folder for marks."""
-        if self._mark_folder is None:
-            return 0
-        with open_path(self._mark_folder, self._root) as folder:
-            try:
-                return int(os.getxattr(folder.path, name))
-            except OSError as error:
-                if error.errno == errno.ENODATA:
-                    return 0
-                raise ContainerUnfitError(
-                    evidence=[f"{self._mark_folder}: {name}: {error.strerror}"]
-                ) from error
-
-    def _set_mark(self, name: str, number: int) -> int:
-        """Set an extended attribute on a top folder of the container, to record that a restore has begun or a
-        job has run there. Returns the time by that file system's clock, in nanoseconds.
-        """
-        if self._mark_folder is None:
-            return 0
-        with open_path(self._mark_folder, self._root) as folder:
-            os.setxattr(folder.path, name, b"%d" % number)
-            return os.fstat(folder.fd).st_ctime_ns
-
-
-def _marked_folder(areas: WritableAreas) -> str | None:
-    """Choose the folder for our extended attributes. It should last exactly as long as the container."""
-    if "/" in areas.carried:
-        return "/"
-    # A pod's /dev/shm outlives its containers; /dev does not.
-    if areas.own_dev:
-        return "/dev"
-    return areas.carried[0] if areas.carried else None
+        try:
+            return self._marks.read(name)
+        except UnreadableMarkError as error:
+            raise ContainerUnfitError(evidence=[str(error)]) from error
 
 
 def mark_used(root: ContainerRoot, areas: WritableAreas | None = None) -> None:
     """Record that a restore into a container is complete, and that its job has run there."""
     with suppress(OSError):  # the container may have ended with its job
-        mark_folder = _marked_folder(areas or of_container(root))
-        if mark_folder:
-            with open_path(mark_folder, root) as folder:
-                os.setxattr(folder.path, _JOB_RAN_MARK, b"1")
-                os.setxattr(folder.path, _START_MARK, b"0")
+        marks = RestoreMarks(root, areas or of_container(root))
+        marks.write(JOB_RAN_MARK, 1)
+        marks.write(START_MARK, 0)
 
 
 def _refuse(lines: list[str]) -> None:

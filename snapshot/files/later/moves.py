@@ -2,8 +2,7 @@
 credentials of the job's user.
 
 A "private folder" is named `.cw-set-aside-JOB`, and belongs to that user. Checkpoints are moved into one. A
-"journal" is a private folder with one file for each move: NAME.pending until the restored job runs, and then
-NAME.json.
+"journal" is a private folder that records the moves (:mod:`.journal`).
 
 A restore's steps are:
 
@@ -27,12 +26,12 @@ import stat
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import asdict, dataclass
-from itertools import islice
+from dataclasses import asdict
 from posixpath import basename, dirname, join
 
 from cw_snapshot._system.launcher import NULL, PIPE, HelperMode, HelperProcess, bare_python
-from cw_snapshot.snapshot.files.later import folders, undo
+from cw_snapshot.snapshot.files.later import folders, journal, undo
+from cw_snapshot.snapshot.files.later.journal import MoveRecord
 from cw_snapshot.snapshot.files.later.undo import PendingMove
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.credentials import Credentials, as_ourselves, call_as
@@ -41,25 +40,7 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, lstat_path,
 from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 
 MOST_MOVES = 100
-_PENDING = ".pending"
-_FINAL = ".json"
-_MOST_RECORDS = 10_000
-_RECORD_BYTES = 64 << 10
 _AS_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
-
-
-@dataclass(frozen=True, slots=True)
-class MoveRecord:
-    """One file of a journal: a checkpoint, made at the time `created`, goes from the path `origin` to the
-    path `aside` at the time `moved`. Times are in seconds since 1970.
-    """
-
-    origin: str
-    aside: str
-    inode: int
-    created: float
-    moved: float
-    version: int = 1
 
 
 def real_folder(path: str, root: Root) -> str:
@@ -146,12 +127,12 @@ class CheckpointMoves:
         def move_all() -> None:
             for record, move in zip(records, list(self._pending), strict=True):
                 try:
-                    if os.lstat(move.name, dir_fd=move.origin).st_ino != record.inode:
+                    if os.lstat(move.name, dir_fd=move.origin).st_ino != record["inode"]:
                         raise OSError(errno.ESTALE, "it has been replaced meanwhile")
                     os.rename(move.name, move.new_name, src_dir_fd=move.origin, dst_dir_fd=move.aside)
-                    lines.append(f"set {record.origin} aside, as {record.aside}")
+                    lines.append(f"set {record['origin']} aside, as {record['aside']}")
                 except OSError as error:
-                    lines.extend(self._failure_lines(record.origin, error))
+                    lines.extend(self._failure_lines(record["origin"], error))
                     move.undo()
                     self._pending.remove(move)
 
@@ -201,10 +182,12 @@ class CheckpointMoves:
         aside_fd = self._open_private_folder(aside_parent, make=True)
         new_name = f"{basename(path)}.{secrets.token_hex(4)}"
         aside_path = join(aside_parent, self._name, new_name)
-        record = MoveRecord(origin=path, aside=aside_path, inode=inode, created=created, moved=time.time())
-        record_name = new_name + _PENDING
+        record = MoveRecord(
+            origin=path, aside=aside_path, inode=inode, created=created, moved=time.time(), version=1
+        )
+        record_name = new_name + journal.PENDING
         for journal_fd in journal_fds:
-            _write_record(journal_fd, record_name, record)
+            journal.write_record(journal_fd, record_name, record)
         self._pending.append(
             PendingMove(origin_fd, basename(path), aside_fd, new_name, journal_fds, record_name)
         )
@@ -240,13 +223,21 @@ class CheckpointMoves:
                 for journal_fd in move.journals:
                     with suppress(OSError):  # the next restore then puts it back, and moves it again
                         os.rename(
-                            move.record, move.new_name + _FINAL, src_dir_fd=journal_fd, dst_dir_fd=journal_fd
+                            move.record,
+                            move.new_name + journal.FINAL,
+                            src_dir_fd=journal_fd,
+                            dst_dir_fd=journal_fd,
                         )
-            self._remove_empty()
 
-        if self._private_folder_fds:
+        if self._pending:
             call_as(self._who, conclude)
         self._pending = []
+        self._close()
+
+    def _close(self) -> None:
+        """Remove the private folders that are empty, close our descriptors, and end the undoing process."""
+        if self._private_folder_fds:
+            call_as(self._who, self._remove_empty)
         self._private_folder_fds = {}
         self._opened.close()
 
@@ -268,9 +259,9 @@ class CheckpointMoves:
         def undo_all() -> list[str]:
             lines = []
             # Of two checkpoints with one name, the first move had the one that was saved first.
-            for record, journal_fd, name in sorted(self._read_journals(), key=lambda read: read[0].moved):
-                was_in_place = taken_at is None or record.created < taken_at < record.moved
-                restore_died = name.endswith(_PENDING)
+            for record, journal_fd, name in sorted(self._read_journals(), key=lambda read: read[0]["moved"]):
+                was_in_place = taken_at is None or record["created"] < taken_at < record["moved"]
+                restore_died = name.endswith(journal.PENDING)
                 if was_in_place or restore_died:
                     lines += self._put_back(record, journal_fd, name)
             return list(dict.fromkeys(lines))
@@ -278,45 +269,40 @@ class CheckpointMoves:
         try:
             return call_as(self._who, undo_all)
         finally:
-            # No move is pending here. This only removes empty private folders, and closes our descriptors.
-            self.finish(job_runs=False)
+            self._close()
 
     def _read_journals(self) -> Iterator[tuple[MoveRecord, int, str]]:
         """Yield each recorded move, with a descriptor of its journal and its file name there."""
         for folder in self._existing_journal_parents():
             with suppress(OSError):  # this folder has no journal
                 journal_fd = self._open_private_folder(folder, make=False)
-                with os.scandir(journal_fd) as entries:
-                    names = [entry.name for entry in islice(entries, _MOST_RECORDS)]
-                for name in names:
-                    if not name.endswith((_PENDING, _FINAL)):
-                        continue
-                    # An incomplete record can be skipped: a move begins only once its record is durable.
-                    with suppress(OSError, ValueError, TypeError, KeyError, OverflowError, RecursionError):
-                        yield _read_record(journal_fd, name), journal_fd, name
+                for record, name in journal.read_records(journal_fd):
+                    yield record, journal_fd, name
 
     def _put_back(self, record: MoveRecord, journal_fd: int, name: str) -> list[str]:
         lines = []
         try:
-            if exists(record.aside, self._root):
-                aside_fd = self._open_private_folder(dirname(dirname(record.aside)), make=False)
-                with open_path(dirname(record.origin), self._root) as origin:
+            if exists(record["aside"], self._root):
+                aside_fd = self._open_private_folder(dirname(dirname(record["aside"])), make=False)
+                with open_path(dirname(record["origin"]), self._root) as origin:
                     # No folder with contents is replaced (rename(2)).
-                    aside_name = basename(record.aside) + "/"
-                    os.rename(aside_name, basename(record.origin), src_dir_fd=aside_fd, dst_dir_fd=origin.fd)
-                lines.append(f"put {record.origin} back, which a restore had set aside")
+                    aside_name = basename(record["aside"]) + "/"
+                    os.rename(
+                        aside_name, basename(record["origin"]), src_dir_fd=aside_fd, dst_dir_fd=origin.fd
+                    )
+                lines.append(f"put {record['origin']} back, which a restore had set aside")
             # The record stays until the checkpoint is seen to be back: it may be on another node's own disk.
-            if lstat_path(record.origin, self._root).st_ino == record.inode:
+            if lstat_path(record["origin"], self._root).st_ino == record["inode"]:
                 os.unlink(name, dir_fd=journal_fd)
         except OSError as error:
-            if exists(record.aside, self._root):
+            if exists(record["aside"], self._root):
                 is_saved_again = error.errno in (errno.ENOTEMPTY, errno.EEXIST)
                 why = (
                     "that exists again; if that save was cut short, swap the two"
                     if is_saved_again
                     else error.strerror
                 )
-                lines.append(f"{record.aside} is not put back as {record.origin}: {why}")
+                lines.append(f"{record['aside']} is not put back as {record['origin']}: {why}")
         return lines
 
 
@@ -326,29 +312,3 @@ def _mount_of(folder: str, root: Root) -> str:
         fdinfo = procfs.fdinfo(os.getpid(), handle.fd)
     _, _, after_label = fdinfo.partition("mnt_id:")
     return after_label.partition("\n")[0]
-
-
-def _write_record(journal_fd: int, name: str, record: MoveRecord) -> None:
-    """Add a record to a journal, durably."""
-    fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=journal_fd)
-    with os.fdopen(fd, "wb") as file:
-        file.write(json.dumps(asdict(record)).encode())
-        file.flush()
-        os.fsync(fd)
-    os.fsync(journal_fd)
-
-
-def _read_record(journal_fd: int, name: str) -> MoveRecord:
-    fd = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=journal_fd)
-    try:
-        is_users = os.fstat(fd).st_uid == os.geteuid()
-        fields = json.loads(os.read(fd, _RECORD_BYTES))
-    finally:
-        os.close(fd)
-    origin = str(fields["origin"])
-    aside = str(fields["aside"])
-    if not is_users:  # another user's record must not make this user move anything
-        raise ValueError(name)
-    if fields["version"] != 1 or b"\0" in os.fsencode(origin + aside):
-        raise ValueError(name)
-    return MoveRecord(origin, aside, int(fields["inode"]), float(fields["created"]), float(fields["moved"]))

@@ -1,8 +1,6 @@
 """Finds the files of /proc and /sys in criu's images, and records them in a snapshot's metadata.
 
-Such a file describes a node, a cgroup or a task, so a restore must find its counterpart (:mod:`.rules`). In
-criu's files.img, an entry's `reg` is a file that criu opens by path, unless it is marked `ext` and so is
-handed to criu as a descriptor. An entry's `ify.wd` lists inotify watches, each with its path in `f_handle`.
+Such a file describes a node, a cgroup or a task, so a restore must find its counterpart (:mod:`.rules`).
 """
 
 from __future__ import annotations

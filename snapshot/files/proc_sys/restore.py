@@ -1,14 +1,7 @@
 """Restores the files of /proc and /sys that a job had open. It points criu's images at the corresponding
 files of this node, and makes the restored processes open those that criu can't open for them.
 
-:mod:`.rules` chooses an action for each file that the job holds (a decision's `held`):
-
-- OPEN: criu opens the file, perhaps at another path.
-- REOPEN: criu opens /dev/null, which the restored process then replaces with the file.
-- CONSTANT: the same, but the process gets a fixed text in place of a cgroup file that this node lacks.
-- END: the file's task is gone, so criu opens the file of a short-lived process.
-- CONSENT, REFUSE: the restore is refused. For CONSENT, `--trust` would help.
-
+:class:`.rules.KernelFileAction` says what each action means.
 `reg` is a file's entry in criu's images, and `handle` an inotify watch's. Both are edited in place.
 """
 

@@ -109,32 +109,43 @@ def decide(held: KernelFile, node: KernelView, *, trust: bool = False) -> Kernel
         return KernelFileDecision(held, KernelFileAction.REFUSE, text="the file's path is not normalized")
     if held.kind is KernelFileKind.ENDED:
         return KernelFileDecision(held, KernelFileAction.END)
-    # For a path below /proc/PID or /proc/PID/task/TID, `name` is the rest of the path.
     task_match = TASK_PATH.fullmatch(held.path)
-    name = (task_match[3] or "") if task_match else ""
-    path = held.path
+    if task_match:
+        return _decide_task_file(held, task_match[3] or "", node, trust=trust)
+
+    candidates = _candidate_paths(held, node)
+    path = next((candidate for candidate in candidates if not node.why_missing(candidate)), "")
+    if not path:
+        return _decide_missing(held, node, candidates)
+    # `--trust` covers only the path that the job had, not a counterpart that we have chosen.
+    is_trusted = trust and path == held.path
+    why = node.why_denied(path, writes=held.writes)
+    if why and not is_trusted:
+        return _decide_denied(held, path, why, node)
+    return _decide_opener(held, path, None, as_root=node.privileged or is_trusted)
+
+
+def _decide_task_file(held: KernelFile, name: str, node: KernelView, *, trust: bool) -> KernelFileDecision:
+    """Decide about the file `name` below /proc/PID or /proc/PID/task/TID."""
     # The job's tasks don't exist yet, so their files can't be looked up. Those below net/ can, since they are
     # the same for all tasks of a network namespace.
-    if not task_match or name.startswith("net/"):
-        candidates = [f"/proc/thread-self/{name}"] if task_match else _candidate_paths(held, node)
-        existing_path = next((candidate for candidate in candidates if not node.why_missing(candidate)), "")
-        if not existing_path:
-            return _decide_missing(held, node, candidates)
-        if not task_match:
-            path = existing_path
-        # `--trust` covers only the path that the job had, not a counterpart that we have chosen.
-        is_same_path = path == held.path
-        trust = trust and is_same_path
-        why = node.why_denied(existing_path, writes=held.writes)
-        if why:
-            trust_would_help = is_same_path and not node.privileged and not trust
-            if trust_would_help:
-                return KernelFileDecision(held, KernelFileAction.CONSENT, text=why)
-            if not trust:
-                return KernelFileDecision(
-                    held, KernelFileAction.REFUSE, text=f"the file is {path} on this node, and {why}"
-                )
-    return _decide_opener(held, path, name if task_match else None, as_root=node.privileged or trust)
+    if name.startswith("net/"):
+        our_path = f"/proc/thread-self/{name}"
+        if node.why_missing(our_path):
+            return _decide_missing(held, node, [our_path])
+        why = node.why_denied(our_path, writes=held.writes)
+        if why and not trust:
+            return _decide_denied(held, held.path, why, node)
+    return _decide_opener(held, held.path, name, as_root=node.privileged or trust)
+
+
+def _decide_denied(held: KernelFile, path: str, why: str, node: KernelView) -> KernelFileDecision:
+    trust_would_help = path == held.path and not node.privileged
+    if trust_would_help:
+        return KernelFileDecision(held, KernelFileAction.CONSENT, text=why)
+    return KernelFileDecision(
+        held, KernelFileAction.REFUSE, text=f"the file is {path} on this node, and {why}"
+    )
 
 
 def _decide_opener(

@@ -4,14 +4,7 @@ The job's user may rename files and folders meanwhile, so every change goes thro
 A new file is written under a temporary name and renamed when complete, so a restore that is killed never
 leaves a partial file in place of a whole one.
 
-:mod:`.rules` has chosen one action for each file:
-
-- USE, OLD_COPY: nothing is done here.
-- APPEND, KEEP: the file stays, and criu is told to accept its size. KEEP starts a missing file empty.
-- CREATE, CREATE_EMPTY: a missing file is created.
-- REWIND: the file is truncated to its recorded size, and the tail is saved beside it.
-- REWRITE: the snapshot's copy, which a record names in `carried`, replaces the file.
-- REDIRECT: the job gets a copy at another path.
+:class:`.rules.FileAction` says what each action means.
 """
 
 from __future__ import annotations

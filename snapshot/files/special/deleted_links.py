@@ -17,30 +17,32 @@ criu calls the stored copy of a deleted file a "ghost". A "remap" is an entry in
 open file at a ghost or at a temporary link.
 
 :func:`prepare` looks the names up before the pause, and :func:`patch_images` edits the images after the dump.
-In between, the file `links` next to the images keeps what is known, one fact per line:
-
-    named DEV INO WRITTEN PATH      the name that stays, in JSON; WRITTEN is 1 if the job can change the file
-    copied DEV INO SIZE MTIME GHOST its bytes are in criu's image of deleted file number GHOST
-    link N DEV INO SIZE MTIME       from our library in criu: link_remap.N was meant for this file
+In between, :mod:`.links_file` keeps what is known.
 """
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import shlex
 import stat
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.criu.images import O_ACCMODE
 from cw_snapshot.snapshot.files.records import absolute, path_under
 from cw_snapshot.snapshot.files.special import ghosts
+from cw_snapshot.snapshot.files.special.link_search import InodeId, LinkedFile, find
+from cw_snapshot.snapshot.files.special.links_file import (
+    FIRST_COPY,
+    LinksFile,
+    copied_line,
+    named_line,
+)
+from cw_snapshot.snapshot.files.special.links_file import LINKS_FILE as LINKS_FILE
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root, of_process
@@ -48,8 +50,6 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, lstat_path,
 from cw_snapshot.snapshot.kernel.procfs import PROC, Mapping, OpenDescriptor, ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import TreeProcess
 
-LINKS_FILE = "links"
-_DELETED = " (deleted)"
 _REMAP_TO_LINK = 0
 _REMAP_TO_GHOST = 1
 """Two values of `remap_type`, which says in criu's images how a file that is open under a deleted name is
@@ -58,17 +58,10 @@ restored: from a temporary hard link, or from a copy of its bytes in the images
 """
 _DELETED_ON_NFS = re.compile(r"\.nfs[0-9a-f]{24}")
 """Matches the name that NFS gives to a deleted open file (criu/files-reg.c, is_sillyrename_name)."""
-_FIRST_COPY = 1 << 16
-"""The number above which we number the copies of deleted files that we add to criu's images. criu numbers its
-own copies from 1, so the two don't collide.
-"""
 _MEMORY_DIVISOR = 4
 """A file whose name was deleted is copied into the snapshot only if its size is at most the available memory
 divided by this.
 """
-
-InodeId = tuple[int, int]
-"""A file's device and inode number."""
 
 
 class NamelessFileError(CwError):
@@ -80,89 +73,6 @@ class NamelessFileError(CwError):
 
     code = "nameless-file"
     exit_code = ExitCode.ABORTED
-
-
-@dataclass(frozen=True, slots=True)
-class LinkedFile:
-    """A file that a process has open or mapped by a name that has been deleted, while another hard link to
-    the file still exists.
-    """
-
-    identity: InodeId
-    deleted: str
-    """The deleted name, as an absolute path in the process's view."""
-    where: str
-    """How the process holds the file, for messages: `fd 3 -> …` or `mapping …`."""
-    path: Path
-    """A path in /proc/PID (`fd/N` or `map_files/RANGE`) by which we can open the file."""
-    size: int
-    mtime_ns: int
-    written: bool
-    """Whether the process can change the file."""
-    read: bool
-    """Whether the process has a descriptor of the file, not just a mapping. If so, preflight warns when a
-    restore would give it a copy, in which it would not see other processes' changes.
-    """
-
-
-def find(pid: int, descriptors: Sequence[OpenDescriptor], mappings: Sequence[Mapping]) -> list[LinkedFile]:
-    """Return the files that a running process holds by a deleted name and that have another name, each one
-    once.
-    """
-    proc_folder = PROC / str(pid)
-    by_inode: dict[InodeId, LinkedFile] = {}
-
-    def add(name: str, where: str, path: Path, written: bool, read: bool) -> None:
-        file_stat = path.stat()
-        has_a_name = stat.S_ISREG(file_stat.st_mode) and file_stat.st_nlink > 0
-        if has_a_name and not _has_literal_name(pid, name, file_stat):
-            identity = file_stat.st_dev, file_stat.st_ino
-            linked_file = LinkedFile(
-                identity=identity,
-                deleted=name.removesuffix(_DELETED),
-                where=where,
-                path=path,
-                size=file_stat.st_size,
-                mtime_ns=file_stat.st_mtime_ns,
-                written=written,
-                read=read,
-            )
-            earlier = by_inode.get(identity, linked_file)
-            by_inode[identity] = replace(
-                earlier, written=earlier.written or written, read=earlier.read or read
-            )
-
-    for descriptor in descriptors:
-        if _is_deleted(descriptor.target):
-            with suppress(OSError, ValueError, IndexError):  # closed meanwhile
-                info = (proc_folder / "fdinfo" / str(descriptor.fd)).read_text()
-                flags = int(info.partition("flags:")[2].split()[0], 8)
-                writes = flags & O_ACCMODE != os.O_RDONLY
-                path = proc_folder / "fd" / str(descriptor.fd)
-                where = f"fd {descriptor.fd} -> {descriptor.target}"
-                add(descriptor.target, where, path, written=writes, read=True)
-    for mapping in mappings:
-        if mapping.inode and _is_deleted(mapping.name):
-            with suppress(OSError):
-                path = proc_folder / "map_files" / f"{mapping.start:x}-{mapping.end:x}"
-                writes = not mapping.private and "w" in mapping.perms
-                add(mapping.name, f"mapping {mapping.name}", path, written=writes, read=False)
-    return list(by_inode.values())
-
-
-def _is_deleted(name: str) -> bool:
-    return name.startswith("/") and name.endswith(_DELETED)
-
-
-def _has_literal_name(pid: int, name: str, file_stat: os.stat_result) -> bool:
-    """Return whether a path from /proc that ends in " (deleted)" is really the file's name, and the suffix
-    was not added by the kernel to mark a deleted file.
-    """
-    try:
-        name_stat = lstat_path(name, of_process(pid))
-    except (OSError, ProcessGoneError):
-        return False
-    return (name_stat.st_dev, name_stat.st_ino) == (file_stat.st_dev, file_stat.st_ino)
 
 
 def other_name(root: Root, deleted: str, identity: InodeId) -> str | None:
@@ -217,7 +127,7 @@ def findings(
                 f"{who} {linked_file.where}",
                 f"give the file a name in its old folder: {_link_command(pid, linked_file)}",
             )
-        elif linked_file.read:
+        elif linked_file.has_descriptor:
             yield Finding(
                 "deleted-link",
                 Severity.WARNING,
@@ -268,20 +178,17 @@ def prepare(folder: Path, members: Iterable[TreeProcess]) -> None:
     :param folder: where criu's images will be.
     """
     by_inode = _files_of_tree(members)
-    number = _FIRST_COPY
+    number = FIRST_COPY
     with (folder / LINKS_FILE).open("w", encoding="utf-8") as links_file:
         for identity, (linked_file, pid) in by_inode.items():
-            device, inode = identity
             name = _other_name_for(pid, linked_file)
             if name is not None:
-                links_file.write(_named_line(identity, name, written=linked_file.written))
+                links_file.write(named_line(identity, name, written=linked_file.written))
             elif not linked_file.written:
                 number += 1
                 with suppress(FileNotFoundError):  # the process has exited, or closed it
                     _copy(folder, number, linked_file.path, identity)
-                    links_file.write(
-                        f"copied {device} {inode} {linked_file.size} {linked_file.mtime_ns} {number}\n"
-                    )
+                    links_file.write(copied_line(linked_file, number))
 
 
 def _copy(folder: Path, number: int, file: Path, identity: InodeId) -> None:
@@ -297,45 +204,6 @@ def _copy(folder: Path, number: int, file: Path, identity: InodeId) -> None:
         ghosts.write_image(folder, number, PROC / "self/fd" / str(fd))
     finally:
         os.close(fd)
-
-
-def _named_line(identity: InodeId, name: str, *, written: bool) -> str:
-    device, inode = identity
-    return f"named {device} {inode} {written:d} {json.dumps(name)}\n"
-
-
-class _LinksFile:
-    """The parsed file `links` beside criu's images. For each file that the job holds by a deleted name, it
-    has the remaining name or the id of a copy. :func:`prepare` and our library in criu write it.
-    """
-
-    def __init__(self, folder: Path) -> None:
-        self.names: dict[InodeId, str] = {}
-        self.written: set[str] = set()
-        self.copies: dict[tuple[int, ...], int] = {}
-        """The number of each copy, by the file's version: its device, inode, size and mtime."""
-        self.links: dict[int, tuple[int, ...]] = {}
-        """The version of the file for which criu meant `link_remap.N`, by N."""
-        path = folder / LINKS_FILE
-        if not path.exists():
-            return
-        for line in path.read_text(encoding="utf-8").split("\n"):
-            kind, _, rest = line.partition(" ")
-            if kind == "named":
-                device, inode, written, text = rest.split(" ", 3)
-                name = json.loads(text)
-                self.names[int(device), int(inode)] = name
-                if written == "1":
-                    self.written.add(name)
-            elif kind == "copied":
-                *version, number = map(int, rest.split())
-                self.copies[tuple(version)] = number
-            elif kind == "link":
-                link, *version = map(int, rest.split())
-                self.links[link] = tuple(version)
-
-    def next_copy(self) -> int:
-        return max(self.copies.values(), default=_FIRST_COPY) + 1
 
 
 def patch_images(folder: Path, root: Root, members: Sequence[TreeProcess] = ()) -> list[Finding]:
@@ -355,7 +223,7 @@ def patch_images(folder: Path, root: Root, members: Sequence[TreeProcess] = ()) 
     link_remaps = {entry.orig_id: entry for entry in remaps if entry.remap_type == _REMAP_TO_LINK}
     if not link_remaps:
         return []
-    links_file = _LinksFile(folder)
+    links_file = LinksFile(folder)
     files = images.load(folder / "files.img", "fdinfo", "file_entry")
     for file in files:
         remap = link_remaps.get(file.id)
@@ -391,7 +259,7 @@ def patch_images(folder: Path, root: Root, members: Sequence[TreeProcess] = ()) 
 
 
 def _copy_in_pause(
-    folder: Path, links_file: _LinksFile, members: Sequence[TreeProcess], deleted: str, identity: InodeId
+    folder: Path, links_file: LinksFile, members: Sequence[TreeProcess], deleted: str, identity: InodeId
 ) -> int:
     """Copy a file that was opened or changed after :func:`prepare`, and return the copy's number."""
     uses = []
@@ -405,7 +273,7 @@ def _copy_in_pause(
     return number
 
 
-def _copy_nfs_file(folder: Path, links_file: _LinksFile, root: Root, deleted: str, identity: InodeId) -> int:
+def _copy_nfs_file(folder: Path, links_file: LinksFile, root: Root, deleted: str, identity: InodeId) -> int:
     number = links_file.next_copy()
     try:
         with open_path(deleted, root) as handle:
@@ -415,7 +283,7 @@ def _copy_nfs_file(folder: Path, links_file: _LinksFile, root: Root, deleted: st
     return number
 
 
-def _choose_name(links_file: _LinksFile, root: Root, deleted: str, identity: InodeId) -> str | None:
+def _choose_name(links_file: LinksFile, root: Root, deleted: str, identity: InodeId) -> str | None:
     """Return a file's remaining name: the one from before the pause if it is still right, or else another."""
     name = links_file.names.get(identity)
     if name is not None:
@@ -433,4 +301,4 @@ def written_paths(folder: Path) -> set[str]:
     """Return the remaining names of the files that the job holds by a deleted name and can write, as
     :func:`prepare` found them before the pause.
     """
-    return _LinksFile(folder).written
+    return LinksFile(folder).written

@@ -19,17 +19,12 @@ of steps 2 and 3.
 
 The results go into each file's :class:`FileRecord`. Its `carried` names the copy, and is empty without one.
 A file that the job may overwrite (`in_place`) is marked `settled` if every later write must show in its mtime
-(:mod:`.mtimes`). Records come from criu's images, which lack inode numbers, so `ino` is 0 until we have
-inspected the file with stat(2).
-
-A file that is open several times has several records, of which the "primary" one decides. `groups` maps each
-path to its records. The private functions update `groups` in place.
+(:mod:`.mtimes`).
 """
 
 from __future__ import annotations
 
 import os
-import stat
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
@@ -37,7 +32,6 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path, PurePosixPath
-from typing import Any
 
 from blake3 import blake3
 
@@ -50,9 +44,9 @@ from cw_snapshot.snapshot.files.records import (
     group_by_path,
     primary_record,
     primary_records,
-    with_stat,
 )
 from cw_snapshot.snapshot.files.take import copy_selection, mtimes
+from cw_snapshot.snapshot.files.take.file_table import FileTable
 from cw_snapshot.snapshot.files.take.large_files import LargeFiles
 from cw_snapshot.snapshot.files.take.own_inputs import OwnInputs
 from cw_snapshot.snapshot.kernel.access.roots import Root
@@ -195,17 +189,16 @@ def capture_in_pause(
     :param inputs: as for :func:`copied_after_pause`.
     :raises PauseSpentError: reading would make the pause too long.
     """
-    groups = group_by_path(
+    files = FileTable(
         replace(record, mapped=True) if record.path in mapped else record for record in job_files
     )
-    for path, group in groups.items():
+    for record in files.primaries():
         # A read-only library is identified by its build-id, so its stat(2) can wait until after the pause.
-        if primary_record(group).writable or not group[0].build_id:
-            groups[path] = _with_current_stat(group, root)
+        if record.writable or not files.has_build_id(record.path):
+            files.add_stat(record.path, root)
 
-    captured = CapturedFiles(records=[], carried={})
     large = large or LargeFiles(root)
-    records = _inspected(groups)
+    records = files.records_with_stat()
     tmpfs_devices = tmpfs_below(root)
     for record in copy_selection.small_files(records, tmpfs_devices) + large.choose(records, tmpfs_devices):
         check_deadline = partial(_check_deadline, left, record.path)
@@ -215,26 +208,27 @@ def capture_in_pause(
                 contents = FileContents.read(
                     file.path, record.size, check_deadline, buffer=large.buffer_for(record.path)
                 )
-                groups[record.path] = _attach_copy(groups[record.path], contents, captured.carried)
+                files.add_copy(record.path, contents)
 
-    _mark_settled(groups, large)
+    _mark_settled(files, large)
+    held = {}
     if holding is not None:
         # The job may delete these files as soon as it resumes.
-        to_copy_later = copied_after_pause(_inspected(groups), inputs)[:_HELD_FILES]
-        captured.held.update(_hold_open(to_copy_later, root, holding))
-    return replace(captured, records=_flatten(groups))
+        to_copy_later = copied_after_pause(files.records_with_stat(), inputs)[:_HELD_FILES]
+        held = _hold_open(to_copy_later, root, holding)
+    return CapturedFiles(files.records(), files.copies, held)
 
 
-def _mark_settled(groups: dict[str, list[FileRecord]], large: LargeFiles) -> None:
+def _mark_settled(files: FileTable, large: LargeFiles) -> None:
     """Of the files that the job may overwrite and that have no copy, mark those whose mtime will show it."""
     now_ns = time.time_ns()
-    for record in primary_records(_inspected(groups)):
+    for record in primary_records(files.records_with_stat()):
         if not record.in_place or record.carried:
             continue
         # A write through a mapping sets the mtime only if the file's pages are write-protected.
         writes_set_mtime = not record.mapped or (record.dev, record.ino, record.mtime_ns) in large.protected
         if writes_set_mtime and mtimes.is_past(record.mtime_ns, now_ns):
-            _update(groups, record, settled=True)
+            files.update(record.path, settled=True)
 
 
 def _hold_open(records: Iterable[FileRecord], root: Root, holding: ExitStack) -> dict[str, Path]:
@@ -248,70 +242,30 @@ def _hold_open(records: Iterable[FileRecord], root: Root, holding: ExitStack) ->
     return fd_paths
 
 
-def _was_inspected(record: FileRecord) -> bool:
-    return record.ino != 0
-
-
-def _inspected(groups: dict[str, list[FileRecord]]) -> list[FileRecord]:
-    """Return the records of the files on which the take has called stat(2) in the pause. That leaves out
-    libraries, which are most of a job's files.
-    """
-    return [record for group in groups.values() if group[0].ino for record in group]
-
-
-def _update(groups: dict[str, list[FileRecord]], record: FileRecord, **facts: Any) -> None:
-    """Set fields in all records of the file that `record` describes."""
-    groups[record.path] = [replace(member, **facts) for member in groups[record.path]]
-
-
 def _check_deadline(left: Callable[[], timedelta], path: str) -> None:
     if not left():
         raise PauseSpentError(path=path)
 
 
-def _flatten(groups: dict[str, list[FileRecord]]) -> list[FileRecord]:
-    return [record for group in groups.values() for record in group]
-
-
-def _attach_copy(
-    group: list[FileRecord], contents: FileContents, carried: dict[str, FileContents]
-) -> list[FileRecord]:
-    """Add a file's copy to `carried` under a new name, and return the file's records with that name."""
-    stream = f"file/{len(carried)}"
-    carried[stream] = contents
-    return [replace(record, carried=stream) for record in group]
-
-
-def _with_current_stat(group: list[FileRecord], root: Root) -> list[FileRecord]:
-    """Return a file's records with its present owner, mtime and inode, if it is still a regular file."""
-    try:
-        file_stat = stat_path(group[0].path, root)
-    except OSError:
-        return group
-    return [with_stat(record, file_stat) for record in group] if stat.S_ISREG(file_stat.st_mode) else group
-
-
-def _hash_outputs(
-    groups: dict[str, list[FileRecord]], root: Root, outputs: Collection[str], began: float
-) -> None:
+def _hash_outputs(files: FileTable, root: Root, outputs: Collection[str], began: float) -> None:
     """Record a digest of what the job has written so far to the unmapped files that have no copy.
 
     A log, or a file that only grows, is hashed even if the job has extended it since the pause. A file that
     the job may overwrite is hashed only while its mtime proves it unchanged.
     """
     overwritable = []
-    for record in primary_records(_flatten(groups)):
+    for record in files.primaries():
         is_unstored_output = record.writable and not record.mapped and not record.carried
         if not is_unstored_output:
             continue
-        kind = kind_of(record, paths=groups, outputs=outputs, sqlite=False, locked=())
+        kind = kind_of(record, paths=files.paths, outputs=outputs, sqlite=False, locked=())
         if kind is FileKind.LOG or not record.in_place:
             # A file with a temporary name may be an unfinished checkpoint. It is hashed whole, because two
             # checkpoints may differ in only a few bytes.
             sampled = not temporary_kind(record)
             file_digest = _digest_of_prefix(record, root, sampled=sampled, unchanged=False)
             if file_digest:
-                _update(groups, record, digest=file_digest, sampled=sampled)
+                files.update(record.path, digest=file_digest, sampled=sampled)
         elif record.settled and kind is not FileKind.DATABASE:
             job_has_written = record.mtime_ns / 1e9 >= began
             if job_has_written:
@@ -320,7 +274,7 @@ def _hash_outputs(
     # The job's next write makes the digest worthless, so the small ones go first.
     overwritable.sort(key=lambda record: record.size)
     for record in copy_selection.within_budget(overwritable, _OVERWRITABLE_TOTAL_BYTES):
-        _update(groups, record, digest=_digest_of_prefix(record, root, sampled=False, unchanged=True))
+        files.update(record.path, digest=_digest_of_prefix(record, root, sampled=False, unchanged=True))
 
 
 def capture_after_pause(
@@ -341,33 +295,24 @@ def capture_after_pause(
     :param inputs: as for :func:`copied_after_pause`.
     :raises SharedFileMissedError: a mapped file on a tmpfs was not copied in the pause.
     """
-    groups = group_by_path(captured.records)
-    carried = dict(captured.carried)
+    files = FileTable(captured.records, captured.carried)
     tmpfs_devices = tmpfs_below(root)
-    for path, group in groups.items():
-        if not _was_inspected(group[0]):
-            groups[path] = _with_current_stat(group, root)
-        record = primary_record(groups[path])
+    files.add_missing_stats(root)
+    for record in files.primaries():
         if record.in_place and not record.carried:
             if record.mapped and record.dev in tmpfs_devices:
-                raise SharedFileMissedError(path=path)
+                raise SharedFileMissedError(path=record.path)
             # The mtime is reliable if the job will not write again, or has not yet written to the file.
             if not goes_on or mtimes.is_past(record.mtime_ns, int(began * mtimes.SECOND)):
-                _update(groups, record, settled=True)
-    _copy_vanishing(groups, root, carried, captured.held, inputs)
-    _hash_outputs(groups, root, outputs, began)
-    return CapturedFiles(_flatten(groups), carried)
+                files.update(record.path, settled=True)
+    _copy_vanishing(files, root, captured.held, inputs)
+    _hash_outputs(files, root, outputs, began)
+    return CapturedFiles(files.records(), files.copies)
 
 
-def _copy_vanishing(
-    groups: dict[str, list[FileRecord]],
-    root: Root,
-    carried: dict[str, FileContents],
-    held: Mapping[str, Path],
-    inputs: OwnInputs | None,
-) -> None:
+def _copy_vanishing(files: FileTable, root: Root, held: Mapping[str, Path], inputs: OwnInputs | None) -> None:
     """Copy the files that :func:`copied_after_pause` chooses, unless they change before or while we read."""
-    for record in copied_after_pause(_flatten(groups), inputs):
+    for record in copied_after_pause(files.records(), inputs):
         with suppress(OSError), ExitStack() as stack:
             path = held.get(record.path)
             if path is None:
@@ -375,7 +320,7 @@ def _copy_vanishing(
             if _is_unchanged(record, path):
                 contents = FileContents.read(path, record.size)
                 if _is_unchanged(record, path):
-                    groups[record.path] = _attach_copy(groups[record.path], contents, carried)
+                    files.add_copy(record.path, contents)
 
 
 def complete_from_precopy(
@@ -388,8 +333,7 @@ def complete_from_precopy(
     :param earlier: the records of the job's files that were made during the pre-copy.
     """
     precopied = {record.path: record for record in primary_records(earlier) if not record.writable}
-    groups = {}
-    carried = dict(captured.carried)
+    changed_records = []
     unchanged_records = list[FileRecord]()
     for path, group in group_by_path(captured.records).items():
         current = primary_record(group)
@@ -399,9 +343,11 @@ def complete_from_precopy(
                 replace(previous, id=record.id, flags=record.flags, pos=record.pos) for record in group
             )
         else:
-            groups[path] = group if _was_inspected(current) else _with_current_stat(group, root)
-    _copy_vanishing(groups, root, carried, captured.held, inputs=None)
-    return CapturedFiles(unchanged_records + _flatten(groups), carried)
+            changed_records += group
+    files = FileTable(changed_records, captured.carried)
+    files.add_missing_stats(root)
+    _copy_vanishing(files, root, captured.held, inputs=None)
+    return CapturedFiles(unchanged_records + files.records(), files.copies)
 
 
 def _version(record: FileRecord) -> object:
@@ -443,9 +389,8 @@ def add_digests(captured: CapturedFiles, root: Root) -> list[FileRecord]:
     """At the end of a take, hash those of the job's files that have no build-id and no full hash yet, so that
     a restore can tell whether they have changed. Returns the records of all the job's files.
     """
-    groups = group_by_path(captured.records)
-    for path, group in groups.items():
-        record = primary_record(group)
+    files = FileTable(captured.records)
+    for record in files.primaries():
         file_digest = ""
         sampled = not record.carried and record.size > _FULL_DIGEST_BYTES
         lacks_full_hash = not record.build_id and (record.sampled or not record.digest)
@@ -454,8 +399,8 @@ def add_digests(captured: CapturedFiles, root: Root) -> list[FileRecord]:
         elif lacks_full_hash and record.mtime_is_reliable:
             file_digest = _digest_of_prefix(record, root, sampled=sampled, unchanged=True)
         if file_digest:
-            groups[path] = [replace(member, digest=file_digest, sampled=sampled) for member in group]
-    return _flatten(groups)
+            files.update(record.path, digest=file_digest, sampled=sampled)
+    return files.records()
 
 
 def _is_unchanged(record: FileRecord, file: Path) -> bool:

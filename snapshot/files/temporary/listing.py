@@ -26,7 +26,7 @@ class ListedEntry(NamedTuple):
     path: str
     stat: os.stat_result
     top: str = ""
-    """The outermost of the job's own folders around it, or else its own path."""
+    """The path from which :func:`walk` has reached it: a folder above it, or its own path."""
 
 
 class FolderReader:

@@ -67,8 +67,9 @@ class TemporaryFileOwnership:
         shared: Collection[str],
     ) -> None:
         self.locations = locations
+        self.tmpdirs = [location.path for location in locations if location.is_tmpdir]
         self._root = root
-        self._uid = uid
+        self.uid = uid
         self._job_start = began
         self._shared = shared
         self._folders_to_list = {location: [location.path] for location in locations}
@@ -98,7 +99,7 @@ class TemporaryFileOwnership:
                 continue
             is_private = location.of_batch_job or self._is_new_folder(location.path, needs_birth=True)
             with suppress(OSError), open_path(location.path, self._root) as folder:
-                if is_private and folder.stat.st_uid == self._uid:
+                if is_private and folder.stat.st_uid == self.uid:
                     self.own.add(location.path)
 
     def add_held(self, paths: Iterable[str]) -> None:
@@ -112,14 +113,13 @@ class TemporaryFileOwnership:
             if not self.is_own(path) and self._is_new_folder(path):
                 self.own.add(path)
 
-    def list_candidates(self, most_names: int, held: Collection[str] = ()) -> None:
+    def list_candidates(self, held: Collection[str] = (), *, in_pause: bool) -> None:
         """Add to :attr:`candidates` the entries that may be the job's, and are not yet own or foreign.
 
-        :param most_names: :data:`MOST_NAMES` before the pause, :data:`MOST_NAMES_IN_PAUSE` in it.
         :param held: the paths that the job has open or mapped, which are skipped.
         """
         for location, folders in self._folders_to_list.items():
-            reader = FolderReader(self._root, most_names)
+            reader = FolderReader(self._root, MOST_NAMES_IN_PAUSE if in_pause else MOST_NAMES)
             for folder in folders:  # `_classify` may append to this list
                 # Such a folder gets a warning anyway, and its many undecided names would lengthen the pause.
                 if folder in self.too_full:
@@ -127,9 +127,8 @@ class TemporaryFileOwnership:
                 for entry in reader.entries(folder, self._foreign):
                     if entry.path not in held:
                         self._classify(entry, location)
-            is_before_pause = most_names == MOST_NAMES
             hit_name_limit = reader.names_left < 0
-            if is_before_pause and hit_name_limit:
+            if hit_name_limit and not in_pause:
                 self.too_full.update(reader.unfinished[:1])
         # The job's own folders need no more candidates: the take walks them as a whole.
         for folders in self._folders_to_list.values():
@@ -139,7 +138,7 @@ class TemporaryFileOwnership:
         """Record an entry as foreign, or as a candidate for the memory search."""
         path = entry.path
         mode = entry.stat.st_mode
-        belongs_to_user = entry.stat.st_uid == self._uid and not stat.S_ISSOCK(mode)
+        belongs_to_user = entry.stat.st_uid == self.uid and not stat.S_ISSOCK(mode)
         changed_during_job = belongs_to_user and entry.stat.st_ctime >= self._job_start
         is_header = belongs_to_user and basename(dirname(path)) == _HEADERS
         if belongs_to_user and COMPILE_CACHE.fullmatch(path):
@@ -178,7 +177,7 @@ class TemporaryFileOwnership:
         with suppress(OSError), open_path(path, self._root) as folder:
             created = birth_time(folder) or (0 if needs_birth else folder.stat.st_ctime)
             is_new = created >= self._job_start and path not in self._shared
-            return is_new and folder.stat.st_uid == self._uid
+            return is_new and folder.stat.st_uid == self.uid
         return False
 
     def search(

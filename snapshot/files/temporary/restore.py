@@ -1,9 +1,8 @@
 """Recreates a job's closed temporary files. No file is replaced that may be another job's.
 
 These are files in /tmp, /dev/shm and TMPDIR that the job had made but did not have open, so criu knows
-nothing of them (:mod:`.take`). Their contents lie in "streams", the named blobs of a snapshot, and small
-files share one. A record's `carried` names its stream, and `pos` is its offset there. "Places" are the
-folders, FIFOs and socket paths that the restore needs or recreates.
+nothing of them (:mod:`.take`). Small files share a stream: a record's `carried` names it, and `pos` is the
+file's offset there.
 """
 
 from __future__ import annotations

@@ -72,7 +72,9 @@ def rules(name: str, record: RouteRecord, *, owned: bool = False) -> str:
     lines = ["flags owner"] if owned else []
     chains: dict[str, list[str]] = defaultdict(list)
     for version in (4, 6):
-        lines += _FamilyRules(version, record, chains).sets
+        family = _FamilyRules(version, record, chains)
+        family.add_all()
+        lines += family.sets
     for chain, chain_rules in chains.items():
         hook, first_rule = _CHAINS[chain]
         lines += [f"chain {chain} {{ type {hook}", first_rule, *chain_rules, "}"]
@@ -99,31 +101,39 @@ class _FamilyRules:
         self._version = version
         self._record = record
         self._chains = chains
-        self._ip = ip = "ip" if version == 4 else "ip6"
+        self._ip = "ip" if version == 4 else "ip6"
         self.sets: list[str] = []
+
+    def add_all(self) -> None:
+        self._add_fence()
+        self._add_connections("tcp", "conns")  # native/criu_cow/base/connections.h knows this name
+        self._add_connections("udp", "datagrams")
+        self._add_redirects()
+        self._add_aliases()
+
+    def _add_fence(self) -> None:
         # The address that the socket sees is fenced too: a reset from there would reach the socket.
         fenced = [
             flow.to(address)
-            for flow, old, new in record.fenced
+            for flow, old, new in self._record.fenced
             for address in (old, new, flow.remote)
             if self._in_family(address)
         ]
         if fenced:
             reference = self._declare("fenced", {_key_of(flow): "" for flow in fenced})
-            chains["fence"].append(f"{self._incoming('tcp')} {reference} drop")
-        self._connections("tcp", "conns")  # native/criu_cow/base/connections.h knows this name
-        self._connections("udp", "datagrams")
-        self._redirects()
-        aliases = [alias for alias in record.aliases if self._in_family(alias.to)]
+            self._chains["fence"].append(f"{self._incoming('tcp')} {reference} drop")
+
+    def _add_aliases(self) -> None:
+        aliases = [alias for alias in self._record.aliases if self._in_family(alias.to)]
         if aliases:
             self._translate_outgoing(
                 "aliases",
-                f"{ip} daddr . udp dport",
+                f"{self._ip} daddr . udp dport",
                 {(alias.address, alias.port): alias.to for alias in aliases},
             )
             self._translate_incoming(
                 "aliases",
-                f"{ip} saddr . udp sport",
+                f"{self._ip} saddr . udp sport",
                 (((alias.to, alias.port), alias.address) for alias in aliases),
             )
 
@@ -152,7 +162,7 @@ class _FamilyRules:
         self.sets.append(f"{kind} {name} {{ type {element_type} ; elements = {{ {', '.join(texts)} }} ; }}")
         return f"@{name}"
 
-    def _connections(self, kind: str, name: str) -> None:
+    def _add_connections(self, kind: str, name: str) -> None:
         flows = [
             (flow, wire) for flow, wire in self._record.flows if flow.kind == kind and self._in_family(wire)
         ]
@@ -201,7 +211,7 @@ class _FamilyRules:
             reference = self._declare(f"{name}_late", after_routing)
             self._chains["late"].append(f"{_MARK_IS} {_LATE} {rewrite} {reference} {_CLEAR}")
 
-    def _redirects(self) -> None:
+    def _add_redirects(self) -> None:
         """Add the NAT rules for new connections to ports that have moved."""
         record = self._record
         redirects = [redirect for redirect in record.redirects if self._in_family(redirect.to)]

@@ -13,7 +13,7 @@ from datetime import timedelta
 
 import pytest
 
-from cw_snapshot.snapshot.files.temporary import listing, memory_search, ownership, take
+from cw_snapshot.snapshot.files.temporary import listing, memory_search, ownership, selection, take
 from cw_snapshot.snapshot.files.temporary.locations import TemporaryLocation, locations_of
 from cw_snapshot.snapshot.files.temporary.memory_search import NameSearch
 from cw_snapshot.snapshot.files.temporary.ownership import TemporaryFileOwnership
@@ -47,7 +47,7 @@ def decided(top, pid, began, budget=memory_search.BUDGET_BYTES, uid=None):
     owner = TemporaryFileOwnership(
         [TemporaryLocation(str(top), top.name)], ROOT, uid or os.getuid(), began, ()
     )
-    owner.list_candidates(ownership.MOST_NAMES)
+    owner.list_candidates(in_pause=False)
     owner.search([pid], budget, is_stopped=True)
     return owner
 
@@ -139,7 +139,7 @@ def test_some_values_make_no_tmpdir(tmpdir):
 @pytest.mark.parametrize("exceeded", [None, "IN_PAUSE_BYTES", "IN_PAUSE_FILES"])
 def test_shared_memory_is_stored_as_in_the_pause_or_gets_a_warning(tmp_path, knowing, monkeypatch, exceeded):
     if exceeded:
-        monkeypatch.setattr(take, exceeded, 0)
+        monkeypatch.setattr(selection, exceeded, 0)
     began = begin()
     with tempfile.NamedTemporaryFile(dir="/dev/shm", buffering=0) as block:
         block.write(b"old")

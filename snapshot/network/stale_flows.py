@@ -1,0 +1,78 @@
+"""Finds and removes the conntrack entries and closed sockets that would disturb migrated connections."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from cw_snapshot.snapshot.kernel.net import conntrack, tcp_diag
+from cw_snapshot.snapshot.network import socket_peers
+from cw_snapshot.snapshot.network.translation import (
+    real_addresses,
+)
+from cw_snapshot.snapshot.network.translation.route_records import Flow, RouteChanges, RouteRecord
+
+
+def forget_pending_connects(before: RouteRecord, routes: RouteChanges) -> None:
+    """Delete the conntrack entries of unanswered connects to redirected ports that lead to a source node.
+
+    NAT is decided at a connection's first SYN, which the source node has dropped. A SYN that was repeated
+    just now leads to the target node already, and must stay tracked.
+    """
+    ports = {port for _, _, port, _ in (*before.redirects, *routes["redirects"])}
+    if ports:
+        dialling = tcp_diag.sockets(tcp_diag.TcpState.SYN_SENT)
+        redirected = (_ends_of(sock) for sock in dialling if sock.remote_port in ports)
+        conntrack.forget_leading_to(routes["moves"], redirected)
+
+
+def _ends_of(sock: tcp_diag.TcpSocket) -> conntrack.Endpoints:
+    return sock.local, sock.local_port, sock.remote, sock.remote_port
+
+
+def misleading_replies(
+    tracked: Iterable[tuple[conntrack.Endpoints, conntrack.Endpoints]], record: RouteRecord
+) -> list[conntrack.Endpoints]:
+    """Find this node's closed TCP connections whose conntrack entry leads elsewhere than their port is
+    redirected to now, and return the ends of their replies.
+
+    :param tracked: the ends of each connection before NAT, and those of its replies.
+    """
+    leads_to = {
+        (redirect.address, redirect.port): redirect.to
+        for redirect in record.redirects
+        if redirect.kind == "tcp"
+    }
+    replies = {}
+    for (local, local_port, remote, remote_port), reply in tracked:
+        flow = Flow("tcp", str(local), local_port, str(remote), remote_port)
+        tracked_target, *_ = reply
+        present_target = leads_to.get((flow.remote, flow.remote_port))
+        if flow.local in record.here and present_target not in (None, str(tracked_target)):
+            replies[flow] = reply
+    # An open connection may be another job's, and would break without its entry.
+    return [replies[flow] for flow in closed_flows(replies)]
+
+
+def closed_flows(flows: Iterable[Flow]) -> set[Flow]:
+    """Return those of the flows that no socket of our network namespace has."""
+    closed = set(flows)
+    for _ in range(3):  # a listing may skip a socket when others come and go
+        if closed:
+            closed = closed - socket_peers.flows()
+    return closed
+
+
+def forget(flows: Iterable[Flow]) -> None:
+    """Delete the conntrack entries of those flows that are TCP connections."""
+    conntrack.forget(real_addresses.conntrack_ends(flow) for flow in flows if flow.kind == "tcp")
+
+
+def destroy_closed_twins(wires: Iterable[Flow]) -> None:
+    """Destroy the closed sockets that have the ends which a tree's connections will have on the wire.
+
+    An earlier incarnation may have left one for the node to which the peer now migrates. It repeats its FIN,
+    and the migrated peer would accept that.
+    """
+    wire_ends = {real_addresses.conntrack_ends(wire) for wire in wires if wire.kind == "tcp"}
+    closed = tcp_diag.sockets(*tcp_diag.DELIVERING)
+    tcp_diag.destroy_closed(ends for ends in map(_ends_of, closed) if ends in wire_ends)
