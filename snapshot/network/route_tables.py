@@ -15,9 +15,7 @@ from pathlib import Path
 
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.network import stale_flows
-from cw_snapshot.snapshot.network.translation import (
-    route_records,
-)
+from cw_snapshot.snapshot.network.translation import route_records
 from cw_snapshot.snapshot.network.translation.route_holder import RouteHolder
 from cw_snapshot.snapshot.network.translation.route_records import RouteRecord
 

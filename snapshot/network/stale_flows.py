@@ -6,9 +6,7 @@ from collections.abc import Iterable
 
 from cw_snapshot.snapshot.kernel.net import conntrack, tcp_diag
 from cw_snapshot.snapshot.network import socket_peers
-from cw_snapshot.snapshot.network.translation import (
-    real_addresses,
-)
+from cw_snapshot.snapshot.network.translation import real_addresses
 from cw_snapshot.snapshot.network.translation.route_records import Flow, RouteChanges, RouteRecord
 
 

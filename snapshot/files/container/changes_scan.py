@@ -12,18 +12,8 @@ from enum import Enum, auto
 from pathlib import Path
 
 from cw_snapshot.snapshot.files.container.areas import WritableAreas
-from cw_snapshot.snapshot.files.container.changes_format import (
-    FOLDERS,
-    SET_ID,
-    ChangeEntry,
-    ChangeType,
-)
-from cw_snapshot.snapshot.files.container.changes_walk import (
-    VANISHED,
-    WalkedEntry,
-    opened_beneath,
-    walk,
-)
+from cw_snapshot.snapshot.files.container.changes_format import FOLDERS, SET_ID, ChangeEntry, ChangeType
+from cw_snapshot.snapshot.files.container.changes_walk import VANISHED, WalkedEntry, opened_beneath, walk
 from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.take.file_capture import PauseSpentError
 from cw_snapshot.snapshot.files.take.mtimes import is_past

@@ -24,21 +24,14 @@ from typing import TYPE_CHECKING
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.container import changes_format
 from cw_snapshot.snapshot.files.container.areas import innermost, of_container
-from cw_snapshot.snapshot.files.container.changes_format import (
-    DATA,
-    KEY,
-    ChangesSummary,
-    ChangeType,
-)
+from cw_snapshot.snapshot.files.container.changes_format import DATA, KEY, ChangesSummary, ChangeType
 from cw_snapshot.snapshot.files.container.changes_scan import (
     ChangeScan,
     ReadScope,
     ScanFailedError,
     largest_folder,
 )
-from cw_snapshot.snapshot.files.container.changes_walk import (
-    root_identity,
-)
+from cw_snapshot.snapshot.files.container.changes_walk import root_identity
 from cw_snapshot.snapshot.files.container.hook_changes import written_by_hooks
 from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.records import FileRecord, with_stat

@@ -36,12 +36,7 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import absolute, path_under
 from cw_snapshot.snapshot.files.special import ghosts
 from cw_snapshot.snapshot.files.special.link_search import InodeId, LinkedFile, find
-from cw_snapshot.snapshot.files.special.links_file import (
-    FIRST_COPY,
-    LinksFile,
-    copied_line,
-    named_line,
-)
+from cw_snapshot.snapshot.files.special.links_file import FIRST_COPY, LinksFile, copied_line, named_line
 from cw_snapshot.snapshot.files.special.links_file import LINKS_FILE as LINKS_FILE
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs

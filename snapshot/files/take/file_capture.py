@@ -39,12 +39,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot.files.contents import FileContents, tmpfs_below
 from cw_snapshot.snapshot.files.kinds import FileKind, kind_of, temporary_kind
-from cw_snapshot.snapshot.files.records import (
-    FileRecord,
-    group_by_path,
-    primary_record,
-    primary_records,
-)
+from cw_snapshot.snapshot.files.records import FileRecord, group_by_path, primary_record, primary_records
 from cw_snapshot.snapshot.files.take import copy_selection, mtimes
 from cw_snapshot.snapshot.files.take.file_table import FileTable
 from cw_snapshot.snapshot.files.take.large_files import LargeFiles

@@ -8,12 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from cw_snapshot.snapshot.files.contents import FileContents
-from cw_snapshot.snapshot.files.records import (
-    FileRecord,
-    group_by_path,
-    primary_record,
-    with_stat,
-)
+from cw_snapshot.snapshot.files.records import FileRecord, group_by_path, primary_record, with_stat
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import stat_path
 

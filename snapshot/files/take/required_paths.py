@@ -158,10 +158,12 @@ def _bound_path(usk: Any, root: Root) -> str:
     is_connected_stream = usk.type != _SOCK_DGRAM and usk.state == _ESTABLISHED
     if is_connected_stream:
         return ""
-    return _resolved(os.path.normpath(PurePosixPath("/", usk.name_dir, name)), usk.file_perms.uid, root)
+    return resolved_socket_path(
+        os.path.normpath(PurePosixPath("/", usk.name_dir, name)), usk.file_perms.uid, root
+    )
 
 
-def _resolved(socket: str, uid: int, root: Root = ROOT) -> str:
+def resolved_socket_path(socket: str, uid: int, root: Root = ROOT) -> str:
     """Return the path that a job's unix socket is bound to, with the symbolic links in it resolved where that
     is safe.
 
@@ -330,22 +332,10 @@ def closed_files_of(metadata: TreeMetadata) -> list[FileJson]:
 
 
 def from_metadata(metadata: TreeMetadata) -> list[RequiredPath]:
-    """Read from a tree's metadata the folders, FIFOs and socket paths that criu needs. Older snapshots name
-    only folders and sockets.
-    """
+    """Read from a tree's metadata the folders, FIFOs and socket paths that criu needs."""
     if "places" in metadata:
         tmpdirs = tmpdirs_of(metadata)
         return [RequiredPath.from_json(place).with_tmpdirs(tmpdirs) for place in metadata["places"]]
-    return _from_older_metadata(metadata)
+    from cw_snapshot.legacy.file_records import places_of  # it imports this module
 
-
-def _from_older_metadata(metadata: TreeMetadata) -> list[RequiredPath]:
-    by_path = {path: RequiredPath(path, PathKind.FOLDER) for path in metadata["directories"]}
-    uid = metadata["processes"][0].get("uid", 0)
-    for socket in metadata["sockets"]:
-        if not socket["local"].startswith("/"):
-            continue
-        parent = str(PurePosixPath(_resolved(socket["local"], uid)).parent)
-        if socket["kind"] == "unix" and is_volatile(parent):  # whether criu needs it is not known
-            by_path.setdefault(parent, RequiredPath(parent, PathKind.ABOVE, uid=uid, made=True))
-    return list(by_path.values())
+    return places_of(metadata)

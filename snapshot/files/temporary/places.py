@@ -10,10 +10,7 @@ from pathlib import PurePosixPath
 from posixpath import dirname
 
 from cw_snapshot.snapshot.files.records import is_volatile
-from cw_snapshot.snapshot.files.take.required_paths import (
-    PathKind,
-    RequiredPath,
-)
+from cw_snapshot.snapshot.files.take.required_paths import PathKind, RequiredPath
 from cw_snapshot.snapshot.files.temporary.listing import ListedEntry
 from cw_snapshot.snapshot.files.temporary.ownership import TemporaryFileOwnership
 from cw_snapshot.snapshot.kernel.access.roots import Root

@@ -34,11 +34,7 @@ from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.take.file_capture import PauseSpentError
 from cw_snapshot.snapshot.files.take.large_files import copy_budget
-from cw_snapshot.snapshot.files.take.required_paths import (
-    TEMPORARY_KEY,
-    RequiredPath,
-    inspect_paths,
-)
+from cw_snapshot.snapshot.files.take.required_paths import TEMPORARY_KEY, RequiredPath, inspect_paths
 from cw_snapshot.snapshot.files.temporary import left_files, listing, memory_search
 from cw_snapshot.snapshot.files.temporary.copies import TemporaryCopies
 from cw_snapshot.snapshot.files.temporary.findings import doubts, left_behind, maybe_stale
