@@ -37,7 +37,7 @@ from cw_snapshot.snapshot.files.later import entries, moves
 from cw_snapshot.snapshot.files.libraries import small_inputs
 from cw_snapshot.snapshot.files.take import own_inputs
 from cw_snapshot.snapshot.files.temporary import listing, ownership
-from cw_snapshot.snapshot.files.temporary import take as temporary
+from cw_snapshot.snapshot.files.temporary import selection as temporary
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.storage.format.commit import MAX_COMMIT_SIZE, MAX_IDENTITY_LENGTH
 from cw_snapshot.storage.format.manifest import MAX_HEADER_SIZE
