@@ -299,6 +299,7 @@ class TreeGpusJson(TypedDict):
     gpus: list[GpuDeviceJson]
     """All GPUs of the node. The tree's own are in `job_gpus`."""
     bytes: dict[str, Count]
+    """By UUID, the memory that a restore must find free."""
     arenas: NotRequired[list[ArenaJson]]
     kept: NotRequired[KeptLayout]
 
@@ -417,10 +418,13 @@ class MetadataParts(TypedDict, total=False):
 
     gpu: TreeGpusJson
     communicators: _Text
+    """Whether NCCL's were `kept` or `recreated`."""
     job_gpus: list[_Text]
     pci_addresses: list[_Text]
+    """With communicators: the address of each of `job_gpus`, or an empty text."""
     nvlink_domain: _Text
     rdma_devices: list[_Text]
+    """The RDMA devices that the job used. Without `rdma_rails`, it needs the same names again."""
     rdma_rails: list[RailRequirement]
 
 

@@ -70,7 +70,7 @@ def _own_pause(program: Path, device: Path, size: int) -> float:
             )
             try:
                 take.prepare()
-                driver = take._gpu
+                driver = take._driver
                 assert isinstance(driver, cuda.CudaBackend)
                 driver.seconds.clear()
                 for phase in (

@@ -114,9 +114,9 @@ class CriuSession:
         self._log = log
         self._rpc = rpc()
         self._death_error = death
-        # `_awaits_answer`: a request of warm_up() is outstanding. `_ended`: criu has sent its final response,
-        # or died.
-        self._awaits_answer = self._ended = False
+        self._is_warming_up = False
+        self._ended = False
+        """Whether criu has sent its final response, or died."""
         self.died = False
         """Whether criu exited without a final response or had to be killed."""
 
@@ -149,7 +149,7 @@ class CriuSession:
 
     def _ask(self, **question: Any) -> None:
         self._send(self._rpc.criu_req(keep_open=True, **question))
-        self._awaits_answer = True
+        self._is_warming_up = True
 
     def wait_warm(self, limit: timedelta) -> None:
         """Wait for criu's answer to the check of kernel features that :meth:`warm_up` requested, if it is
@@ -157,20 +157,22 @@ class CriuSession:
 
         :raises CriuFailedError: criu can't work on this kernel.
         """
-        if self._awaits_answer:
+        if self._is_warming_up:
             self.finish(limit)
             # That response has ended only the warm-up. criu now waits for the next request.
-            self._awaits_answer = self._ended = False
+            self._is_warming_up = False
+            self._ended = False
 
     def _send(self, message: Any) -> None:
         try:
             self._connection.send(message.SerializeToString())
         except OSError as error:
-            raise self.death() from error
+            raise self.mark_dead() from error
 
-    def death(self) -> CriuDiedError:
+    def mark_dead(self) -> CriuDiedError:
         """Mark criu as dead and return the error to raise. Nothing more is sent to it."""
-        self._ended = self.died = True
+        self._ended = True
+        self.died = True
         return self._death_error(what=self._what, evidence=criu_errors(self._log))
 
     def next(self, stage: str, limit: timedelta) -> CriuCallback | CriuResult:
@@ -184,9 +186,9 @@ class CriuSession:
         except TimeoutError as error:
             raise CriuTimeoutError(stage=stage, seconds=limit.total_seconds()) from error
         except OSError as error:
-            raise self.death() from error
+            raise self.mark_dead() from error
         if not datagram:
-            raise self.death()
+            raise self.mark_dead()
         answer = self._rpc.criu_resp()
         answer.ParseFromString(datagram)
         if answer.type == self._rpc.NOTIFY:

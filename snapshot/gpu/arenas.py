@@ -15,6 +15,7 @@ from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TypedDict
 
 from cw_snapshot.snapshot.gpu.inventory import GpuContext, GpuDevice
 from cw_snapshot.snapshot.gpu.pending_memory import record_name, write_records
@@ -38,6 +39,15 @@ class Arena:
     """How many of the file's bytes are GPU memory, once the driver has said so."""
 
 
+class _ArenaHolderJson(TypedDict):
+    """A file in :data:`FOLDER`."""
+
+    guard: int
+    starttime: int
+    fds: dict[str, int]
+    """The guard's descriptor of each arena, by the GPU's UUID."""
+
+
 def stream_name(ns_pid: int, uuid: str) -> str:
     """Return the name under which a snapshot stores an arena."""
     return f"gpu/{ns_pid}/{uuid}"
@@ -49,7 +59,7 @@ def expected_sizes(
     """Return the bytes to pin for each process and GPU on which it has memory; None if that can't be told.
     Too few only slow the copy down.
 
-    :param gpus: the job's GPUs, as :func:`inventory.attribute_to_job` returns them.
+    :param gpus: the job's GPUs, as :func:`job_memory.attribute_to_job` returns them.
     """
     if all(gpu.pids is not None for gpu in gpus):
         return {(context.pid, context.uuid): context.used or 0 for context in running if context.pid in pids}
@@ -90,11 +100,11 @@ def descriptors(arenas: Sequence[Arena]) -> list[int]:
 
 def record(arenas: Sequence[Arena], guard: int) -> None:
     """Record for `gpu-back` that the process `guard` holds these arenas, under the same descriptors as we."""
-    holder = {"guard": guard, "starttime": procfs.read_stat(guard).starttime}
+    starttime = procfs.read_stat(guard).starttime
     records = {}
     for pid in {arena.pid for arena in arenas}:
         fds = {arena.uuid: arena.fd for arena in arenas if arena.pid == pid}
-        records[pid] = {**holder, "fds": fds}
+        records[pid] = _ArenaHolderJson(guard=guard, starttime=starttime, fds=fds)
     write_records(FOLDER, records)
 
 
@@ -116,7 +126,7 @@ class RecordedArenas:
         self.arenas: list[Arena] = []
         for pid in pids:
             with suppress(procfs.ProcessGoneError, FileNotFoundError):
-                holder = json.loads((FOLDER / record_name(pid)).read_text())
+                holder: _ArenaHolderJson = json.loads((FOLDER / record_name(pid)).read_text())
                 guard = (holder["guard"], holder["starttime"])
                 self._guards.add(guard)
                 self.arenas += [Arena(pid, uuid, _reopen(*guard, fd)) for uuid, fd in holder["fds"].items()]

@@ -27,6 +27,7 @@ from cw_snapshot.snapshot.gpu.inventory import GpuDevice
 
 if TYPE_CHECKING:  # preflight names what is refused in the words of a backend
     from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
+    from cw_snapshot.snapshot.tree_metadata import GpuProcessJson
 
 
 class GpuStepFailedError(CwError):
@@ -228,7 +229,7 @@ class GpuBackend(ABC):
         """
 
     @abstractmethod
-    def restore_info(self) -> list[dict[str, int]]:
+    def restore_info(self) -> list[GpuProcessJson]:
         """Return a dict for each of the job's GPU processes, with its `pid` and the id of the GPU driver's
         `thread` in it, both as seen in the job's pid namespace. The snapshot stores them, since a restored
         process is stopped and can't be asked for that thread.
@@ -290,7 +291,7 @@ class NoGpu(GpuBackend):
     def state(self) -> Mapping[int, str]:
         return {}
 
-    def restore_info(self) -> list[dict[str, int]]:
+    def restore_info(self) -> list[GpuProcessJson]:
         return []
 
     def set_guard(self, pid: int) -> None:

@@ -30,7 +30,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import NotRequired, TypedDict
+from typing import TYPE_CHECKING
 
 from cw_snapshot._system.launcher import INHERIT, NULL, PIPE, HelperMode, HelperProcess
 from cw_snapshot.snapshot.gpu import arenas as gpu_arenas
@@ -45,9 +45,22 @@ from cw_snapshot.snapshot.gpu.backend import (
     GpuProcessStoppedError,
     GpuStepFailedError,
 )
+from cw_snapshot.snapshot.gpu.cuda_answers import (
+    INVALID_VALUE,
+    OPERATING_SYSTEM,
+    GpuDriverAnswer,
+    GpuStepAnswer,
+    GpuStepOutcome,
+    describe,
+    was_refused,
+)
 from cw_snapshot.snapshot.gpu.inventory import GpuDevice
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.native import program
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import GpuProcessJson
+
 
 _SINCE = {
     DriverFeature.CHECKPOINTS: (12080, 570),
@@ -62,83 +75,11 @@ _SINCE_ON_ARM = (13020, 595)
 """The same for any checkpoint on arm64. Older drivers lock a process there, and then refuse its checkpoint
 (NVIDIA/cuda-checkpoint#51).
 """
-# Values of CUresult.
-_INVALID_VALUE = 1
-_OUT_OF_MEMORY = 2
-_NOT_INITIALIZED = 3
-_OPERATING_SYSTEM = 304
-_NOT_SUPPORTED = 801
-_REPORTED_CAUSES = {
-    ("lock", _NOT_INITIALIZED): "a process that has called cuInit and has no context, such as a launcher",
-    ("checkpoint", _OUT_OF_MEMORY): "a partitioned GPU (MIG)",
-    ("checkpoint", _NOT_SUPPORTED): "drivers before 595 on arm64",
-    ("restore", _INVALID_VALUE): "imported GPU memory, and for a GPU without a replacement",
-}
-"""What users have found behind a call's error (CUresult), where the error's name does not say it."""
 FIRST_FUTURE_PID = 1 << 22
 """From here on, pids stand for processes that a restore has yet to make (cuda_ckpt_c/session.h)."""
 _QUERY_LIMIT = timedelta(seconds=60)
 _RESUME_STEPS = ("close", "restore", "back")
 _IN_A_COPY = ("checkpointing", "restoring")
-
-
-class GpuStepOutcome(TypedDict):
-    """What cw-gpu reports about one process after a step."""
-
-    pid: int
-    thread: int
-    state: str
-    stopped: bool
-    seconds: dict[str, float]
-    """How long each call of the driver took."""
-    outcome: str
-    """`done`, `refused` by the driver, `late` or `crashed`."""
-    # Unless the outcome is `done`:
-    call: NotRequired[str]
-    result: NotRequired[int]
-    """The driver's error number, which `name` spells out; or the signal of a crash."""
-    name: NotRequired[str]
-    needs_driver: NotRequired[int]
-
-
-class _GpuStepAnswer(TypedDict):
-    ok: bool
-    why: str
-    died: NotRequired[bool]
-    """Set by us, in place of an answer."""
-    step: NotRequired[str]
-    processes: NotRequired[list[GpuStepOutcome]]
-    arena_bytes: NotRequired[list[int]]
-
-
-def describe(process: GpuStepOutcome) -> str:
-    """Return a line for an error message that says how a call to the GPU driver went for one process, and
-    which state the process is in.
-    """
-    if process["outcome"] == "done":
-        stopped = ", stopped by a signal" if process["stopped"] else ""
-
-        return f"pid {process['pid']}: {process['state']}{stopped}"
-    return f"pid {process['pid']}: {_failure(process)}; the process is {process['state']}"
-
-
-def _failure(process: GpuStepOutcome) -> str:
-    reason = {
-        "refused": process["name"],
-        "late": "did not return in time",
-        "crashed": f"crashed (signal {process['result']})",
-    }[process["outcome"]]
-    needs = (
-        f"; driver {process['needs_driver']} or newer supports this call" if "needs_driver" in process else ""
-    )
-    cause = _REPORTED_CAUSES.get((process["call"], process["result"]))
-    reported = f" (users report this error for {cause})" if cause and process["outcome"] == "refused" else ""
-    return f"{process['call']} {reason}{reported}{needs}"
-
-
-def _refused(process: GpuStepOutcome, call: str, result: int) -> bool:
-    """Return whether cw-gpu's answer about a process says that this call of the driver gave this error."""
-    return process["outcome"] == "refused" and (process["call"], process["result"]) == (call, result)
 
 
 def _is_dying(pid: int) -> bool:
@@ -157,7 +98,7 @@ def without_cuda(pids: Sequence[int]) -> list[int]:
     limit_ms = round(_QUERY_LIMIT.total_seconds() * 1000)
     command = [program("cw-gpu"), "thread", "--limit", str(limit_ms), *map(str, pids)]
     query = HelperProcess("cw-gpu thread", command, stdio=(INHERIT, PIPE, PIPE)).finish()
-    processes = json.loads(query.stdout)["processes"] if query.stdout else []
+    processes: list[GpuStepOutcome] = json.loads(query.stdout)["processes"] if query.stdout else []
     return [
         process["pid"] for process in processes if process["outcome"] == "refused" and process["result"] > 0
     ]
@@ -174,17 +115,17 @@ class _ArenaGuard:
 
     def __init__(self) -> None:
         self._read_end, self.stdin = os.pipe()
-        self._process: HelperProcess | None = None
+        self._helper: HelperProcess | None = None
 
     def start(self, arenas: Sequence[Arena], names: Sequence[str], log: Path) -> None:
-        self._process = HelperProcess(
+        self._helper = HelperProcess(
             "cw-gpu guard",
             [program("cw-gpu"), "guard", "--log", log.absolute(), *gpu_arenas.arguments(arenas), *names],
             HelperMode.SESSION,
             stdio=(self._read_end, PIPE, NULL),  # it may outlive us, so it must not hold our stderr
             fds=gpu_arenas.descriptors(arenas),
         )
-        with self._process.stdout as output:
+        with self._helper.stdout as output:
             if not output.readline():
                 raise GpuStepFailedError(
                     step="pin",
@@ -192,7 +133,7 @@ class _ArenaGuard:
                         "cw-arena-guard, which protects the host's copy of the GPU memory, did not start"
                     ],
                 )
-        gpu_arenas.record(arenas, self._process.pid)
+        gpu_arenas.record(arenas, self._helper.pid)
 
     def send(self, line: str) -> None:
         os.write(self.stdin, f"{line}\n".encode())  # we have the other end too, so this never fails
@@ -200,8 +141,8 @@ class _ArenaGuard:
     def close(self, *, wait: bool) -> None:
         os.close(self._read_end)
         os.close(self.stdin)
-        if wait and self._process is not None:
-            self._process.wait()
+        if wait and self._helper is not None:
+            self._helper.wait()
 
 
 class CudaBackend(GpuBackend):
@@ -227,17 +168,13 @@ class CudaBackend(GpuBackend):
         super().__init__(pids, log)
         self._arenas = arenas
         is_restore = replaced is not None
-        self._guard = _ArenaGuard() if arenas and not is_restore else None
+        self._arena_guard = _ArenaGuard() if arenas and not is_restore else None
         self.seconds: dict[str, float] = {}
-        """Maps the name of each kind of GPU driver call to the total seconds spent in it. The processes make
-        each call concurrently, so only the slowest one's time is added.
-        """
-        self._processes: list[GpuStepOutcome] = []
+        """The total seconds spent in each call of the driver, by its name."""
+        self._outcomes: list[GpuStepOutcome] = []
         """cw-gpu's latest report about each process of the job."""
         self._crash_instructions: list[str] = []
-        """The command lines that tell cw-gpu, our helper that calls the driver, what to do with the job if
-        this process dies. They are kept so that we can send them again to a restarted cw-gpu.
-        """
+        """What cw-gpu must do with the job if we die. A restarted cw-gpu gets these lines again."""
         self._half_made = is_restore
         """Whether the processes belong to an unfinished restore, and so must be killed if it fails."""
         if replaced is not None:
@@ -249,11 +186,9 @@ class CudaBackend(GpuBackend):
         to the GPUs.
         """
         self._is_blocked = False
-        """Whether cw-gpu, our helper that calls the driver, is blocked in a call because a process of the job
-        is stopped by a signal. The call finishes only after that process gets a SIGCONT.
-        """
-        self._process: HelperProcess
-        self._start(list(map(str, pids)))
+        """Whether cw-gpu is blocked in a call until a stopped process of the job gets a SIGCONT."""
+        self._helper: HelperProcess
+        self._start_helper(list(map(str, pids)))
 
     @classmethod
     def for_later(cls, count: int, log: Path, arenas: Sequence[Arena] = ()) -> CudaBackend:
@@ -276,7 +211,7 @@ class CudaBackend(GpuBackend):
         for arena in self._arenas:  # for a cw-gpu that replaces this one
             arena.pid = pids[arena.pid]
         self.pids = names
-        self._processes = []
+        self._outcomes = []
         self._half_made = True
         for index, name in enumerate(names):
             self._send(f"process {index} {name.replace(':', ' ')}")
@@ -301,7 +236,7 @@ class CudaBackend(GpuBackend):
         fix = f"install driver {release} or newer"
         try:
             query = HelperProcess("cw-gpu driver", [program("cw-gpu"), "driver"], stdio=(INHERIT, PIPE, PIPE))
-            answer = json.loads(query.finish(seconds=_QUERY_LIMIT.total_seconds()).stdout)
+            answer: GpuDriverAnswer = json.loads(query.finish(seconds=_QUERY_LIMIT.total_seconds()).stdout)
         except (subprocess.TimeoutExpired, ValueError):
             return "the driver does not report its version", fix
         version = answer["cuda"]
@@ -310,34 +245,33 @@ class CudaBackend(GpuBackend):
             return ("the driver lacks the custom storage calls", fix) if lacks else ("", "")
         if not version:
             return "no libcuda.so.1", fix
-        # The driver reports 12.8 as 12080.
         return f"the driver's CUDA version is {version // 1000}.{version % 1000 // 10}", fix
 
     @classmethod
     def inventory(cls) -> list[GpuDevice]:
         return gpu_inventory.read()
 
-    def _start(self, names: Sequence[str]) -> None:
+    def _start_helper(self, names: Sequence[str]) -> None:
         options = gpu_arenas.arguments(self._arenas)
         fds = gpu_arenas.descriptors(self._arenas)
-        if self._guard:
-            options += ["--guard", str(self._guard.stdin)]
-            fds.append(self._guard.stdin)
+        if self._arena_guard:
+            options += ["--guard", str(self._arena_guard.stdin)]
+            fds.append(self._arena_guard.stdin)
         command = [program("cw-gpu"), "hold", "--log", str(self.log), *options, *names]
-        self._process = HelperProcess("cw-gpu hold", command, HelperMode.SESSION, fds=fds)
+        self._helper = HelperProcess("cw-gpu hold", command, HelperMode.SESSION, fds=fds)
         self._read_answer()
         for line in self._crash_instructions:
             self._send(line)
 
-    def _read_answer(self) -> _GpuStepAnswer:
-        line = self._process.stdout.readline()
+    def _read_answer(self) -> GpuStepAnswer:
+        line = self._helper.stdout.readline()
         if not line.endswith(b"\n"):
             return {"ok": False, "died": True, "why": "cw-gpu has died"}
-        answer: _GpuStepAnswer = json.loads(line)
+        answer: GpuStepAnswer = json.loads(line)
         return answer
 
     def _send(self, line: str) -> None:
-        self._process.send(f"{line}\n".encode())  # if it has died, the answer reports that
+        self._helper.send(f"{line}\n".encode())  # if it has died, the answer reports that
 
     def _add_seconds(self, processes: Sequence[GpuStepOutcome]) -> None:
         """The processes make each call at the same time, so the slowest counts."""
@@ -362,14 +296,14 @@ class CudaBackend(GpuBackend):
             # We have locked nothing. If a process is locked, that is not ours to undo.
             if self._only_prepared:
                 return []
-            self._replace(limit)
+            self._restart_helper(limit)
             answer = self._request(name, limit)
             # The new cw-gpu can't know of the processes that exited in an earlier step.
             if answer["ok"] and self._exited:
                 return list(map(describe, self._exited))
 
         processes = answer.get("processes", [])
-        self._processes = processes or self._processes
+        self._outcomes = processes or self._outcomes
         if name in _RESUME_STEPS and not answer["ok"]:
             self._exited = [process for process in processes if process["state"] == "ended"]
         self._add_seconds(processes)
@@ -379,7 +313,7 @@ class CudaBackend(GpuBackend):
             return []
         return [text for text in [answer["why"], *map(describe, processes)] if text]
 
-    def _request(self, name: str, limit: timedelta) -> _GpuStepAnswer:
+    def _request(self, name: str, limit: timedelta) -> GpuStepAnswer:
         """Send a step to cw-gpu, and return its answer. That is `waits` if a stopped process blocks it."""
         self._send(f"{name} {round(limit.total_seconds() * 1000)}")
         answer = self._read_answer()
@@ -389,18 +323,16 @@ class CudaBackend(GpuBackend):
         self._is_blocked = answer.get("step") == "waits"
         return answer
 
-    def _replace(self, limit: timedelta) -> None:
-        """Start a new cw-gpu, our helper that calls the driver, after the old one was killed. The job's
-        processes that the old one was tracing stopped when it died, and the new one takes them over.
-        """
+    def _restart_helper(self, limit: timedelta) -> None:
+        """Start a new cw-gpu, which takes over the processes that stopped when the old one was killed."""
         self._end_helper(done=False)
-        self._start(self._names())
+        self._start_helper(self._names())
         self._request("close", limit)
 
     def _names(self) -> list[str]:
         """Return the processes as cw-gpu's arguments: PID:THREAD once the driver's threads are known."""
-        if self._processes:
-            return [f"{process['pid']}:{process['thread']}" for process in self._processes]
+        if self._outcomes:
+            return [f"{process['pid']}:{process['thread']}" for process in self._outcomes]
         return list(map(str, self.pids))
 
     def prepare(self, limit: timedelta) -> None:
@@ -409,8 +341,8 @@ class CudaBackend(GpuBackend):
 
     def pin(self, limit: timedelta) -> None:
         super().pin(limit)
-        if self._guard:
-            self._guard.start(self._arenas, self._names(), self.log)
+        if self._arena_guard:
+            self._arena_guard.start(self._arenas, self._names(), self.log)
 
     def lock(self, limit: timedelta) -> None:
         try:
@@ -418,7 +350,7 @@ class CudaBackend(GpuBackend):
         except GpuStepFailedError as error:
             # The error of NVIDIA/cuda-checkpoint#58. With another one, the process had ended by itself.
             failed_pids = [
-                process["pid"] for process in self._processes if _refused(process, "lock", _OPERATING_SYSTEM)
+                process["pid"] for process in self._outcomes if was_refused(process, "lock", OPERATING_SYSTEM)
             ]
             if any(map(_is_dying, failed_pids)):
                 raise GpuLockCrashedError(evidence=error.evidence) from error
@@ -440,38 +372,35 @@ class CudaBackend(GpuBackend):
         raise GpuLostError(evidence=evidence)
 
     def rejects_saved_state(self) -> bool:
-        return any(_refused(process, "restore", _INVALID_VALUE) for process in self._processes)
+        return any(was_refused(process, "restore", INVALID_VALUE) for process in self._outcomes)
 
     def state(self) -> Mapping[int, str]:
-        return {process["pid"]: process["state"] for process in self._processes}
+        return {process["pid"]: process["state"] for process in self._outcomes}
 
-    def restore_info(self) -> list[dict[str, int]]:
+    def restore_info(self) -> list[GpuProcessJson]:
         return [
             {"pid": procfs.ns_pid(process["pid"]), "thread": procfs.ns_pid(process["thread"])}
-            for process in self._processes
+            for process in self._outcomes
         ]
 
     def set_guard(self, pid: int) -> None:
         line = f"guard {pid}"
         self._add_crash_instruction(line)
-        if self._guard:
-            self._guard.send(line)
+        if self._arena_guard:
+            self._arena_guard.send(line)
 
     def leave(self) -> None:
         self._send("guard 0")
-        self._close()
+        self._helper.close_stdin()
         self._end_arena_guard("guard 0", wait=False)
 
     def _end_arena_guard(self, line: str, *, wait: bool) -> None:
         """Send a last line to the arenas' guard, if there is one, and close its stdin."""
-        guard = self._guard
-        self._guard = None
+        guard = self._arena_guard
+        self._arena_guard = None
         if guard:
             guard.send(line)
             guard.close(wait=wait)
-
-    def _close(self) -> None:
-        self._process.close_stdin()
 
     def end_stopped(self) -> None:
         self._end_arena_guard("keep", wait=False)
@@ -479,7 +408,7 @@ class CudaBackend(GpuBackend):
 
     def end(self, *, done: bool = True) -> None:
         self._end_helper(done=done)
-        if self._guard and all(state == "running" for state in self.state().values()):
+        if self._arena_guard and all(state == "running" for state in self.state().values()):
             gpu_arenas.forget(self.state())
         self._end_arena_guard("done" if done else "guard 0", wait=True)
 
@@ -488,9 +417,9 @@ class CudaBackend(GpuBackend):
             self._send("done")
         elif self._is_blocked and self._half_made:
             # Kill the half-restored processes, or cw-gpu would wait for somebody to resume them.
-            for process in self._processes:
+            for process in self._outcomes:
                 with suppress(ProcessLookupError):
                     os.kill(process["pid"], signal.SIGKILL)
-        self._close()
-        self._process.wait()
-        self._process.stdout.close()
+        self._helper.close_stdin()
+        self._helper.wait()
+        self._helper.stdout.close()

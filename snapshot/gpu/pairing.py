@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from cw_snapshot.snapshot.gpu.inventory import GpuDevice, fits
+from cw_snapshot.snapshot.gpu.inventory import GpuDevice
+from cw_snapshot.snapshot.gpu.job_memory import fits
 
 BUSY = 1 << 30
 """The bytes of used memory from which a GPU counts as busy with another job, so that a restore picks it last.

@@ -62,19 +62,13 @@ class ForkFamily:
     """
 
     root: int
-    """The pid of the topmost of these processes that share pages after a fork: the one whose parent is not
-    among them.
-    """
+    """The pid of the member whose parent is no member."""
     addresses: UInt64Array
-    """The addresses, ascending, of the pages that this group of processes shares after a fork."""
+    """The addresses of the shared pages, ascending."""
     origins: npt.NDArray[np.int64]
-    """For each page that this group of processes shares after a fork, in address order, the pid of the
-    process from which a take reads it.
-    """
+    """For each of those pages, the pid of the member from which a take reads it."""
     members: Mapping[int, UInt64Array]
-    """Maps the pid of each process in a group that shares pages after a fork to the addresses at which it
-    still has the shared page, and not a copy of its own.
-    """
+    """By pid, the addresses at which each member still has the shared page, and no copy of its own."""
 
     def pieces(self) -> list[tuple[int, int, int]]:
         """Return the pages that these forked processes share, as (pid to read from, start address, bytes),

@@ -26,7 +26,6 @@ from cw_snapshot.snapshot.images.edits import repairs, skeleton
 from cw_snapshot.snapshot.images.metadata import describe
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.memory.shadows import vm_flags
-from cw_snapshot.snapshot.memory.shadows.journal import ShadowJournal, ShadowState
 from cw_snapshot.snapshot.migration.address_space import AddressSpace
 from cw_snapshot.snapshot.migration.image_bundle import ImageBundle, read_images
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree, dismiss_take_guard
@@ -43,11 +42,6 @@ class _MigrationDump(TreeTake):
     def survey_files(self) -> TemporaryFiles:
         """After :meth:`preflight`, find the running job's temporary files."""
         return self._files.survey(describe.root_process_info(self.tree.root), self.tree)
-
-    def _capture_temporary(self, *, in_pause: bool) -> dict[str, FileContents]:
-        shadows = self._pages.pids if self._pages else {}
-        memory_pids = [shadows.get(member.ns_pid, member.pid) for member in self.tree.living]
-        return self._files.capture_temporary(self._images, memory_pids, in_pause=in_pause)
 
     def _describe(self, records: Sequence[FileRecord]) -> dict[str, Any]:
         assert self._root_facts is not None
@@ -102,13 +96,8 @@ class PreCopyDump(_MigrationDump):
     def _read_while_stopped(self) -> None:
         self._read_files()
 
-    def _copy_without_shadow(self, journal: ShadowJournal) -> None:
-        """Only note the processes that got no shadow. Their pages are sent in the final pause."""
-        self.without_shadow += (
-            f"pid {entry.pid}: {entry.reason}"
-            for entry in journal.entries()
-            if entry.state is ShadowState.FAILED
-        )
+    def _copy_without_shadow(self, ns_pids: Sequence[int]) -> None:
+        """Copy nothing: these processes' pages are sent in the final pause."""
 
     def keep_shadows(self) -> Mapping[int, int]:
         """Keep the pre-copy's shadows alive until :meth:`end`. Returns a map from each process's pid in the
@@ -209,7 +198,7 @@ class FinalDump(_MigrationDump):
         """
         assert self._root_facts is not None
         for ns_pid, layout in layouts.items():
-            info = self._mapping_info.get(ns_pid)
+            info = self._memory.mappings.get(ns_pid)
             vm_flags.patch_from_process(self._images, ns_pid, info.flags if info else {}, layout.flags)
         self._read_files()
         if first is None:

@@ -31,12 +31,12 @@ class GpuFinalDump(FinalDump, GpuTreeTake):
         """Leave the tree paused even if we die. For that, also end cw-gpu, our helper that calls the driver:
         if it outlived us, it would resume the source, whatever the migration's outcome.
         """
-        gpu = self._gpu
-        self._gpu = NoGpu()
+        gpu = self._driver
+        self._driver = NoGpu()
         # Record how much GPU memory the job needs back, in case the migration is aborted later.
         if gpu.pids:
             with suppress(OSError):
-                pending_memory.record(map(int, gpu.pids), self._wanted)
+                pending_memory.record(map(int, gpu.pids), self._bytes_needed_back)
         gpu.end_stopped()
         _, guard = self.claim()
         guard.record_gpus(held=False)

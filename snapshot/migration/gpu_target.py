@@ -13,10 +13,10 @@ from cw_snapshot.snapshot.gpu.inventory import GpuDevice, OpenNvmlInventory
 from cw_snapshot.snapshot.kernel.access.roots import Root, pid_inside
 from cw_snapshot.snapshot.kernel.timing import GPU_UNLOCK_LIMIT, gpu_copy_limit
 from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.restore.gpu_checks import check_gpus
 from cw_snapshot.snapshot.restore.gpu_restore import (
     THREADS_LIMIT,
     GpuNotRestoredError,
-    check_gpus,
     driver_threads,
 )
 from cw_snapshot.snapshot.take.gpu_take import PREPARE

@@ -43,7 +43,7 @@ from cw_snapshot.snapshot.preflight.job import headroom
 from cw_snapshot.snapshot.preflight.prediction import tree_size
 from cw_snapshot.snapshot.process.attributes.capture import tuning_of
 from cw_snapshot.snapshot.process.attributes.restore import RestoredTuning
-from cw_snapshot.snapshot.restore.gpu_restore import check_gpus
+from cw_snapshot.snapshot.restore.gpu_checks import check_gpus
 
 if TYPE_CHECKING:
     from cw_snapshot.snapshot.migration.requirement_types import ExclusiveFileJson, TreeRequirements

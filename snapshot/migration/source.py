@@ -4,14 +4,6 @@
 The tree is dumped twice (dumps.py). The dump `_first` makes shadows, from which the pre-copy is sent while
 the job runs. The dump `_last` is made in the pause, and only what has changed since is sent then. A tree in a
 container or with GPUs has no pre-copy: all its pages count as changed.
-
-To keep the pause short, these steps run in background threads, from the moment that criu has frozen the tree:
-
-    _layouts   read each process's mappings
-    _changes   find the pages that differ from the shadows
-    _sending   send them; pages of code only after the dump, during which criu patches code
-
-A page that a process shares with an ancestor after a fork is sent once. The *shares* messages list those.
 """
 
 from __future__ import annotations
@@ -19,8 +11,8 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -43,13 +35,14 @@ from cw_snapshot.snapshot.memory.page_file import MemoryUnreadableError
 from cw_snapshot.snapshot.memory.shadows.keeper import ShadowDiedError
 from cw_snapshot.snapshot.memory.shadows.vm_flags import MappingChangedError
 from cw_snapshot.snapshot.migration import container_requirements, dirty_pages, requirements
-from cw_snapshot.snapshot.migration.address_space import AddressSpace, PageSet, interleaved
-from cw_snapshot.snapshot.migration.batches import BatchKind, ControlMessage
+from cw_snapshot.snapshot.migration.address_space import AddressSpace
+from cw_snapshot.snapshot.migration.batches import BatchKind
 from cw_snapshot.snapshot.migration.dirty_pages import CopyRound, PreCopyBaseline
 from cw_snapshot.snapshot.migration.dumps import FinalDump, PreCopyDump
 from cw_snapshot.snapshot.migration.gpu_dump import GpuFinalDump
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree
 from cw_snapshot.snapshot.migration.sender import PageSender
+from cw_snapshot.snapshot.migration.transfer import CountingSender, PauseTransfer, SourceStatsJson
 from cw_snapshot.snapshot.network import lock
 from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
 from cw_snapshot.snapshot.preflight.job.shadow_budget import ShadowBudget
@@ -108,11 +101,9 @@ class MigrationSource:
     :param gpu: the tree may use GPUs. It has no pre-copy then, since criu can't dump it while it has them.
     """
 
-    _sender: PageSender
-    _layouts: Future[dict[int, AddressSpace]]
-    _changes: Future[CopyRound]
-    _sending: Future[None]
-    """The background work that sends the changed pages in the pause."""
+    _sender: CountingSender
+    _transfer: PauseTransfer
+    _all_sent: Future[None]
     _paused: PausedTree
 
     def __init__(
@@ -157,18 +148,16 @@ class MigrationSource:
         self.gpus = self._last if isinstance(self._last, GpuTreeTake) else None
         """With `gpu`: call its `prepare`, `lock` and `hold` between :meth:`pre_copy` and :meth:`open`."""
         self._baseline = PreCopyBaseline({})
-        self._has_ended = False
+        self._ended = threading.Event()
         """Whether :meth:`end` or :meth:`abort` was called. The background threads then stop sending."""
         self._tmpdirs: list[str] = []
         self._preflight_warnings: list[Finding] = []
         """The warnings about temporary files that preflight has given already."""
-        self._stats_lock = threading.Lock()
         # These three belong to the final dump, which fills them in as it proceeds.
         self.times = self._last.times
         self.connections = self._last.drain
         self.unread_terminals = self._last.unread_terminals
-        # "ahead" means the pre-copy, and "changed" the pause.
-        self.stats: dict[str, Any] = {"ahead_bytes": 0, "changed_bytes": 0, "ahead_pause_seconds": 0.0}
+        self.stats: SourceStatsJson = {"ahead_bytes": 0, "changed_bytes": 0, "ahead_pause_seconds": 0.0}
 
     @property
     def log(self) -> Path | None:
@@ -255,7 +244,7 @@ class MigrationSource:
 
         :param progress: called from the sender's threads with the bytes done and their total.
         """
-        self._sender = sender
+        self._sender = CountingSender(sender, self.stats, self._ended)
         first = self._first
         if not self._pre_copies:
             self._last.claim()
@@ -273,10 +262,10 @@ class MigrationSource:
         self.stats["ahead_pause_seconds"] = first.times.went
         with self._translating_errors():
             self._baseline = PreCopyBaseline(first.keep_shadows())
-            self._send_message(first.image_bundle().to_message(BatchKind.FIRST_SKELETON))
+            self._sender.send_message(first.image_bundle().to_message(BatchKind.FIRST_SKELETON))
             copy_round = self._baseline.pre_copy_round(first.parents())
-            self._send_pages(copy_round.pages, "ahead_bytes", progress)
-            self._send_message(self._baseline.shares_message(copy_round, BatchKind.FIRST_SHARES))
+            self._sender.send_pages(copy_round.pages, "ahead_bytes", progress)
+            self._sender.send_message(self._baseline.shares_message(copy_round, BatchKind.FIRST_SHARES))
 
     def changed_bytes(self) -> int:
         """Return the bytes of memory that the job has changed since the pre-copy, and that would have to be
@@ -308,17 +297,16 @@ class MigrationSource:
             NAT.
         """
         with self._translating_errors():
-            self._last.dump(self._start_sending)
-            sending_data_pages = self._sending  # set by _start_sending(), which dump() has called
-            self._sending = in_daemon_thread(partial(self._finish_sending, sending_data_pages))
+            self._last.dump(on_frozen=self._start_transfer)
+            self._all_sent = in_daemon_thread(self._transfer.finish)
             first = self._first if self._pre_copies else None
-            bundle, sockets = self._last.image_bundle(self._await(self._layouts), first)
+            bundle, sockets = self._last.image_bundle(self._await(self._transfer.layouts), first)
             if not self._baseline.covers(self._last.tree):
                 # The target must first learn which pages the new processes share with their ancestors.
-                self._await(self._changes)
+                self._await(self._transfer.changes)
             message = bundle.to_message(BatchKind.LAST_SKELETON)
             # Sent from a thread, so that the pause's time limit applies to the wait.
-            self._await(in_daemon_thread(partial(self._send_message, message)))
+            self._await(in_daemon_thread(partial(self._sender.send_message, message)))
         return sockets
 
     def drain(self) -> None:
@@ -326,7 +314,7 @@ class MigrationSource:
         detach. The tree stays stopped.
         """
         with self._translating_errors():
-            self._await(self._sending)
+            self._await(self._all_sent)
         self._paused = self._last.detach_paused()
 
     def paused_tree(self) -> PausedTree:
@@ -356,70 +344,18 @@ class MigrationSource:
         self._close(self._last.abort, self._first.abort)
 
     def _close(self, close_last_dump: Callable[[], None], close_first_dump: Callable[[], None]) -> None:
-        if not self._has_ended:
-            self._has_ended = True
+        if not self._ended.is_set():
+            self._ended.set()
             # The final dump goes first: the job may be waiting for it, and freeing the shadows takes time.
             with ExitStack() as afterwards:
                 afterwards.callback(self._baseline.close)
                 afterwards.callback(close_first_dump)
                 close_last_dump()
 
-    def _start_sending(self) -> None:
-        self._layouts = in_daemon_thread(self._read_layouts)
-        self._changes = in_daemon_thread(self._find_changes)
-        self._sending = in_daemon_thread(
-            lambda: self._send_pages(self._changes.result().pages, "changed_bytes")
+    def _start_transfer(self) -> None:
+        self._transfer = PauseTransfer(
+            self._last.tree, self._baseline, self._sender, has_gpus=bool(self.gpus)
         )
-
-    def _read_layouts(self) -> dict[int, AddressSpace]:
-        """Read each process's mappings. That walks its page tables, also those of the driver's copy of GPU
-        memory, so such processes are read in parallel. No shadow could correct a guess here.
-        """
-        living = self._last.tree.living
-        if not self.gpus:
-            return {member.ns_pid: AddressSpace.read(member.pid) for member in living}
-        with ThreadPoolExecutor() as pool:
-            return dict(pool.map(lambda member: (member.ns_pid, AddressSpace.read(member.pid)), living))
-
-    def _find_changes(self) -> CopyRound:
-        copy_round = CopyRound()
-        tree = self._last.tree
-        layouts = self._layouts.result()
-        for member in tree.living:
-            self._baseline.add_changes(copy_round, tree, member, layouts[member.ns_pid])
-        if copy_round.shares:  # before any page overwrites the pre-copy that they refer to
-            self._send_message(self._baseline.shares_message(copy_round, BatchKind.LAST_SHARES))
-        return copy_round
-
-    def _finish_sending(self, sending_other_pages: Future[None]) -> None:
-        """After the dump, send the pages of code, and then tell the target that all pages have been sent."""
-        copy_round = self._changes.result()
-        self._send_pages(copy_round.code, "changed_bytes")
-        sending_other_pages.result()
-        self._send_message(copy_round.runs_message())
-
-    def _send_message(self, message: ControlMessage) -> None:
-        if self._has_ended:
-            raise CancelledError
-        self._sender.send(message.batches(), urgent=True)
-
-    def _send_pages(
-        self, sets: Sequence[PageSet], stats_key: str, progress: Callable[[int, int], None] = lambda *_: None
-    ) -> None:
-        done = 0
-        total = sum(pages.bytes for pages in sets)
-
-        def count(read: int, sent: int) -> None:
-            nonlocal done
-            if self._has_ended:
-                raise CancelledError
-            with self._stats_lock:
-                done += read
-                self.stats[stats_key] += sent
-                progress(done, total)
-
-        if total:
-            self._sender.send(interleaved(sets, count, self._sender.batch_bytes))
 
     def _await(self, work: Future[_T]) -> _T:
         """Return the result of background work, but wait no longer than the pause may last."""

@@ -10,8 +10,7 @@ runs the phases, which waits for them in this order:
     rebuild    LAST_SKELETON    the dump of the pause: put the files in place, and restore the processes
                RUNS             which pages each process has in the end; all pages have arrived
 
-The tree then stays paused until the migration commits or aborts (paused_tree.py). `_TargetRestore` does the
-restoring; restore/tree_restore.py defines most of its attributes.
+The tree then stays paused until the migration commits or aborts (paused_tree.py).
 """
 
 from __future__ import annotations
@@ -19,26 +18,16 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import asdict, replace
+from contextlib import contextmanager
+from dataclasses import asdict
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
-from cw_snapshot.snapshot.criu.session import CriuSession
-from cw_snapshot.snapshot.files.container import areas
-from cw_snapshot.snapshot.files.descriptors import needs, node_findings
-from cw_snapshot.snapshot.files.restore.file_changes import backup_name
-from cw_snapshot.snapshot.files.restore.rules import FileAction, FilePolicy
-from cw_snapshot.snapshot.files.take.required_paths import PathKind
-from cw_snapshot.snapshot.findings import merge_similar, refusals
-from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, as_its_user
-from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, lstat_path
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 from cw_snapshot.snapshot.kernel.timing import RestoreLimits
 from cw_snapshot.snapshot.memory.staging.page_staging import PageStaging
 from cw_snapshot.snapshot.migration import file_changes
@@ -49,17 +38,15 @@ from cw_snapshot.snapshot.migration.batches import (
     PageBatch,
     unpack_runs,
 )
-from cw_snapshot.snapshot.migration.file_changes import CreatedPath
 from cw_snapshot.snapshot.migration.gpu_target import TargetGpus
 from cw_snapshot.snapshot.migration.image_bundle import ImageBundle
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree
-from cw_snapshot.snapshot.migration.target_files import TargetFiles, raise_if_refused
+from cw_snapshot.snapshot.migration.target_files import TargetFiles
+from cw_snapshot.snapshot.migration.target_restore import TargetRestore
 from cw_snapshot.snapshot.network import lock
 from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.process.launch import LaunchedTree
-from cw_snapshot.snapshot.restore.errors import RestoreRefusedError
 from cw_snapshot.snapshot.restore.target import ContainerTarget
-from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 
 
 class TargetStoppedWaitingError(CwError):
@@ -70,129 +57,6 @@ class TargetStoppedWaitingError(CwError):
 
     code = "arrival-ended"
     exit_code = ExitCode.ABORTED
-
-
-class _TargetRestore(TreeRestore):
-    """The restore of a tree on a migration's target. It does not touch files that the source may still be
-    using, and records the files that it creates, so that an abort can remove them.
-    """
-
-    sockets: tuple[str, ...] = ()
-    """The paths of the unix sockets that the source may still use. criu binds these in a temporary folder."""
-    created_paths: tuple[CreatedPath, ...] = ()
-    into: Placeholder | None = None
-    _record: Callable[[PausedTree], None]
-    """Saves what has to be undone if we die; set by :meth:`prepare_reversibly`."""
-
-    def load(self, bundle: ImageBundle, files: TargetFiles, *, running: bool, first: bool) -> None:
-        """Write out the criu images that the migration's source has sent, and decide for each of the job's
-        files whether to use this node's copy, write it or refuse. It takes the place of a normal restore's
-        :meth:`plan`.
-
-        :param running: the job has run on the source since this dump.
-        :param first: no earlier dump has been checked.
-        """
-        bundle.write_images(self.images)
-        files.carried |= bundle.carried
-        records = self._files.plan_container(FilePolicy.REWIND)
-        decisions = files.decide(records, self._metadata, running=running)
-        raise_if_refused(self._files.complete_decisions(decisions, only_changes=not first))
-        created_files = self._files.created_files
-        self._require_trust(self._target.plan_needs_trust(self._metadata, created_files, self.owner))
-        # Refuse as early as possible, at the first dump. prepare() checks the images of a later one.
-        if first:
-            self._check_first_dump(files)
-
-    def _check_first_dump(self, files: TargetFiles) -> None:
-        """Refuse if this node can't restore the images. On the host, also write the libraries' copies."""
-        self._require_trust(self._target.images_need_trust(self.images, self.owner))
-        needed = needs.from_images(self.images)
-        obstacles = refusals(self._target.findings())
-        with self._target.network():
-            obstacles += [*node_findings.findings(needed, self._target.root), *self._kernel.plan()]
-        obstacles += self._files.lock_conflicts(needed.locks)
-        if obstacles:
-            raise RestoreRefusedError(evidence=[str(finding) for finding in merge_similar(obstacles)])
-        if self._target.root == ROOT:  # to refuse before the pause; prepare() checks again
-            self._check_folder_positions()
-            self._old.write_copies(self._files.decisions, files.write_file, self.images)
-
-    def write_directly(self) -> PageStaging:
-        """Return what writes arriving pages straight into the processes. Call it after :meth:`skeleton`,
-        instead of :meth:`start` before it.
-        """
-        self._staging = PageStaging([], self._criu)
-        self._staging.attach_processes(self._sinks)
-        return self._staging
-
-    def prepare_reversibly(self, files: TargetFiles, record: Callable[[PausedTree], None]) -> None:
-        """Put the job's files in place as a restore does (:meth:`prepare`), and call `record` with what is
-        needed to undo that if the migration aborts.
-        """
-        root = self._target.root
-        planned = set()
-        for decision in (*self._files.decisions, *self._files.place_decisions, *self._files.closed.decisions):
-            if decision.creates and decision.act is not FileAction.REDIRECT:
-                path = decision.record.path
-                backup = backup_name(path, self._name, root) if decision.act is FileAction.REWRITE else ""
-                planned.add(CreatedPath(path, decision.inode, backup))
-
-        self._files.reversible = True
-        try:
-            self.prepare(files.write_file, self._name)
-        finally:
-            # prepare() may have failed halfway. A path was really created if its inode has changed.
-            for candidate in planned:
-                with suppress(OSError):
-                    inode = lstat_path(candidate.path, root).st_ino
-                    if inode != candidate.inode:
-                        self.created_paths += (candidate._replace(inode=inode),)
-
-        self.sockets = tuple(place.path for place in self._files.places if place.need is PathKind.SOCKET)
-        if self.sockets and isinstance(root, ContainerRoot):  # the source can share only its volumes
-            container_areas = areas.of_container(root)
-            self.sockets = tuple(path for path in self.sockets if not container_areas.is_stored(path))
-        self._record = record
-        if self.launched is not None:
-            self._record_and_divert(self.launched)
-
-    def _launch(self, choose_last_pid: Callable[[set[int], int], int]) -> CriuSession:
-        session = super()._launch(choose_last_pid)
-        assert self.launched is not None
-        self._record_and_divert(self.launched)  # without a pre-copy, criu starts after the files are made
-        return session
-
-    def _record_and_divert(self, launched: LaunchedTree) -> None:
-        """Save what an abort has to undo, then make criu bind the job's unix sockets beside their paths."""
-        if self.sockets or self.created_paths:
-            init = procfs.read_stat(launched.init)
-            without_processes = PausedTree(procfs.boot_id(), init.pid, init.starttime, processes=())
-            self._record(self._with_file_changes(without_processes))
-        for path in self.sockets:
-            file_changes.divert_socket(path, self._access.who, self._target.root)
-
-    def detach_paused(self, gpus: TargetGpus) -> PausedTree:
-        tree = self.detach()
-        gpus.restore(tree, self._metadata)
-        stopped = frozenset(
-            member.pid for member in tree.living if member.ns_pid in self._metadata["stopped_before"]
-        )
-        paused = PausedTree.of(replace(tree, stopped_before=stopped), self._limits.go, table=self._table)
-        return self._with_file_changes(paused)
-
-    def _with_file_changes(self, paused: PausedTree) -> PausedTree:
-        return replace(
-            paused, sockets=self.sockets, made=self.created_paths, owner=self._access.who, into=self.into
-        )
-
-    def undo_container_files(self) -> None:
-        self._files.abort()
-
-    def abort(self) -> None:
-        super().abort()
-        root = self._target.root
-        file_changes.drop_sockets(self.sockets, self._access.who, root)
-        as_its_user(root, partial(file_changes.undo, self.created_paths, root))
 
 
 class MigrationTarget:
@@ -231,7 +95,7 @@ class MigrationTarget:
         self._pre_copies = pre_copies and container is None
         self._into = container.placeholder if container else None
         self._create_restore = partial(
-            _TargetRestore,
+            TargetRestore,
             criu=file_changes.SocketDivertingCriu(**asdict(criu)),
             name=name,
             log=log,
@@ -252,8 +116,8 @@ class MigrationTarget:
         self.gpus = TargetGpus(guard_log, container.root if container else ROOT)
         self._files = TargetFiles(str(log), container.root if container else ROOT)
         self._decoder = BatchDecoder()
-        self._restore: _TargetRestore | None = None
-        self._changed = threading.Condition()
+        self._restore: TargetRestore | None = None
+        self._condition = threading.Condition()
         """Guards the next four attributes, and wakes the threads that wait for them."""
         self._staging: PageStaging | None = None
         """None until pages can be accepted."""
@@ -296,24 +160,24 @@ class MigrationTarget:
             self._raise_if_failed()
             decoded = self._decoder.unpack(batch)
             if isinstance(decoded, PageBatch):
-                with self._stage() as staging:
+                with self._writing_pages() as staging:
                     if decoded.pieces:
                         assert self._restore is not None
                         self._restore.tuning.write(decoded.ns_pid, staging.write, decoded.pieces)
             elif decoded is not None:
                 if decoded.kind in (BatchKind.FIRST_SHARES, BatchKind.LAST_SHARES):
-                    with self._stage() as staging:
+                    with self._writing_pages() as staging:
                         for (ns_pid, ancestor), runs in zip(decoded.document, decoded.parts, strict=True):
                             staging.share(ns_pid, ancestor, unpack_runs(runs))
-                with self._changed:
+                with self._condition:
                     self._messages[decoded.kind] = decoded
-                    self._changed.notify_all()
+                    self._condition.notify_all()
 
     def fail(self, error: BaseException) -> None:
         """Make every wait for the source, now or later, raise `error`."""
-        with self._changed:
+        with self._condition:
             self._error = self._error or error
-            self._changed.notify_all()
+            self._condition.notify_all()
 
     def pre_copy(self) -> None:
         """Check the tree's files, start criu, and wait until the pre-copy has arrived or :meth:`fail` is
@@ -325,7 +189,7 @@ class MigrationTarget:
                 self._accept_pages(restore.start())
                 self._await(BatchKind.FIRST_SHARES, limit=None)
 
-    def _load(self, kind: BatchKind, limit: timedelta | None) -> _TargetRestore:
+    def _load(self, kind: BatchKind, limit: timedelta | None) -> TargetRestore:
         """Wait for a skeleton, and check the files that it names."""
         bundle = ImageBundle.from_message(self._await(kind, limit))
         self.metadata = bundle.metadata
@@ -340,9 +204,9 @@ class MigrationTarget:
         return self._restore
 
     def _accept_pages(self, staging: PageStaging) -> None:
-        with self._changed:
+        with self._condition:
             self._staging = staging
-            self._changed.notify_all()
+            self._condition.notify_all()
 
     def open(self) -> None:
         """Load the code that blocks connections with nftables while the job still runs, so that loading it
@@ -420,8 +284,8 @@ class MigrationTarget:
     def _stop_receiving(self) -> None:
         self.gpus.end()  # first: a process can't exit while our GPU helper is attached to its threads
         self.fail(TargetStoppedWaitingError(why="the migration is over"))
-        with self._changed:
-            self._changed.wait_for(lambda: not self._writers, self._limits.go.total_seconds())
+        with self._condition:
+            self._condition.wait_for(lambda: not self._writers, self._limits.go.total_seconds())
 
     def _raise_if_failed(self) -> None:
         if self._error is not None:
@@ -436,25 +300,27 @@ class MigrationTarget:
             raise
 
     @contextmanager
-    def _stage(self) -> Iterator[PageStaging]:
+    def _writing_pages(self) -> Iterator[PageStaging]:
         """Wait until pages can be accepted, and count the caller as a writer for the length of the block."""
-        with self._changed:
-            self._changed.wait_for(lambda: self._staging is not None or self._error is not None)
+        with self._condition:
+            self._condition.wait_for(lambda: self._staging is not None or self._error is not None)
             self._raise_if_failed()
             assert self._staging is not None
             self._writers += 1
         try:
             yield self._staging
         finally:
-            with self._changed:
+            with self._condition:
                 self._writers -= 1
                 if self._error is not None:
-                    self._changed.notify_all()
+                    self._condition.notify_all()
 
     def _await(self, kind: BatchKind, limit: timedelta | None) -> ControlMessage:
         seconds = None if limit is None else limit.total_seconds()
-        with self._changed:
-            if not self._changed.wait_for(lambda: kind in self._messages or self._error is not None, seconds):
+        with self._condition:
+            if not self._condition.wait_for(
+                lambda: kind in self._messages or self._error is not None, seconds
+            ):
                 raise TargetStoppedWaitingError(why=f"the source sent nothing for {seconds:.0f} s")
             self._raise_if_failed()
             return self._messages.pop(kind)

@@ -17,7 +17,6 @@ Start at :func:`findings`. :func:`predicted_findings` runs it without a take, on
 from __future__ import annotations
 
 import os
-import stat
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -26,33 +25,26 @@ from pathlib import Path
 from cw_snapshot.snapshot.containers.namespaces import root_of
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.files import databases
-from cw_snapshot.snapshot.files.container import areas
 from cw_snapshot.snapshot.files.container.changes_format import SET_ID
-from cw_snapshot.snapshot.files.contents import tmpfs_below
 from cw_snapshot.snapshot.files.kinds import FileKind, is_checkpoint_folder, kind_of
 from cw_snapshot.snapshot.files.records import (
-    KERNEL_FS_PREFIXES,
     FileRecord,
     primary_records,
-    with_stat,
-    with_tmpdirs,
 )
 from cw_snapshot.snapshot.files.restore import missing_paths
 from cw_snapshot.snapshot.files.restore.comparison import inspect_file, outputs_of
 from cw_snapshot.snapshot.files.restore.rules import CurrentFile, FileAction, FilePolicy, decide
 from cw_snapshot.snapshot.files.special import ghosts
-from cw_snapshot.snapshot.files.take import copy_selection, large_files, own_inputs
-from cw_snapshot.snapshot.files.take import file_capture as file_evidence
+from cw_snapshot.snapshot.files.take import own_inputs
 from cw_snapshot.snapshot.files.take.own_inputs import OwnInputs
-from cw_snapshot.snapshot.files.take.required_paths import PathKind, RequiredPath
+from cw_snapshot.snapshot.files.take.required_paths import RequiredPath
 from cw_snapshot.snapshot.files.temporary.take import TemporaryFiles
 from cw_snapshot.snapshot.findings import HALF_WRITTEN, LEFT_BEHIND, NOT_RESTORABLE, Finding, Severity
 from cw_snapshot.snapshot.images.metadata import describe, platform_info
-from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ForeignLinkError, open_path, stat_path
 from cw_snapshot.snapshot.kernel.tree import Tree, root_folder
-from cw_snapshot.snapshot.preflight import access_findings
+from cw_snapshot.snapshot.preflight import access_findings, live_files
 from cw_snapshot.snapshot.runtimes import lookup
 
 _IDLE_SQLITE = "database:idle"
@@ -303,86 +295,19 @@ def predicted_findings(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> lis
     """Predict a take's warnings about files that may keep its snapshot from being restored, as far as /proc
     shows them. Nothing is stopped.
     """
-    files = list[FileRecord]()
-    places = list[RequiredPath]()
-    locked = set[str]()
     container = lookup.of_pid(tree.root.pid)
     job = describe.root_process_info(tree.root)
     root = root_of(tree.root.pid, container) if container else root_folder(tree.root.pid)
-    mapped: set[str] = set()
-    for member in tree.living:
-        with suppress(procfs.ProcessGoneError, OSError):
-            mapped.update(mapping.name for mapping in procfs.mappings(member.pid))
-            files += _open_files(member.pid, locked)
-            folder = procfs.PROC / str(member.pid) / "cwd"
-            still_exists = folder.stat().st_nlink > 0
-            if still_exists:
-                places.append(RequiredPath(os.readlink(folder), PathKind.FOLDER))
-    warnings = access_findings.findings(files, {place.path: os.X_OK for place in places}, root, job)
+    live = live_files.read(tree)
+    warnings = access_findings.findings(live.files, {place.path: os.X_OK for place in live.places}, root, job)
 
-    # Work out which files a take would copy into the snapshot.
-    mapped_records = {record.path: record for record in files if record.mapped}
     pids = [member.pid for member in tree.living]
     temporary = TemporaryFiles(root, pids, job.uid, job.began, job.shared_folders)
-    temporary.survey(pids, {record.path for record in files})
-    files = with_tmpdirs((mapped_records.get(record.path, record) for record in files), temporary.tmpdirs)
-    tmpfs_devices = tmpfs_below(root)
-    large = copy_selection.large_files_to_copy(
-        files, tmpfs_devices, outputs_of(job.stdio), large_files.copy_budget(carry_size)
-    )
-    files = _mark_copied(files, copy_selection.small_files(files, tmpfs_devices) + large)
-    inputs = OwnInputs(job.uid, job.began, large_files.copy_budget(own_inputs.TAKE_BYTES))
-    files = _mark_copied(files, file_evidence.copied_after_pause(files, inputs))
-    places = temporary.with_places(places, files)
-    if isinstance(root, ContainerRoot):
-        container_areas = areas.of_container(root)
-        files = [record for record in files if not container_areas.is_stored(record.path)]
-        places = [place for place in places if not container_areas.is_stored(place.path)]
-
+    temporary.survey(pids, {record.path for record in live.files})
+    files, places = live_files.as_taken(live, root, job, temporary, carry_size)
     warnings += (
-        findings(files, places, root, job, locked, goes_on=goes_on, mapped=mapped) + temporary.findings
+        findings(files, places, root, job, live.locked, goes_on=goes_on, mapped=live.mapped)
+        + temporary.findings
     )
     # A running job keeps changing its files, so a mismatch now says nothing about its snapshot.
     return [finding for finding in warnings if finding.code != NOT_RESTORABLE]
-
-
-def _mark_copied(files: Sequence[FileRecord], chosen: Sequence[FileRecord]) -> list[FileRecord]:
-    """Return `files` with the `chosen` ones marked as stored in the snapshot, under a placeholder name."""
-    paths = {record.path for record in chosen}
-    return [replace(record, carried="planned") if record.path in paths else record for record in files]
-
-
-def _open_files(pid: int, locked: set[str]) -> Iterator[FileRecord]:
-    """Yield a record for each regular file that a running process has open or mapped.
-
-    :param locked: receives the paths of those that the process has locked.
-    """
-    base = procfs.PROC / str(pid)
-
-    def record_if_regular(name: str, link: Path, flags: int, pos: int, mapped: bool) -> Iterator[FileRecord]:
-        if not name.startswith("/") or name.endswith(" (deleted)"):
-            return
-        if name.startswith(KERNEL_FS_PREFIXES):
-            return
-        file_stat = link.stat()
-        if stat.S_ISREG(file_stat.st_mode):
-            record = FileRecord(
-                id=0, path=name, flags=flags, pos=pos, size=0, mode=0, mapped=mapped, settled=True
-            )
-            yield with_stat(record, file_stat)
-
-    for descriptor in procfs.descriptors(pid):
-        with suppress(OSError):  # closed meanwhile
-            link = base / "fd" / str(descriptor.fd)
-            for file in record_if_regular(descriptor.target, link, flags=0, pos=0, mapped=False):
-                # The position is read after the size, so that a writer is still at the file's end. The text
-                # begins with "pos: N flags: N" (proc_pid_fdinfo(5)).
-                _, pos, _, flags, *other_words = (base / "fdinfo" / str(descriptor.fd)).read_bytes().split()
-                if b"lock:" in other_words:
-                    locked.add(file.path)
-                yield replace(file, flags=int(flags, 8), pos=int(pos))
-    for mapping in procfs.mappings(pid):
-        with suppress(OSError):
-            link = base / "map_files" / f"{mapping.start:x}-{mapping.end:x}"
-            writes_to_file = not mapping.private and "w" in mapping.perms
-            yield from record_if_regular(mapping.name, link, os.O_RDONLY, pos=0, mapped=writes_to_file)

@@ -125,22 +125,31 @@ class LaunchedTree:
     """
 
 
-def _start(mode: str, options: Sequence[str], command: Sequence[str], **popen: object) -> LaunchedTree:
+def _start(
+    mode: str,
+    options: Sequence[str],
+    command: Sequence[str],
+    *,
+    env: Mapping[str, str],
+    cwd: Path | str,
+    stdin: int = subprocess.DEVNULL,
+    pass_fds: Sequence[int] = (),
+) -> LaunchedTree:
     """Start `command` under a new cw-init, and wait until it runs.
 
     cw-init reports on a pipe, in the lines `init PID` and `started PID`, or `error ERRNO STEP`.
     """
-    popen.setdefault("stdin", subprocess.DEVNULL)
     reader, writer = os.pipe()
-    pass_fds = [writer, *popen.pop("pass_fds", [])]  # type: ignore[misc]
     command_line = [program("cw-init"), mode, f"--ready={writer}", *options, "--", *command]
     try:
         outer = subprocess.Popen(
             command_line,
-            pass_fds=pass_fds,
+            pass_fds=[writer, *pass_fds],
+            stdin=stdin,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
-            **popen,  # type: ignore[call-overload]
+            env=env,
+            cwd=cwd,
         )
     except OSError as error:
         os.close(reader)
@@ -159,7 +168,7 @@ def _start(mode: str, options: Sequence[str], command: Sequence[str], **popen: o
     if "started" not in reports or "init" not in reports:
         errno, what = reports.get("error", ["0", complaint or "cw-init ended"])
         if what == "exec":
-            search = (popen.get("env") or os.environ).get("PATH", "")  # type: ignore[attr-defined]
+            search = (env or os.environ).get("PATH", "")
             raise CommandNotExecutedError(command=command[0], why=os.strerror(int(errno)), search=search)
         reason = f"{what}: {os.strerror(int(errno))}" if errno != "0" else what
         raise LaunchFailedError(command=command[0], why=reason)

@@ -53,14 +53,13 @@ class RestoredFiles:
     :param access: the job's owner, and the root folder that the job will have.
     :param builds: where agents register the folders that they share with containers, each with a build of our
         preloaded libraries.
-    :param old: the snapshot's copies of the job's shared libraries, which a migration keeps from its pre-copy
-        to its final dump.
+    :param library_copies: the snapshot's copies of the job's libraries. A migration's two dumps share them.
     """
 
     def __init__(
-        self, metadata: TreeMetadata, access: OwnerAccess, builds: Path | None, old: LibraryCopies
+        self, metadata: TreeMetadata, access: OwnerAccess, builds: Path | None, library_copies: LibraryCopies
     ) -> None:
-        self._old = old
+        self._library_copies = library_copies
         self._access = access
         root = access.root
         self._root = root
@@ -77,7 +76,7 @@ class RestoredFiles:
         """The empty files that we have created in place of missing files that the job watches."""
 
         # The job's paths, by kind.
-        self._changes: RestoredChanges | None = None
+        self._container_writes: RestoredChanges | None = None
         """The files that the job's old container had written. Its `held` are those open or mapped."""
         records = whole_digests.attach(map(FileRecord.from_json, metadata["files"]), metadata)
         self.records = with_tmpdirs(records, required_paths.tmpdirs_of(metadata))
@@ -88,20 +87,20 @@ class RestoredFiles:
         """In a container with files of its own: the snapshot's copies of files that the job only reads."""
         if isinstance(root, ContainerRoot) and not root.is_nodes:
             self._input_copies = ContainerInputCopies(metadata, root, access)
-        old.add_metadata(metadata, self.records)
+        library_copies.add_metadata(metadata, self.records)
         self.places = required_paths.from_metadata(metadata)
         """The paths of the folders, FIFOs and sockets that the job needs."""
         self._input_folders: list[required_paths.RequiredPath] = []
         self._moved: dict[str, str] = {}
         """Maps paths of the old container to those in the new one, where they differ."""
-        self._libraries: RestoredStandbyLibraries | None = None
+        self._standby_libraries: RestoredStandbyLibraries | None = None
         """In a container: our own libraries, which the job has loaded from the folder of cw-standby."""
         if isinstance(root, ContainerRoot):
             # In a new container, projected volumes and our own libraries may be at other paths.
             paths = [record.path for record in self.records if not record.writable]
             paths += [place.path for place in self.places]
-            self._libraries = RestoredStandbyLibraries(metadata, self.records, root, builds)
-            moved = projected_volumes.new_paths(paths, root) | self._libraries.moved
+            self._standby_libraries = RestoredStandbyLibraries(metadata, self.records, root, builds)
+            moved = projected_volumes.new_paths(paths, root) | self._standby_libraries.moved
             self._moved = moved
             self.records = [
                 replace(record, path=moved.get(record.path, record.path)) for record in self.records
@@ -168,14 +167,14 @@ class RestoredFiles:
         """
         # The metadata has `KEY` if the snapshot stores what the old container had written.
         if isinstance(self._root, ContainerRoot) and KEY in self._metadata:
-            self._changes = RestoredChanges(self._metadata, self._root, policy)
-            self.findings = self._changes.plan()
-            self._access.carried = self._changes.held
+            self._container_writes = RestoredChanges(self._metadata, self._root, policy)
+            self.findings = self._container_writes.plan()
+            self._access.carried = self._container_writes.held
         records = list(self.records)
-        if self._libraries:
-            records = [record for record in records if record.id not in self._libraries.supplied]
-        if self._changes:
-            records = [record for record in records if record.path not in self._changes.held]
+        if self._standby_libraries:
+            records = [record for record in records if record.id not in self._standby_libraries.supplied]
+        if self._container_writes:
+            records = [record for record in records if record.path not in self._container_writes.held]
         return records
 
     def complete_decisions(
@@ -209,7 +208,7 @@ class RestoredFiles:
         return (
             self._input_copies.substitute(decisions)
             if self._input_copies
-            else self._old.substitute_copies(decisions)
+            else self._library_copies.substitute_copies(decisions)
         )
 
     @property
@@ -255,36 +254,12 @@ class RestoredFiles:
             with as_ourselves():
                 write_file(record, target)
 
-        def changes_among(decisions: Sequence[FileDecision], by_owner: bool) -> list[FileDecision]:
-            return [
-                decision
-                for decision in decisions
-                if decision.act not in (FileAction.USE, FileAction.OLD_COPY)
-                and access.owner_applies(decision) == by_owner
-            ]
-
-        def apply_changes(*, by_owner: bool) -> dict[int, ImageEdit]:
-            """Make either the changes that must be made with the owner's credentials, or the others."""
-            files = changes_among(self.decisions, by_owner)
-            places = changes_among(self.place_decisions, by_owner)
-            missing_paths.create_missing([*self.places, *self._input_folders], places, notes, root)
-            return apply(
-                files,
-                write_stored=from_store,
-                redirect_to=self._redirect_to,
-                tag=tag,
-                notes=notes,
-                own=own,
-                root=root,
-                reversible=self.reversible,
-            )
-
         library_edits: dict[int, ImageEdit] = {}
-        if self._libraries:
-            library_edits = self._libraries.supply(write_file)
-        if self._changes:
-            self._changes.write(write_file, tag, notes)
-            self.records = [self._changes.as_written(record) for record in self.records]
+        if self._standby_libraries:
+            library_edits = self._standby_libraries.supply(write_file)
+        if self._container_writes:
+            self._container_writes.write(write_file, tag, notes)
+            self.records = [self._container_writes.as_written(record) for record in self.records]
 
         projected_volumes.rename(images, self._moved)
         ghosts.make_names_unique(images, tree)
@@ -293,8 +268,8 @@ class RestoredFiles:
         self._ghosts = ghosts.temporary_names(images, root)
         ghosts.remove(self._ghosts, root, access.who)  # left by a killed restore
 
-        our_edits = apply_changes(by_owner=False)
-        owners_edits = access.call(lambda: apply_changes(by_owner=True))
+        our_edits = self._apply(from_store, tag, own, notes, by_owner=False)
+        owners_edits = access.call(lambda: self._apply(from_store, tag, own, notes, by_owner=True))
         edit_images(images, library_edits | our_edits | owners_edits)
         self.closed.write(write_file, notes)
         if self._input_copies:
@@ -302,7 +277,7 @@ class RestoredFiles:
             self.records = [copies.get(record.id, record) for record in self.records]
             edit_images(images, {file_id: ImageEdit(copy.path) for file_id, copy in copies.items()})
         else:
-            self._old.write_copies(self.decisions, write_file, images)
+            self._library_copies.write_copies(self.decisions, write_file, images)
 
         notes += repairs.before_restore(images, root)
         self._watch_substitutes = watches.substitutes(images, root)
@@ -310,6 +285,29 @@ class RestoredFiles:
         self._datagram_peers = datagram_peers.disconnect(images)
         if isinstance(root, ContainerRoot):
             missing_paths.resolve_socket_names(images, root)
+
+    def _apply(
+        self, write_file: WriteStoredFile, tag: str, own: Path, notes: list[str], *, by_owner: bool
+    ) -> dict[int, ImageEdit]:
+        """Make either the changes that must be made with the owner's credentials, or the others."""
+
+        def is_due(decision: FileDecision) -> bool:
+            is_change = decision.act not in (FileAction.USE, FileAction.OLD_COPY)
+            return is_change and self._access.owner_applies(decision) == by_owner
+
+        files = list(filter(is_due, self.decisions))
+        places = list(filter(is_due, self.place_decisions))
+        missing_paths.create_missing([*self.places, *self._input_folders], places, notes, self._root)
+        return apply(
+            files,
+            write_stored=write_file,
+            redirect_to=self._redirect_to,
+            tag=tag,
+            notes=notes,
+            own=own,
+            root=self._root,
+            reversible=self.reversible,
+        )
 
     def check_paths(self, images: Path) -> OpenedFiles:
         """Just before criu opens the job's files as root, check that no path leads to a file that the job's
@@ -332,9 +330,9 @@ class RestoredFiles:
         writes to the container's files. Call it when criu has exited.
         """
         ghosts.remove(self._ghosts, self._root, self._access.who)
-        self._old.remove()
-        if self._changes:
-            self._changes.undo()
+        self._library_copies.remove()
+        if self._container_writes:
+            self._container_writes.undo()
 
     def end(self, *, went: bool) -> None:
         """Remove the temporary files that were made only for criu to open.
@@ -344,5 +342,5 @@ class RestoredFiles:
         ghosts.remove(self._watch_substitutes, self._root, self._access.who if self._access.sandbox else None)
         if self._recreated:
             self._recreated.remove()
-        if self._changes:
-            self._changes.end(running=went)
+        if self._container_writes:
+            self._container_writes.end(running=went)

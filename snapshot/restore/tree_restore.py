@@ -55,7 +55,7 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 from cw_snapshot.snapshot.kernel.pagemap import Runs
 from cw_snapshot.snapshot.kernel.timing import RestoreLimits
 from cw_snapshot.snapshot.kernel.work_folder import WorkFolder
-from cw_snapshot.snapshot.memory.pages import ProcessSink
+from cw_snapshot.snapshot.memory.pages import ProcessLayout, ProcessSink
 from cw_snapshot.snapshot.memory.staging import mappings
 from cw_snapshot.snapshot.memory.staging.family_staging import StagedFamily
 from cw_snapshot.snapshot.memory.staging.page_staging import PageStaging
@@ -75,7 +75,7 @@ from cw_snapshot.snapshot.process.launch import (
     stopped_tree,
     wait_for_exit,
 )
-from cw_snapshot.snapshot.restore.errors import raise_if_refused as _refuse
+from cw_snapshot.snapshot.restore.errors import raise_if_refused
 from cw_snapshot.snapshot.restore.restored_files import RestoredFiles
 from cw_snapshot.snapshot.restore.target import restore_target
 
@@ -150,7 +150,7 @@ class TreeRestore:
 
         # What `plan` works with.
         self._target = restore_target(metadata, into)
-        self._old = LibraryCopies(status.parent)
+        self._library_copies = LibraryCopies(status.parent)
         """The snapshot's copies of the libraries that this node has in another version."""
         self._metadata = metadata
         given_streams = given_streams_in_metadata(metadata, by_pid=user is None)
@@ -173,11 +173,10 @@ class TreeRestore:
         # The rebuilt processes: from `skeleton` on.
         self._pids: dict[int, int] = {}
         """Maps each restored process's pid in criu's images to its pid in this process's pid namespace."""
-        self._sinks: dict[int, ProcessSink] = {}
+        self._process_sinks: dict[int, ProcessSink] = {}
         self._drops_packets = False
         """Whether the job's TCP packets are being dropped."""
-        self._went = False
-        """Whether :meth:`go` has resumed the job."""
+        self._has_resumed = False
 
         # Results for the caller.
         self.notes: list[str] = []
@@ -188,7 +187,7 @@ class TreeRestore:
 
     def _load_metadata(self, metadata: TreeMetadata) -> None:
         self._metadata = metadata
-        self._files = RestoredFiles(metadata, self._access, self._builds, self._old)
+        self._files = RestoredFiles(metadata, self._access, self._builds, self._library_copies)
         self._kernel = RestoredKernelFiles(metadata, self._target.root, self.owner, trust=self._trust)
         """The files of /proc and /sys that the job has open."""
         self.tuning = RestoredTuning(metadata, self._affinity_pid)
@@ -237,7 +236,7 @@ class TreeRestore:
         :param ignored_flags: processor flags that this node may lack.
         """
         findings = self._target.findings()
-        _refuse(findings)
+        raise_if_refused(findings)
         findings += platform_info.check_compatibility(self._metadata["platform"], self._criu, ignored_flags)
         # Only `restore --plan` prints findings. A real restore must show this one too, so it becomes a note.
         self.notes += [
@@ -251,10 +250,10 @@ class TreeRestore:
         with self._target.network():
             findings += [*bound_ports.findings(sockets), *self._kernel.plan()]
             findings += node_findings.findings(needed, self._target.root)
-        _refuse([*findings, *locks.lease_findings(self._files.records, self._target.root)])
+        raise_if_refused([*findings, *locks.lease_findings(self._files.records, self._target.root)])
 
         decisions = self._files.plan(policy, redirect_to, str(self._output))
-        _refuse(self._files.lock_conflicts(needed.locks))
+        raise_if_refused(self._files.lock_conflicts(needed.locks))
         self._keeps_files = policy is FilePolicy.KEEP
         if self._target.root == ROOT:  # a container's folders are complete only after prepare()
             findings += self._check_folder_positions()
@@ -267,7 +266,7 @@ class TreeRestore:
         """Refuse a folder that the job would list wrongly, and return the warnings about others."""
         check = partial(folder_positions.findings, self._metadata, self._target.root, keep=self._keeps_files)
         findings = self._access.call(check)
-        _refuse(findings)
+        raise_if_refused(findings)
         return findings
 
     def image_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:
@@ -287,8 +286,8 @@ class TreeRestore:
     def _close_sinks(self) -> None:
         while self._image_sinks:
             self._image_sinks.pop().close()
-        while self._sinks:
-            _, sink = self._sinks.popitem()
+        while self._process_sinks:
+            _, sink = self._process_sinks.popitem()
             sink.close()
 
     def start(self) -> PageStaging:
@@ -365,11 +364,11 @@ class TreeRestore:
         """Create or repair the files that the job had open, as planned, and adapt criu's images to them."""
         self._close_sinks()
         self._require_trust(self._target.images_need_trust(self.images, self.owner))
-        _refuse(self._target.confine(self.images, self._limits.go))
+        raise_if_refused(self._target.confine(self.images, self._limits.go))
         # An older snapshot's metadata lists no file locks, so the plan could not check them.
-        _refuse(self._files.lock_conflicts(locks.from_images(self.images)))
+        raise_if_refused(self._files.lock_conflicts(locks.from_images(self.images)))
         with self._target.network():
-            _refuse(self._kernel.adapt_images(self.images, self.notes))
+            raise_if_refused(self._kernel.adapt_images(self.images, self.notes))
         job_folder = self._status.parent
         self._log_pipes = log_pipe.to_pipe(self.images, self._output) if self._target.logs else {}
         self._files.prepare(
@@ -401,26 +400,8 @@ class TreeRestore:
         if self.launched.command in skeleton.used_pids(self.images):
             raise skeleton.PidTakenError(pid=self.launched.command)
 
-        shell_job = self._metadata["shell_job"]
-        options = restore_options(self._images_fd, shell_job=shell_job, log_level=self._log_level)
         layouts = skeleton.layouts(self.images)
-        log_pipe.give_to_owner(self._output, self.owner)
-        for pipe, fd in (pipes | self._log_pipes).items():
-            options.inherit_fd.add(key=pipe, fd=OFFERED_STDIO + fd)
-        if self._staging:
-            self._staging.seal(self.images, layouts)
-
-        session.wait_warm(self._limits.skeleton)
-        # Check the file locks once more: criu would block on one that another process has taken meanwhile.
-        _refuse(self._files.lock_conflicts(locks.from_images(self.images)))
-        session.request("RESTORE", options)
-        try:
-            self._target.after_request(session, self.launched, self._limits.skeleton)
-            session.run_until("post-restore", self._limits.skeleton)
-        finally:
-            # If a process failed to take over its staged pages, raise that. criu only knows that it exited.
-            if self._staging:
-                self._staging.table.check(complete=False)
+        self._run_criu(session, self.launched, pipes | self._log_pipes, layouts)
 
         restored = restored_tree(self.launched, self.images)
         self._pids = {member.ns_pid: member.pid for member in restored.members}
@@ -429,9 +410,40 @@ class TreeRestore:
         self._target.after_rebuild(self.launched.init, restored.root.pid)
         self.notes += self._files.reconnect(self.images, self._pids)
         for pid, layout in layouts.items():
-            self._sinks[pid] = ProcessSink(self._pids[pid], *layout)
+            self._process_sinks[pid] = ProcessSink(self._pids[pid], *layout)
         if self._staging:
-            self._staging.attach_processes(self._sinks)
+            self._staging.attach_processes(self._process_sinks)
+
+    def _run_criu(
+        self,
+        session: CriuSession,
+        launched: LaunchedTree,
+        pipes: Mapping[str, int],
+        layouts: Mapping[int, ProcessLayout],
+    ) -> None:
+        """Request the restore, and wait until criu is at `post-restore`.
+
+        :param pipes: for each pipe of the images that is replaced, the standard stream that replaces it.
+        """
+        shell_job = self._metadata["shell_job"]
+        options = restore_options(self._images_fd, shell_job=shell_job, log_level=self._log_level)
+        log_pipe.give_to_owner(self._output, self.owner)
+        for pipe, fd in pipes.items():
+            options.inherit_fd.add(key=pipe, fd=OFFERED_STDIO + fd)
+        if self._staging:
+            self._staging.seal(self.images, layouts)
+
+        session.wait_warm(self._limits.skeleton)
+        # Check the file locks once more: criu would block on one that another process has taken meanwhile.
+        raise_if_refused(self._files.lock_conflicts(locks.from_images(self.images)))
+        session.request("RESTORE", options)
+        try:
+            self._target.after_request(session, launched, self._limits.skeleton)
+            session.run_until("post-restore", self._limits.skeleton)
+        finally:
+            # If a process failed to take over its staged pages, raise that. criu only knows that it exited.
+            if self._staging:
+                self._staging.table.check(complete=False)
 
     def _lock(self) -> None:
         """Drop the packets of the job's TCP connections. The guard is told first, in case we die."""
@@ -464,7 +476,10 @@ class TreeRestore:
         """Return, for each restored process, an object that writes pages into its memory, by the name under
         which the snapshot stores those pages.
         """
-        return {f"pages/{pid}": NumaPlacingSink(self.tuning, pid, sink) for pid, sink in self._sinks.items()}
+        return {
+            f"pages/{pid}": NumaPlacingSink(self.tuning, pid, sink)
+            for pid, sink in self._process_sinks.items()
+        }
 
     def fill(self, runs: Mapping[int, Runs] | None = None) -> None:
         """Write into the rebuilt processes those pages that we had loaded before the restore, but that the
@@ -508,7 +523,7 @@ class TreeRestore:
         """
         restored = self.detach()
         self._resume(restored)
-        self._went = True
+        self._has_resumed = True
         return restored.root.pid
 
     def release(self) -> None:
@@ -526,9 +541,9 @@ class TreeRestore:
         """Remove the restore's work files, and leave the job as it is. Until this is called, the guard would
         kill the job if we died.
         """
-        if self._went and self._guard is not None:
+        if self._has_resumed and self._guard is not None:
             self._guard.record_resumed()
-        self._files.end(went=self._went)
+        self._files.end(went=self._has_resumed)
         if self._session is not None:
             self._session.close()
             self._session = None
@@ -541,7 +556,7 @@ class TreeRestore:
 
     def abort(self) -> None:
         """Remove the partly restored tree by killing its cw-init."""
-        self._went = False
+        self._has_resumed = False
         if self._staging:
             self._staging.close()
         self._close_sinks()

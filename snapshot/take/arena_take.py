@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.gpu import arenas
@@ -22,6 +21,7 @@ from cw_snapshot.snapshot.memory.shadows.shadow_pages import TakeStream
 from cw_snapshot.snapshot.memory.shadows.sources import FileBytes
 from cw_snapshot.snapshot.preflight.gpu import gpu_findings
 from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
+from cw_snapshot.snapshot.tree_metadata import TreeMetadata
 
 
 class ArenaBytes(FileBytes):
@@ -48,7 +48,7 @@ class ArenaTreeTake(GpuTreeTake):
         why, fix = CudaBackend.missing_support(DriverFeature.CUSTOM_STORAGE)
         if why:
             return [gpu_findings.no_custom_storage(f"the driver is too old: {why}", fix)]
-        expected = arenas.expected_sizes(self._gpus, contexts, cuda_pids)
+        expected = arenas.expected_sizes(self._job_gpus, contexts, cuda_pids)
         if expected is None:
             why = "nvidia-smi does not say which of the job's processes uses which GPU"
             return [gpu_findings.no_custom_storage(why, "run cw-snapshot in the node's pid namespace")]
@@ -66,9 +66,9 @@ class ArenaTreeTake(GpuTreeTake):
 
     def _prepare_storage(self) -> None:
         if self._arenas:
-            ns_pids = (process["pid"] for process in self._to_restore)
-            self._ns_pids = dict(zip(map(int, self._gpu.pids), ns_pids, strict=True))
-            self._gpu.pin(self._copy)
+            ns_pids = (process["pid"] for process in self._driver_threads)
+            self._ns_pids = dict(zip(map(int, self._driver.pids), ns_pids, strict=True))
+            self._driver.pin(self._copy_limit)
 
     def hold(self) -> None:
         # cw-gpu is our helper that calls the driver. If it dies with us from now on, the guard finds the GPU
@@ -94,7 +94,7 @@ class ArenaTreeTake(GpuTreeTake):
     def extra_memory_bytes(self) -> int:
         return super().extra_memory_bytes + sum(max(0, arena.size) for arena in self._arenas)
 
-    def metadata(self) -> dict[str, Any]:
+    def metadata(self) -> TreeMetadata:
         metadata = super().metadata()
         if self._arenas:  # within `gpu`, so that older versions refuse the snapshot
             metadata["gpu"]["arenas"] = [

@@ -204,7 +204,7 @@ class DumpSession:
             # Before it attaches, criu can't harm the job. It may have died with the job, and an error about
             # criu would hide that cause.
             if self._may_have_attached:
-                death = error if isinstance(error, CriuDiedError) else self._session.death()
+                death = error if isinstance(error, CriuDiedError) else self._session.mark_dead()
                 raise death from error
 
     def close(self) -> None:

@@ -13,9 +13,10 @@ from cw_snapshot._system.launcher import INHERIT, PIPE, HelperMode, HelperProces
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.gpu import arenas as gpu_arenas
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
-from cw_snapshot.snapshot.gpu import pending_memory as gpu_owed
+from cw_snapshot.snapshot.gpu import job_memory, pending_memory
 from cw_snapshot.snapshot.gpu.backend import GpuLostError
-from cw_snapshot.snapshot.gpu.cuda import CudaBackend, describe
+from cw_snapshot.snapshot.gpu.cuda import CudaBackend
+from cw_snapshot.snapshot.gpu.cuda_answers import describe
 from cw_snapshot.snapshot.gpu.forks import has_driver_thread
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.timing import gpu_copy_limit
@@ -60,7 +61,7 @@ def restore_gpu_state(tree: Tree) -> list[int]:
     if pids:
         # The driver allows only one try, so wait until the GPUs have the room that the take has recorded.
         with suppress(gpu_inventory.NoInventoryError):
-            gpu_inventory.wait_for(gpu_owed.needed_by(pids), gpu_inventory.LAG, CudaBackend.inventory)
+            job_memory.wait_for(pending_memory.needed_by(pids), job_memory.LAG, CudaBackend.inventory)
         # Arenas are files in host memory in which a take may have put the GPU memory (arena_take.py).
         recorded = gpu_arenas.RecordedArenas(pids)
         try:
@@ -68,7 +69,7 @@ def restore_gpu_state(tree: Tree) -> list[int]:
         finally:
             gpu_arenas.close(recorded.arenas)
         recorded.release()
-        gpu_owed.forget(pids)
+        pending_memory.forget(pids)
     return pids
 
 

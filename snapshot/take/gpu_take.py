@@ -9,17 +9,10 @@ running, while the driver's own thread runs on. Each phase begins once all nodes
     lock      block the GPU calls of all processes: the pause begins
     hold      hold the threads, move GPU memory to the host, and note the mappings that have changed
     open      as without GPUs
-    stop      after SIGSTOP, cw-gpu lets go of the threads (`_gpu.open`), so that criu can attach
+    stop      after SIGSTOP, cw-gpu lets go of the threads (`_driver.open`), so that criu can attach
     ...       `skeleton` and `shadow`, as without GPUs
-    restore   cw-gpu holds the threads again (`_gpu.close`); SIGCONT; copy the memory back
+    restore   cw-gpu holds the threads again (`_driver.close`); SIGCONT; copy the memory back
     release   let the threads and GPU calls continue: the pause ends
-
-NCCL's communicators are normally destroyed before `lock` and *recreated* afterwards. *Kept* ones stay in the
-snapshot, and need a node with the same layout of GPUs and NICs (docs/internals/keeping-communicators.md).
-
-Reading the flags of a process's mappings (smaps) is slow, so `prepare` does it. `hold` repeats that only for
-new processes and those that have mapped a new file. It guesses the flags of new anonymous mappings, such as
-the driver's copy of GPU memory, and the guess is checked against the shadow (memory/shadows/vm_flags.py).
 """
 
 from __future__ import annotations
@@ -31,15 +24,13 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import cached_property
-from typing import Any
 
 from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import access as gpu_access
-from cw_snapshot.snapshot.gpu import forks, kept_layout, rdma
+from cw_snapshot.snapshot.gpu import forks, job_memory, pending_memory, rdma
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
-from cw_snapshot.snapshot.gpu import pending_memory as gpu_owed
 from cw_snapshot.snapshot.gpu.backend import (
     AmdBackend,
     GpuBackend,
@@ -50,11 +41,10 @@ from cw_snapshot.snapshot.gpu.backend import (
     NoGpu,
 )
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend, without_cuda
-from cw_snapshot.snapshot.gpu.inventory import GpuContext, GpuDevice, GpuMemoryGoneError, NoInventoryError
+from cw_snapshot.snapshot.gpu.inventory import GpuContext, GpuDevice, NoInventoryError
+from cw_snapshot.snapshot.gpu.job_memory import GpuMemoryGoneError
 from cw_snapshot.snapshot.gpu.monitors import TreeMonitors
-from cw_snapshot.snapshot.gpu.nccl import plugin_control
-from cw_snapshot.snapshot.gpu.nccl.control import KEPT, NcclRanks, can_keep
-from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
+from cw_snapshot.snapshot.gpu.nccl.control import KEPT
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.timing import PauseTimes, gpu_copy_limit
 from cw_snapshot.snapshot.memory.shadows.shadow_pages import TakeStream
@@ -64,8 +54,15 @@ from cw_snapshot.snapshot.preflight.job import job_checks as preflight
 from cw_snapshot.snapshot.preflight.job.isolation_findings import FROZEN_CODE
 from cw_snapshot.snapshot.preflight.prediction.predict import TreeSize
 from cw_snapshot.snapshot.process.guard import check_no_overlap
+from cw_snapshot.snapshot.take.network_needs import NetworkNeeds, rail_requirements, with_communicators
 from cw_snapshot.snapshot.take.tree_take import TreeTake
-from cw_snapshot.snapshot.tree_metadata import RailRequirement
+from cw_snapshot.snapshot.tree_metadata import (
+    GpuDeviceJson,
+    GpuProcessJson,
+    MetadataParts,
+    TreeGpusJson,
+    TreeMetadata,
+)
 
 PREPARE = timedelta(seconds=60)
 """How long the driver may take to get ready, before the pause."""
@@ -96,34 +93,25 @@ def _gpus_of_job(pids: Sequence[int], gpus: Sequence[GpuDevice]) -> list[GpuDevi
     raise NoInventoryError(why=f"pid {pids[0]} may open none of the {len(gpus)} GPUs that cw-snapshot sees")
 
 
+def _models(gpus: Sequence[GpuDevice]) -> list[GpuDeviceJson]:
+    return [{"uuid": gpu.uuid, "name": gpu.name, "total": gpu.total} for gpu in gpus]
+
+
 class GpuTreeTake(TreeTake):
     """The take of a tree that may use GPUs: it moves GPU memory to the host before the dump, and back
     afterwards.
     """
 
-    _gpu: GpuBackend = NoGpu()
-    """The object through which we ask the GPU driver to save and bring back the job's GPU state. It is a
-    no-op `NoGpu` before the take needs the driver, and again once the state is back.
-    """
+    _driver: GpuBackend = NoGpu()
+    """A no-op `NoGpu` before the take needs the driver, and again once the GPU state is back."""
 
     # What `preflight` finds out.
-    _gpus: Sequence[GpuDevice] = ()
+    _job_gpus: Sequence[GpuDevice] = ()
     """The GPUs that the job may open, with only the job's own memory counted as used."""
     arena_gpus = 0
     """How many GPUs' memory goes to arenas (arena_take.py); 0 if it goes into the job's processes."""
-    _layout = kept_layout.empty()
-    """What the communicators need of a node if they are kept."""
-    _may_keep = False
-    """Whether all ranks of this tree could keep their communicators at preflight."""
-    _nvlink_domain = ""
-    """The node's domain of multi-node NVLink, if the tree's NCCL uses it."""
-    _pci_addresses: Mapping[str, str] | None = None
-    """The GPUs' PCI addresses by UUID, as far as they are known; None unless the tree has communicators."""
     _cuda_processes = 0
-    _rdma: Sequence[str] = ()
-    """The RDMA devices that the job had open before its NCCL communicators were destroyed."""
-    _rails: Sequence[RailRequirement] = ()
-    """The RDMA ports ("rails") that the processes which use our NCCL net plugin need of a node."""
+    _network_needs = NetworkNeeds()
 
     # What the job's ranks have done for this take.
     bytes_with_cache: Mapping[str, int] = {}
@@ -134,25 +122,25 @@ class GpuTreeTake(TreeTake):
     """Whether the take has `kept` or `recreated` NCCL's communicators; None if the tree has none."""
 
     # Moving GPU memory to the host: `prepare`, `lock` and `hold`.
-    _copy = timedelta()
+    _copy_limit = timedelta()
     """How long the driver may take to copy the job's GPU memory, in either direction."""
     _pause_began_at = 0.0
     _locked_at = 0.0
     _held_at = 0.0
     _node_gpus: Sequence[GpuDevice] = ()
-    _to_restore: Sequence[Mapping[str, int]] = ()
+    _driver_threads: Sequence[GpuProcessJson] = ()
     """For each CUDA process, its `pid` and the driver's `thread` in it, in the job's pid namespace."""
-    _wanted: Mapping[str, int] = {}
+    _bytes_needed_back: Mapping[str, int] = {}
     """For each GPU's UUID, the bytes that must be free there to copy the job's memory back."""
 
     # Moving it back: `restore`, `release` and `end`.
     _has_tried_copy_back = False
-    _lost: CwError | None = None
+    _loss: CwError | None = None
     """The error that says why the job's GPU memory could not be copied back after the pause, if so. It is
     raised only at the end of the take, so that the snapshot can still become durable.
     """
     _ended = False
-    _dismissal: Future[None] | None = None
+    _helper_exit: Future[None] | None = None
     """The exit of cw-gpu after the pause. Its workers take long to release their contexts and arenas."""
 
     @cached_property
@@ -174,7 +162,8 @@ class GpuTreeTake(TreeTake):
 
         processes = forks.wait_for_forked_children(self.tree)
         findings = nccl_findings.without_closed_rdma(findings, processes)
-        self._rdma = rdma.in_use((path for process in processes for path in process.files), self._root_dir)
+        paths = (path for process in processes for path in process.files)
+        self._network_needs = NetworkNeeds(rdma.in_use(paths, self._root_dir))
         device_holders = CudaBackend.find(processes)
         if device_holders:
             non_cuda_pids = without_cuda(device_holders)
@@ -184,21 +173,21 @@ class GpuTreeTake(TreeTake):
         cuda_pids = CudaBackend.find(processes)
         if cuda_pids:
             gpus = _gpus_of_job(cuda_pids, CudaBackend.inventory())
-            self._rails = self._rail_requirements(cuda_pids)
-            findings += nccl_findings.check_rails(self._rails)
+            needs = replace(self._network_needs, rails=rail_requirements(cuda_pids, self._root_dir))
+            findings += nccl_findings.check_rails(needs.rails)
             contexts = gpu_inventory.contexts()
             findings += driver_findings.check_health(processes, gpus, contexts)
             findings += driver_findings.check_breakpoints(processes)
-            self._gpus = gpu_inventory.attribute_to_job(
+            self._job_gpus = job_memory.attribute_to_job(
                 [gpu for gpu in gpus if gpu.uuid], contexts, cuda_pids
             )
-            self.gpu_bytes = sum(gpu.used for gpu in self._gpus)
+            self.gpu_bytes = sum(gpu.used for gpu in self._job_gpus)
             self._cuda_processes = len(cuda_pids)
 
-            statuses = NcclRanks(cuda_pids).send("status")
-            findings += [*self._record_layout(statuses), *self._record_nvlink_domain(statuses)]
-            if any(status["comms"] for status in statuses):
-                self._pci_addresses = gpu_inventory.pci_addresses()
+            self._network_needs, warnings = with_communicators(
+                needs, cuda_pids, self._job_gpus, self._root_dir
+            )
+            findings += warnings
 
             findings += gpu_findings.check_driver()
             findings += self._choose_storage(cuda_pids, contexts)
@@ -206,39 +195,9 @@ class GpuTreeTake(TreeTake):
             # shares.
             rewritable_bytes = 0 if self._limits.pause is None else job.private_bytes
             findings += gpu_findings.findings(
-                processes, self._gpus, rewritable_bytes, arenas=self.arena_gpus > 0
+                processes, self._job_gpus, rewritable_bytes, arenas=self.arena_gpus > 0
             )
         return sorted(findings, key=lambda finding: -finding.severity)
-
-    def _rail_requirements(self, pids: Sequence[int]) -> list[RailRequirement]:
-        """Return the distinct requirements of those processes that use our net plugin over RDMA."""
-        answers = [plugin_control.rdma_rails(pid) for pid in pids]
-        rails_in_use = [answer for answer in answers if answer]
-        ports = rdma.ports(self._root_dir) if rails_in_use else None
-        requirements = []
-        for rails, hca in rails_in_use:
-            requirement = rdma.rail_requirement(rails, hca, ports or ())
-            if requirement not in requirements:
-                requirements.append(requirement)
-        return requirements
-
-    def _record_nvlink_domain(self, statuses: Sequence[NcclStatus]) -> list[Finding]:
-        if not any(status.get("fabric") for status in statuses):
-            return []
-        self._nvlink_domain = gpu_inventory.nvlink_domain()
-        return [nccl_findings.multi_node_nvlink(self._nvlink_domain)]
-
-    def _record_layout(self, statuses: Sequence[NcclStatus]) -> list[Finding]:
-        """Record what NCCL's communicators would need of a node, in case the take keeps them.
-
-        Only the quiesce point tells whether they are kept, and by then the job is paused.
-        """
-        # Only a rank that was started with `--keep-communicators` reports `keep`.
-        if not any("keep" in status for status in statuses):
-            return []
-        self._may_keep = all(map(can_keep, statuses))
-        self._layout = kept_layout.describe(statuses, self._gpus, self._root_dir, uses_rdma=bool(self._rails))
-        return list(kept_layout.check_recorded(self._layout, self._gpus)) if self._may_keep else []
 
     def _choose_storage(self, cuda_pids: Sequence[int], contexts: Sequence[GpuContext]) -> list[Finding]:
         """A hook for choosing where GPU memory goes. In this class it goes into the job's processes."""
@@ -251,37 +210,24 @@ class GpuTreeTake(TreeTake):
     @property
     def bytes_by_gpu(self) -> dict[str, int]:
         """The job's memory on each of its GPUs, by UUID. Known after :meth:`preflight`."""
-        return {gpu.uuid: gpu.used for gpu in self._gpus}
+        return {gpu.uuid: gpu.used for gpu in self._job_gpus}
 
-    def gpu_requirements(self) -> dict[str, Any]:
+    def gpu_requirements(self) -> MetadataParts:
         """Return what :meth:`preflight` has found out about the job's GPUs and RDMA devices, in the form of
         :meth:`metadata`; nothing if it uses no GPU.
         """
-        if not self._gpus:
+        if not self._job_gpus:
             return {}
-        gpus = [{"uuid": gpu.uuid, "name": gpu.name, "total": gpu.total} for gpu in self._gpus]
-        requirements: dict[str, Any] = {
-            "gpu": {"gpus": gpus, "bytes": self.bytes_by_gpu},
-            "job_gpus": list(self.bytes_by_gpu),
-            "rdma_devices": list(self._rdma),
-        }
-        if self._may_keep:
-            requirements["gpu"]["kept"] = self._layout
-        if self._rails:
-            requirements["rdma_rails"] = list(self._rails)
-        return requirements | self._location_metadata()
-
-    def _location_metadata(self) -> dict[str, Any]:
-        """Return the metadata that says where NCCL has found the tree's GPUs."""
-        places: dict[str, Any] = {"nvlink_domain": self._nvlink_domain} if self._nvlink_domain else {}
-        if self._pci_addresses is not None:
-            places["pci_addresses"] = [self._pci_addresses.get(gpu.uuid, "") for gpu in self._gpus]
-        return places
+        # Only `prepare` finds out the field `processes`.
+        gpu: TreeGpusJson = {"gpus": _models(self._job_gpus), "bytes": self.bytes_by_gpu}  # type: ignore[typeddict-item]
+        if self._network_needs.may_keep:
+            gpu["kept"] = self._network_needs.layout
+        return {"gpu": gpu, "rdma_devices": [], **self._network_needs.metadata(list(self.bytes_by_gpu))}
 
     @property
     def uses_rdma(self) -> bool:
         """Known after :meth:`preflight`."""
-        return bool(self._rdma or self._rails)
+        return bool(self._network_needs.rdma_devices or self._network_needs.rails)
 
     def _start_cuda(self, cuda_pids: Sequence[int]) -> GpuBackend:
         return CudaBackend(cuda_pids, self._guard_log)
@@ -298,11 +244,11 @@ class GpuTreeTake(TreeTake):
             gpu_pids = backend.find(processes)
             if gpu_pids:
                 guard.record_gpus(held=True)
-                self._copy = self._copy_limit()  # until the lock there is nothing to bring back
-                self._gpu = self._start_cuda(gpu_pids) if backend is CudaBackend else AmdBackend(gpu_pids)
-                self._gpu.prepare(PREPARE)
-        self._to_restore = self._gpu.restore_info()
-        if self._gpu.pids:
+                self._copy_limit = self._time_to_copy()  # until the lock there is nothing to bring back
+                self._driver = self._start_cuda(gpu_pids) if backend is CudaBackend else AmdBackend(gpu_pids)
+                self._driver.prepare(PREPARE)
+        self._driver_threads = self._driver.restore_info()
+        if self._driver.pids:
             self._inventory.start()
             self._prepare_storage()
         self.tree = trees.find(self.tree.root.pid)
@@ -317,8 +263,8 @@ class GpuTreeTake(TreeTake):
             with self._namespaces.network():  # `lock` holds back new connections
                 network_lock.preload()
 
-    def _copy_limit(self) -> timedelta:
-        return gpu_copy_limit(sum(gpu.used for gpu in self._gpus), self._limits.gpu_seconds_per_byte)
+    def _time_to_copy(self) -> timedelta:
+        return gpu_copy_limit(sum(gpu.used for gpu in self._job_gpus), self._limits.gpu_seconds_per_byte)
 
     def lock(self) -> None:
         """Finish queued GPU work and block new work."""
@@ -326,15 +272,15 @@ class GpuTreeTake(TreeTake):
         # Hold back new TCP connections already: once cw-gpu holds the threads, nobody accepts them.
         self.drain.begin(self.tree, guard.record_lock_table)
         self._pause_began_at = time.monotonic()
-        self._monitors.before_lock(self._gpu.pids)
-        self._gpu.lock(LOCK)
+        self._monitors.before_lock(self._driver.pids)
+        self._driver.lock(LOCK)
         self._locked_at = time.monotonic()
-        sharing_findings.check_locked(map(int, self._gpu.pids))
+        sharing_findings.check_locked(map(int, self._driver.pids))
         # Measure now. Before the lock, the job may allocate more. And hold() has no time for a slow query:
         # NCCL's ranks wait only for a limited time, so it must hold their threads at once.
-        if self._gpu.pids:
-            self._measure([int(pid) for pid in self._gpu.pids])
-        self._copy = self._copy_limit()
+        if self._driver.pids:
+            self._measure([int(pid) for pid in self._driver.pids])
+        self._copy_limit = self._time_to_copy()
 
     def _measure(self, pids: Sequence[int]) -> None:
         """Record how much memory the job uses on each of its GPUs. The pause has begun, so to save time the
@@ -343,42 +289,44 @@ class GpuTreeTake(TreeTake):
         self._node_gpus = [gpu for gpu in self._inventory.read() if gpu.uuid]
         healthy = {gpu.uuid for gpu in self._node_gpus if not gpu.failure}
         # A failed GPU's memory would be recorded as 0 bytes, and a checkpoint that fails may not be undone.
-        failed = [gpu.uuid for gpu in self._gpus if gpu.used and gpu.uuid not in healthy]
+        failed = [gpu.uuid for gpu in self._job_gpus if gpu.used and gpu.uuid not in healthy]
         if failed:
             raise GpuStepFailedError(step="lock", evidence=[f"{uuid} has just failed" for uuid in failed])
-        job_uuids = {gpu.uuid for gpu in self._gpus or _gpus_of_job(pids, self._node_gpus)}
-        contexts = self._inventory.contexts() if any(gpu.shared for gpu in self._gpus) else []
-        self._gpus = gpu_inventory.attribute_to_job(
+        job_uuids = {gpu.uuid for gpu in self._job_gpus or _gpus_of_job(pids, self._node_gpus)}
+        contexts = self._inventory.contexts() if any(gpu.shared for gpu in self._job_gpus) else []
+        self._job_gpus = job_memory.attribute_to_job(
             [gpu for gpu in self._node_gpus if gpu.uuid in job_uuids], contexts, pids
         )
 
     def hold(self) -> None:
         """Copy GPU memory into host memory, and close the job's GPU devices."""
         self._monitors.before_checkpoint()
-        self._gpu.checkpoint(self._copy)
+        self._driver.checkpoint(self._copy_limit)
         processes = forks.wait_for_forked_children(self.tree)
-        device_holders = self._gpu.find(self._monitors.close_devices(processes))
+        device_holders = self._driver.find(self._monitors.close_devices(processes))
         if device_holders:
             what = "still has a GPU's device files open; criu can't dump them"
             raise GpuStepFailedError(
                 step="checkpoint", evidence=[f"pid {pid} {what}" for pid in device_holders]
             )
-        self._wanted = gpu_inventory.needed_back(self._gpus, self._inventory.read) if self._gpu.pids else {}
+        self._bytes_needed_back = (
+            job_memory.needed_back(self._job_gpus, self._inventory.read) if self._driver.pids else {}
+        )
         self._held_at = time.monotonic()
         self.update_inspection(processes)
 
     def _leave_to_cw_gpu(self) -> None:
         """Tell the guard not to continue the GPU processes if we die: their threads must be held first."""
         if self._guard is not None:
-            for pid in self._gpu.pids:
+            for pid in self._driver.pids:
                 self._guard.record_stopped_before(int(pid))
-            self._gpu.set_guard(self._guard.pid)
+            self._driver.set_guard(self._guard.pid)
 
     def stop(self) -> None:
         self._monitors.before_stop(self.tree)
         self._leave_to_cw_gpu()
         super().stop()
-        self._gpu.open(_THREADS_TIMEOUT)
+        self._driver.open(_THREADS_TIMEOUT)
         _, guard = self.claim()
         self.tree = self._monitors.after_stop(self.tree, self._limits.stop, guard.record_orphan)
 
@@ -391,32 +339,32 @@ class GpuTreeTake(TreeTake):
         process: the job's own threads and GPU calls wait for :meth:`release`.
         """
         # The driver frees its copy of the GPU memory, which then lives on in the shadows alone.
-        self._shrinking = frozenset(map(int, self._gpu.pids))
+        self._shrinking = frozenset(map(int, self._driver.pids))
         # Let cw-gpu hold the threads again. If that fails, a thread may crash before the GPU memory is back,
         # but the job must resume all the same.
         with suppress(GpuStepFailedError):
-            self._gpu.close(_THREADS_TIMEOUT)
-            self._resumed_by_others = frozenset(map(int, self._gpu.pids))
+            self._driver.close(_THREADS_TIMEOUT)
+            self._resumed_by_others = frozenset(map(int, self._driver.pids))
         super().go()
         self._restore_memory()
 
     def _restore_memory(self) -> None:
         """Try once to copy the job's memory back to the GPUs. :meth:`end` reports a failure."""
-        if self._has_tried_copy_back or self._lost is not None:
+        if self._has_tried_copy_back or self._loss is not None:
             return
         try:
             # If we can't see whether the GPUs have room, try anyway: without its GPU memory the job is lost.
             with suppress(NoInventoryError):
-                gpu_inventory.wait_for(self._wanted, self._copy, self._inventory.read)
+                job_memory.wait_for(self._bytes_needed_back, self._copy_limit, self._inventory.read)
             self._has_tried_copy_back = True
             with suppress(GpuStepFailedError):  # the unlock retries, and reports a failure
-                self._gpu.restore(self._copy)
+                self._driver.restore(self._copy_limit)
         except GpuMemoryGoneError as error:
-            self._lost = error
+            self._loss = error
 
     def release(self) -> None:
         """Let the job's threads and GPU calls continue, which ends the pause."""
-        had_cuda = bool(self._gpu.pids)
+        had_cuda = bool(self._driver.pids)
         self._resume_gpus()
         self._monitors.resume()
         if had_cuda:
@@ -446,20 +394,20 @@ class GpuTreeTake(TreeTake):
         - Other programs have taken the GPUs' memory. The job stays stopped, for `cw-snapshot gpu-back`.
         - The driver fails to bring the state back.
 
-        In the last two cases, the error is saved in `_lost`.
+        In the last two cases, the error is saved in `_loss`.
         """
-        gpu = self._gpu
+        gpu = self._driver
         if not gpu.pids:
             return
         end_session: Callable[[], None] = gpu.end
         has_stopped_process = False
         try:
             self._restore_memory()
-            if self._lost is None:
-                gpu.unlock(self._copy)
+            if self._loss is None:
+                gpu.unlock(self._copy_limit)
         except GpuLostError as error:
             rejected = gpu.rejects_saved_state() and self._gpus_are_healthy()
-            self._lost = GpuStateRejectedError(evidence=error.evidence) if rejected else error
+            self._loss = GpuStateRejectedError(evidence=error.evidence) if rejected else error
         except GpuProcessStoppedError as error:
             has_stopped_process = True
             end_session = gpu.leave
@@ -467,20 +415,20 @@ class GpuTreeTake(TreeTake):
                 Finding("gpu-waits", Severity.WARNING, error.message, "; ".join(error.evidence), error.fix)
             )
 
-        if isinstance(self._lost, GpuMemoryGoneError):
+        if isinstance(self._loss, GpuMemoryGoneError):
             with suppress(OSError):
-                gpu_owed.record(map(int, gpu.pids), self._wanted)
+                pending_memory.record(map(int, gpu.pids), self._bytes_needed_back)
             # Everything is still in host memory. Threads that ran without their GPUs would crash.
             with suppress(GpuStepFailedError):
                 gpu.open(_THREADS_TIMEOUT)
             end_session = gpu.end_stopped
 
         # Only now: if a signal interrupts the steps above, abort() needs the backend to repeat them.
-        self._gpu = NoGpu()
-        if has_stopped_process or self._lost is not None:
+        self._driver = NoGpu()
+        if has_stopped_process or self._loss is not None:
             self._dismiss(end_session)
         else:  # the job runs, and NCCL need not wait for this
-            self._dismissal = in_daemon_thread(lambda: self._dismiss(end_session))
+            self._helper_exit = in_daemon_thread(lambda: self._dismiss(end_session))
 
     def _dismiss(self, end_session: Callable[[], None]) -> None:
         end_session()
@@ -495,13 +443,13 @@ class GpuTreeTake(TreeTake):
             healthy = {gpu.uuid for gpu in self._inventory.read() if not gpu.failure}
         except NoInventoryError:
             return False
-        return all(gpu.uuid in healthy for gpu in self._gpus if not gpu.failure)
+        return all(gpu.uuid in healthy for gpu in self._job_gpus if not gpu.failure)
 
     def _refuse_rejected_state(self) -> None:
         """Fail the take if its snapshot could never be restored: as the latest, it would hide a good one."""
-        if isinstance(self._lost, GpuStateRejectedError):
-            lost = self._lost
-            self._lost = None
+        if isinstance(self._loss, GpuStateRejectedError):
+            lost = self._loss
+            self._loss = None
             raise lost
 
     def streams(self) -> list[TakeStream]:
@@ -510,42 +458,36 @@ class GpuTreeTake(TreeTake):
 
     def kill(self) -> None:
         super().kill()
-        gpu = self._gpu
-        self._gpu = NoGpu()
+        gpu = self._driver
+        self._driver = NoGpu()
         gpu.end()  # nothing has to come back, and others may use the GPUs by now
 
-    def metadata(self) -> dict[str, Any]:
+    def metadata(self) -> TreeMetadata:
         self._refuse_rejected_state()  # a take that stores pages in its pause got its streams earlier
-        return super().metadata() | self._gpu_metadata()
+        return {**super().metadata(), **self._gpu_metadata()}
 
-    def _gpu_metadata(self) -> dict[str, Any]:
+    def _gpu_metadata(self) -> MetadataParts:
         """Return the fields of the tree's metadata about its GPUs; none if it has no CUDA process.
 
         Agents of older releases refuse an unknown field within `gpu`, and ignore one beside it. So a field
         that a restore must not ignore goes within.
         """
-        metadata: dict[str, Any] = {}
-        if self._to_restore:
-            # `_wanted` is all zeros if the driver showed no memory as freed yet. Then use what lock() saw.
-            saved_bytes = self._wanted if any(self._wanted.values()) else self.bytes_by_gpu
-            metadata["gpu"] = {
-                "processes": self._to_restore,
-                "gpus": [{"uuid": gpu.uuid, "name": gpu.name, "total": gpu.total} for gpu in self._node_gpus],
-                "bytes": {
-                    uuid: max(size, self.bytes_with_cache.get(uuid, 0)) for uuid, size in saved_bytes.items()
-                },
-            }
-            if self.communicators == KEPT:  # within `gpu`, so that agents which can't compare it refuse
-                metadata["gpu"]["kept"] = self._layout
-            if self.communicators:
-                metadata["communicators"] = self.communicators
-            # `gpu.gpus` lists all GPUs of the node, as older agents expect. This says which are the job's.
-            metadata["job_gpus"] = [gpu.uuid for gpu in self._gpus]
-            metadata |= self._location_metadata()
-            if self._rdma:
-                metadata["rdma_devices"] = list(self._rdma)
-            if self._rails:  # older agents ignore this, and require the names in `rdma_devices`
-                metadata["rdma_rails"] = list(self._rails)
+        if not self._driver_threads:
+            return {}
+        # All sizes are zero if the driver showed no memory as freed yet. Then use what lock() saw.
+        saved_bytes = self._bytes_needed_back if any(self._bytes_needed_back.values()) else self.bytes_by_gpu
+        metadata = self._network_needs.metadata([gpu.uuid for gpu in self._job_gpus])
+        metadata["gpu"] = {
+            "processes": list(self._driver_threads),
+            "gpus": _models(self._node_gpus),
+            "bytes": {
+                uuid: max(size, self.bytes_with_cache.get(uuid, 0)) for uuid, size in saved_bytes.items()
+            },
+        }
+        if self.communicators == KEPT:
+            metadata["gpu"]["kept"] = self._network_needs.layout
+        if self.communicators:
+            metadata["communicators"] = self.communicators
         return metadata
 
     def end(self) -> None:
@@ -555,12 +497,12 @@ class GpuTreeTake(TreeTake):
         self._resume_gpus()  # first: until then no other take may begin
         self._monitors.resume()
         self._inventory.close()
-        if self._dismissal is not None:
-            self._dismissal.result()
+        if self._helper_exit is not None:
+            self._helper_exit.result()
         super().end()
         self._ended = True
-        lost = self._lost
-        self._lost = None
+        lost = self._loss
+        self._loss = None
         if lost is not None:
             raise lost
 

@@ -48,9 +48,8 @@ from cw_snapshot.snapshot.files.libraries import small_inputs
 from cw_snapshot.snapshot.files.libraries.restore import lacks_folder
 from cw_snapshot.snapshot.files.libraries.take import LibrarySource, TakenLibraries
 from cw_snapshot.snapshot.files.restore.comparison import outputs_of
-from cw_snapshot.snapshot.files.special import deleted_links as linked_files
-from cw_snapshot.snapshot.files.take import file_capture as file_evidence
-from cw_snapshot.snapshot.files.take import own_inputs, required_paths, whole_digests
+from cw_snapshot.snapshot.files.special import deleted_links
+from cw_snapshot.snapshot.files.take import file_capture, own_inputs, required_paths, whole_digests
 from cw_snapshot.snapshot.files.take.large_files import LargeFiles, copy_budget
 from cw_snapshot.snapshot.files.take.own_inputs import OwnInputs
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
@@ -103,7 +102,7 @@ class TakenFiles:
         self._stopped_at = 0.0
         self._open_descriptors = ExitStack()
         """Owns the descriptors that :meth:`at_stop` opens for :meth:`capture` to read."""
-        self._evidence = file_evidence.CapturedFiles(records=[], carried={})
+        self._captured = file_capture.CapturedFiles(records=[], carried={})
         """The records and copies that have been made so far."""
         self._container_records: list[file_records.FileRecord] = []
         """The records of those open or mapped files of the job that its container has written. The snapshot
@@ -170,7 +169,7 @@ class TakenFiles:
         :param mapped: files that are mapped shared and writable.
         """
         if self._container_writes:
-            self._container_writes.prefetch({*mapped, *linked_files.written_paths(images)})
+            self._container_writes.prefetch({*mapped, *deleted_links.written_paths(images)})
         if not self._migrates:
             self._inputs = OwnInputs(job.uid, job.began, copy_budget(own_inputs.TAKE_BYTES))
         self.survey(job, tree).prefetch()
@@ -203,7 +202,7 @@ class TakenFiles:
                 if record.path in container_writes
             ]
             records = [record for record in records if record.path not in container_writes]
-        self._evidence = file_evidence.capture_in_pause(
+        self._captured = file_capture.capture_in_pause(
             records,
             self._root,
             mapped_for_writing,
@@ -213,7 +212,7 @@ class TakenFiles:
             self._inputs,
         )
         self.temporary.at_stop(
-            {record.path for record in records} | linked_files.written_paths(images), time_left
+            {record.path for record in records} | deleted_links.written_paths(images), time_left
         )
 
     def capture(self, images: Path, job: RootProcessInfo) -> dict[str, FileContents]:
@@ -223,8 +222,8 @@ class TakenFiles:
         outputs = outputs_of(job.stdio)
         self._add_log_record(images, job)
         with self._open_descriptors:
-            self._evidence = file_evidence.capture_after_pause(
-                self._evidence,
+            self._captured = file_capture.capture_after_pause(
+                self._captured,
                 self._root,
                 outputs=outputs,
                 began=job.began,
@@ -232,19 +231,19 @@ class TakenFiles:
                 inputs=self._inputs,
             )
         self._note_folders(images)
-        self._locked_paths = locked_files.locked_paths(images, self._evidence.records)
-        carried = [record for record in self._evidence.records if record.carried]
+        self._locked_paths = locked_files.locked_paths(images, self._captured.records)
+        carried = [record for record in self._captured.records if record.carried]
         carried = [record for record in carried if not record.is_own_binary and record.path not in outputs]
         self._findings += privileges.findings(images, carried, job.uid)
         self._access_modes = access_modes.of_non_regular_files(images)
         if not (self._container_writes and isinstance(self._root, ContainerRoot)):
-            return self._evidence.carried
+            return self._captured.carried
 
         # The rest concerns only a job in a container.
         self._findings += restorability.check_deleted_files(images, self._root)
-        self._standby_libraries, library_streams = standby_libraries.take(self._evidence.records, self._root)
+        self._standby_libraries, library_streams = standby_libraries.take(self._captured.records, self._root)
         return (
-            self._evidence.carried
+            self._captured.carried
             | library_streams
             | self._container_writes.streams([record.path for record in self._container_records])
         )
@@ -259,7 +258,7 @@ class TakenFiles:
         temporary = self.temporary
         streams = temporary.capture(images, pids, in_pause=in_pause)
         needed = required_paths.from_images(images, self._root)
-        places = temporary.with_places(needed, self._evidence.records)
+        places = temporary.with_places(needed, self._captured.records)
         self.places = [
             place for place in places if not (self._container_writes and place.path in self._container_writes)
         ]
@@ -271,7 +270,7 @@ class TakenFiles:
         """Return a reader for each library and small input that goes into the snapshot, by the name under
         which it is stored. The caller must read them before it calls :meth:`complete`.
         """
-        records = self._evidence.records
+        records = self._captured.records
         libraries: dict[str, LibrarySource] = {}
         if has_nodes_files(self._root):
             libraries = self._library_copies.open(images, members, records, budget)
@@ -284,7 +283,7 @@ class TakenFiles:
 
         :param in_pause: a migrating job waits for this, so no large file is hashed.
         """
-        self.records = file_evidence.add_digests(self._evidence, self._root)
+        self.records = file_capture.add_digests(self._captured, self._root)
         limit = whole_digests.TIME if self._goes_on else whole_digests.TIME_WITH_STOP
         self._digests = whole_digests.of_inputs(self.records, self._root, timedelta() if in_pause else limit)
         copied = self._library_copies.copied
@@ -317,10 +316,10 @@ class TakenFiles:
         A migration calls this instead of :meth:`capture` and :meth:`complete`.
         """
         self._add_log_record(images, job)
-        self._evidence = file_evidence.complete_from_precopy(earlier, self._evidence, self._root)
-        self.records = self._evidence.records
+        self._captured = file_capture.complete_from_precopy(earlier, self._captured, self._root)
+        self.records = self._captured.records
         self._note_folders(images)
-        return self._evidence.carried
+        return self._captured.carried
 
     def metadata(self) -> dict[str, Any]:
         """Return the fields of the tree's metadata that describe the stored copies of libraries and, for a
@@ -351,9 +350,9 @@ class TakenFiles:
 
     def _add_log_record(self, images: Path, job: RootProcessInfo) -> None:
         if job.log:
-            self._evidence.records.extend(log_pipe.to_file(images, job.log))
+            self._captured.records.extend(log_pipe.to_file(images, job.log))
 
     def _note_folders(self, images: Path) -> None:
         if self._inputs:
-            self._input_folders = self._inputs.folders(self._evidence.records, self._root)
+            self._input_folders = self._inputs.folders(self._captured.records, self._root)
         self.folder_positions = folder_positions.to_metadata(images, self._root)

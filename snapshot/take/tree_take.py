@@ -16,10 +16,6 @@ The order keeps the pause short and the snapshot consistent:
 We talk to the plugin through the *journal*, a shared file: we request the shadows there, and the plugin
 records how far it got with each (memory/shadows/journal.py). A process that gets no shadow has its pages
 copied in the pause. Subclasses add GPUs (gpu_take.py) and a migration's dumps (migration/dumps.py).
-
-The flags of a mapping say, among other things, whether a fork copies it. Reading them is slow, so it is done
-before the pause. For anonymous mappings that :meth:`TreeTake.update_inspection` finds later, the usual flags
-are *guessed*, and `shadow` checks that the fork has really copied those mappings.
 """
 
 from __future__ import annotations
@@ -27,7 +23,6 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from datetime import timedelta
 from pathlib import Path
@@ -49,10 +44,9 @@ from cw_snapshot.snapshot.kernel import process_info, procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.kernel.timing import PauseTimes, TakeLimits
-from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
+from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.kernel.work_folder import WorkFolder
 from cw_snapshot.snapshot.memory import family_images
-from cw_snapshot.snapshot.memory.shadows import vm_flags
 from cw_snapshot.snapshot.memory.shadows.journal import (
     InjectedShadowFault,
     PluginStats,
@@ -62,8 +56,6 @@ from cw_snapshot.snapshot.memory.shadows.journal import (
 from cw_snapshot.snapshot.memory.shadows.memory_watch import MemoryWatch
 from cw_snapshot.snapshot.memory.shadows.shadow_pages import ShadowPages, TakeStream, shadow_host_pids
 from cw_snapshot.snapshot.memory.shadows.sources import FileBytes
-from cw_snapshot.snapshot.memory.shadows.task_memory import TaskMemory
-from cw_snapshot.snapshot.memory.shadows.vm_flags import MappingInfo
 from cw_snapshot.snapshot.network.tcp.drain import AcceptQueueDrain
 from cw_snapshot.snapshot.network.translation import real_addresses
 from cw_snapshot.snapshot.preflight import restorability
@@ -76,6 +68,7 @@ from cw_snapshot.snapshot.take.dump_session import DumpSession
 from cw_snapshot.snapshot.take.errors import PauseExceededError, ShadowMakerFailedError, TreeChangedError
 from cw_snapshot.snapshot.take.held_namespaces import HeldNamespaces, container_of, hold_namespaces
 from cw_snapshot.snapshot.take.taken_files import TakenFiles
+from cw_snapshot.snapshot.take.taken_memory import TakenMemory
 from cw_snapshot.snapshot.tree_metadata import as_tree_metadata
 
 if TYPE_CHECKING:
@@ -138,8 +131,7 @@ class TreeTake:
 
         # What we begin to read about the job while it still runs.
         self._preflight_codes: set[str] = set()
-        self._mapping_info: dict[int, MappingInfo] = {}
-        """Each process's mappings as read before the stop, by its pid in the job's namespace (`ns_pid`)."""
+        self._memory = TakenMemory()
         self._processes: list[ProcessJson] = []
         self._root_facts: describe.RootProcessInfo | None = None
         self._files = TakenFiles(self._root_dir, goes_on=limits.pause is not None, carry_size=carry_size)
@@ -158,7 +150,6 @@ class TreeTake:
         self._stopped = False
         self._threads: list[tuple[int, int]] = []
         """(pid, tid) of the threads that we have stopped, whose interrupted system calls are restarted."""
-        self._memory: dict[int, TaskMemory] = {}
         self._needs_repair = False
         """Whether an abort must run the guard's program, to undo what criu has left behind in the job."""
         self._resumed_by_others: frozenset[int] = frozenset()
@@ -242,13 +233,12 @@ class TreeTake:
         self._images.mkdir(mode=0o700)
         for member in self.tree.living:
             with suppress(procfs.ProcessGoneError):  # jobs have short-lived children
-                self._mapping_info[member.ns_pid] = vm_flags.inspect_mappings(member.pid)
+                self._memory.inspect(member)
                 self._processes.append(describe.process_metadata(member))
         self._root_facts = describe.root_process_info(self.tree.root)
         self._tuning.read_before_pause(self.tree)
         repairs.prepare(self._images, self.tree.living)
-        written_paths = {path for info in self._mapping_info.values() for path in info.files_written}
-        self._files.prepare(self._images, written_paths, self._root_facts, self.tree)
+        self._files.prepare(self._images, self._memory.files_written, self._root_facts, self.tree)
         capacity = 2 * len(self.tree.members) + _SPARE_ROOM
         longest_freeze = self._limits.hold
         self._journal = ShadowJournal(work.path / "journal", capacity, hold=longest_freeze, fault=self._fault)
@@ -270,31 +260,15 @@ class TreeTake:
             os.close(flags_fd)
 
     def _write_flags(self) -> int:
-        """Write the table from which our plugin gives criu the mappings' flags, and return its descriptor."""
-        flags = {pid: info.flags for pid, info in self._mapping_info.items()}
-        work, _ = self.claim()
-        return vm_flags.write_table(work.path / "vmflags", flags)
+        return self._memory.write_flags(self._images.with_name("vmflags"))
 
     def update_inspection(self, facts: Sequence[ProcessInfo]) -> None:
-        """Bring what :meth:`open_ahead` has read up to date with these newer facts about all processes. Page
-        tables are walked, in parallel, only for new processes and those with unusual new mappings.
-        """
-        to_inspect = []
+        """Bring what :meth:`open_ahead` has read up to date with these newer facts about all processes."""
         self._processes = []
         for process in facts:
             with suppress(procfs.ProcessGoneError):
                 self._processes.append(describe.process_metadata(process.member))
-            old_info = self._mapping_info.pop(process.member.ns_pid, None)
-            info = vm_flags.carry_over(old_info, process.mappings) if old_info else None
-            if info:
-                self._mapping_info[process.member.ns_pid] = info
-            else:
-                to_inspect.append(process.member)
-        with ThreadPoolExecutor() as pool:
-            readings = {member: pool.submit(vm_flags.inspect_mappings, member.pid) for member in to_inspect}
-        for member, reading in readings.items():
-            with suppress(procfs.ProcessGoneError):
-                self._mapping_info[member.ns_pid] = reading.result()
+        self._memory.update(facts)
         os.close(self._write_flags())
 
     def open(self) -> None:
@@ -351,16 +325,9 @@ class TreeTake:
         return self._session
 
     def _read_while_stopped(self) -> None:
-        for member in self.tree.living:
-            self._read_unforked(member, self._mapping_info.get(member.ns_pid))
+        self._memory.read_unforked(self.tree, self._images)
         self.notes += repairs.while_stopped(self._images, self._root_dir, self.tree.living)
         self._files.at_stop(self._images, lambda: self._time_left(timedelta.max))
-
-    def _read_unforked(self, member: TreeProcess, info: MappingInfo | None) -> None:
-        """Read those pages of a stopped process that its shadow will not have."""
-        memory = TaskMemory(member, self._images, info.stopped_only if info else frozenset())
-        memory.read_while_stopped()
-        self._memory[member.ns_pid] = memory
 
     def shadow(self) -> None:
         """Let our criu plugin fork a shadow of each process, after which criu exits. If a shadow can't be
@@ -372,26 +339,25 @@ class TreeTake:
         refusal_errno = self._errno_against_shadows()
         # A wrong guess can be corrected only while the processes are frozen. With `hold`, the plugin keeps
         # them frozen even if each has got its shadow.
-        has_guessed_flags = any(info.guessed for info in self._mapping_info.values())
+        has_guessed_flags = self._memory.has_guesses
         pids = [member.ns_pid for member in self.tree.living]
         journal.request_shadows(pids, self._threads, refuse=refusal_errno, hold=has_guessed_flags)
 
         def while_frozen() -> None:
             if has_guessed_flags:
                 self._check_guesses(journal)
-            self._copy_without_shadow(journal)
+            failed = _reasons_by_pid(journal, ShadowState.FAILED)
+            if failed:
+                self._copy_without_shadow(list(failed))
+                self.without_shadow += failed.values()
 
         session.make_shadows(lambda: self._time_left(self._limits.shadow), while_frozen)
         self.times.mark("shadowed")
         # DIRTY means that the plugin has changed a process to make it fork, and has not changed it back.
-        left_changed = [
-            f"pid {entry.pid}: {entry.reason}"
-            for entry in journal.entries()
-            if entry.state is ShadowState.DIRTY
-        ]
+        left_changed = _reasons_by_pid(journal, ShadowState.DIRTY)
         if left_changed:
             self._needs_repair = True
-            raise ShadowMakerFailedError(evidence=left_changed)
+            raise ShadowMakerFailedError(evidence=list(left_changed.values()))
 
     def _errno_against_shadows(self) -> int:
         """Return why the plugin must fork no shadows, as an errno; 0 if it may fork them."""
@@ -406,37 +372,11 @@ class TreeTake:
         return 0
 
     def _check_guesses(self, journal: ShadowJournal) -> None:
-        """Check that the shadows have the mappings whose flags :meth:`update_inspection` has not read. If a
-        shadow lacks one, read the real flags and the missing pages, while the process is still frozen.
-        """
         shadows = shadow_host_pids(self._pid_namespace, _shadow_ns_pids(journal))
-        for member in self.tree.living:
-            info = self._mapping_info.get(member.ns_pid)
-            shadow = shadows.get(member.ns_pid)
-            if not info or not info.guessed:
-                continue
-            if not shadow:  # its pages are copied from the process itself
-                continue
-            with suppress(procfs.ProcessGoneError, FileNotFoundError, ProcessLookupError):  # reported later
-                if not vm_flags.fork_has_copied(member.pid, shadow, info.guessed):
-                    actual = vm_flags.inspect_mappings(member.pid)
-                    vm_flags.patch_from_process(self._images, member.ns_pid, info.flags, actual.flags)
-                    self._read_unforked(member, actual)
+        self._memory.correct_guesses(self.tree, self._images, shadows)
 
-    def _copy_without_shadow(self, journal: ShadowJournal) -> None:
-        """Copy the pages of every process whose shadow could not be made, while criu still keeps the process
-        stopped.
-        """
-        failed = [entry for entry in journal.entries() if entry.state is ShadowState.FAILED]
-        if not failed:
-            return
-        failed_pids = {entry.pid for entry in failed}
-        headroom.require_room_for_copies(
-            member.pid for member in self.tree.living if member.ns_pid in failed_pids
-        )
-        for entry in failed:
-            self._memory[entry.pid].copy_while_held()
-            self.without_shadow.append(f"pid {entry.pid}: {entry.reason}")
+    def _copy_without_shadow(self, ns_pids: Sequence[int]) -> None:
+        self._memory.copy_whole(self.tree, ns_pids)
 
     def page_streams(self) -> list[TakeStream]:
         """Return a reader of each process's memory, so that it can be stored while the job is still stopped.
@@ -447,12 +387,7 @@ class TreeTake:
         """
         pids = [member.pid for member in self.tree.living]
         shadow_pages = self._keep_shadows()
-        return shadow_pages.streams(self._memory, self._images, pids, stopped=True)
-
-    @property
-    def _owns_shadows(self) -> bool:
-        """Whether :meth:`_keep_shadows` has run, so that :meth:`end` kills the shadows."""
-        return self._pages is not None
+        return shadow_pages.streams(self._memory.tasks, self._images, pids, stopped=True)
 
     def _keep_shadows(self) -> ShadowPages:
         """Take over the shadows that the plugin has made: create their owner, `_pages`, and return it."""
@@ -505,28 +440,29 @@ class TreeTake:
                 seconds=self._paused_for.total_seconds(), allowed=allowed.total_seconds()
             )
 
-        memory_is_handed_out = self._owns_shadows  # by page_streams(), during the pause
-        if not memory_is_handed_out:
-            self._keep_shadows()
-        assert self._pages is not None
+        memory_is_handed_out = self._pages is not None  # by page_streams(), during the pause
+        pages = self._pages or self._keep_shadows()
 
         carried = self._files.capture(self._images, self._root_facts)
-        # Look for the names of temporary files in the shadows' memory. The running job may already have used
-        # up a file, and forgotten its name.
-        shadows = self._pages.pids
-        memory_pids = [shadows.get(member.ns_pid, member.pid) for member in self.tree.living]
-        carried = carried | self._files.capture_temporary(self._images, memory_pids)
+        carried = carried | self._capture_temporary(in_pause=False)
         libraries = self._files.copy_libraries(
             self._images, self._root_facts, self.tree.living, self._library_bytes
         )
 
         memory_streams: list[TakeStream] = []
         if not memory_is_handed_out:
-            memory_streams = self._pages.streams(self._memory, self._images, self._shrinking)
+            memory_streams = pages.streams(self._memory.tasks, self._images, self._shrinking)
         skeleton.restart_system_calls(self._images, self._journal.restarted_threads())
         self.notes += repairs.after_pause(self._images)
         self._use_real_addresses()
         return memory_streams + _file_streams(self._images, {**carried, **libraries})
+
+    def _capture_temporary(self, *, in_pause: bool) -> dict[str, FileContents]:
+        # Look for the names of temporary files in the shadows' memory. The running job may already have used
+        # up a file, and forgotten its name.
+        shadows = self._pages.pids if self._pages else {}
+        memory_pids = [shadows.get(member.ns_pid, member.pid) for member in self.tree.living]
+        return self._files.capture_temporary(self._images, memory_pids, in_pause=in_pause)
 
     def dumped_sockets(self) -> list[dict[str, Any]]:
         """Return the sockets that the tree's metadata will list. Call it after the pause."""
@@ -629,7 +565,7 @@ class TreeTake:
         # A dead criu leaves sockets in repair mode, a table that drops packets, changed tasks.
         self._needs_repair |= self._session is not None and self._session.died
         # Only the repair removes shadows that we have not taken over.
-        if not self._owns_shadows and self._journal is not None:
+        if self._pages is None and self._journal is not None:
             self._needs_repair |= any(entry.shadow for entry in self._journal.entries())
 
     def _remove_shadows_and_repair(self) -> None:
@@ -652,6 +588,13 @@ class TreeTake:
             if part is not None:
                 part.close()
         self.drain.end()
+
+
+def _reasons_by_pid(journal: ShadowJournal, state: ShadowState) -> dict[int, str]:
+    """Return a line for the user about each process whose shadow has got no further than `state`."""
+    return {
+        entry.pid: f"pid {entry.pid}: {entry.reason}" for entry in journal.entries() if entry.state is state
+    }
 
 
 def _shadow_ns_pids(journal: ShadowJournal) -> dict[int, int]:

@@ -13,7 +13,8 @@ from cw_snapshot.snapshot.gpu import arenas, cuda
 from cw_snapshot.snapshot.gpu.arenas import Arena
 from cw_snapshot.snapshot.gpu.backend import GpuCopyLostError, GpuStepFailedError
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
-from cw_snapshot.snapshot.gpu.inventory import GpuContext, GpuDevice, attribute_to_job
+from cw_snapshot.snapshot.gpu.inventory import GpuContext, GpuDevice
+from cw_snapshot.snapshot.gpu.job_memory import attribute_to_job
 from cw_snapshot.snapshot.kernel import procfs
 from tests.cuda_ckpt_c.hold import computes_on
 from tests.support.fake_gpu import GPU, KIB, OTHER_GPU, Job

@@ -29,9 +29,9 @@ TAKE = ("take", "gpus", "--gpu", "--gpu-custom-storage")
 NEW_DRIVER = {"FAKE_CUDA_VERSION": "13040"}
 IMPATIENT = """from datetime import timedelta
 from cw_snapshot.cli import main
-from cw_snapshot.snapshot.gpu import inventory
-wait_for = inventory.wait_for
-inventory.wait_for = lambda wanted, _, read: wait_for(wanted, timedelta(), read)
+from cw_snapshot.snapshot.gpu import job_memory
+wait_for = job_memory.wait_for
+job_memory.wait_for = lambda wanted, _, read: wait_for(wanted, timedelta(), read)
 raise SystemExit(main.run())"""
 """A command that does not wait a minute for GPU memory to become free."""
 

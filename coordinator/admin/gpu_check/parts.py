@@ -22,7 +22,7 @@ from cw_snapshot.coordinator.admin.gpu_check.verdicts import StepFailedError
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.quiesce import RankStatus
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
-from cw_snapshot.snapshot.gpu import arenas
+from cw_snapshot.snapshot.gpu import arenas, job_memory
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu.nccl.control import POLL_SECONDS, NcclRanks, describe_statuses
@@ -93,7 +93,7 @@ def _reach_quiesce_point(ranks: NcclRanks) -> None:
 def _arenas_for(pids: Sequence[int]) -> list[arenas.Arena]:
     """Create an arena for each process and GPU: a file that receives the GPU memory with custom storage."""
     contexts = gpu_inventory.contexts()
-    gpus = gpu_inventory.attribute_to_job(gpu_inventory.read(), contexts, pids)
+    gpus = job_memory.attribute_to_job(gpu_inventory.read(), contexts, pids)
     sizes = arenas.expected_sizes(gpus, contexts, pids)
     if not sizes:
         raise StepFailedError("nvidia-smi does not say which process uses which GPU")

@@ -24,7 +24,7 @@ from datetime import timedelta
 from ipaddress import ip_address
 from typing import Any
 
-from cw_snapshot.legacy.nccl_address import guess_bootstrap_address
+from cw_snapshot.legacy.nccl_wrappers import guess_bootstrap_address
 from cw_snapshot.snapshot.gpu.nccl.control import NcclRanks, settings_of
 from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
 from cw_snapshot.snapshot.kernel import procfs

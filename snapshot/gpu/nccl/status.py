@@ -15,6 +15,7 @@ _CountKey = Annotated[str, matching("[0-9a-f]{16}(:[0-9]{1,9}:[0-9]{1,9})?")]
 
 class NcclCommunicator(TypedDict):
     id: Annotated[str, hex_bytes(8)]
+    """Equal on all ranks, and across takes."""
     rank: int
     size: int
     fresh: NotRequired[Annotated[str, matching("([0-9a-f]{256})?")] | None]
@@ -26,6 +27,7 @@ class NcclSteps(TypedDict):
 
     number: _UInt64
     longest_ms: _UInt64
+    """The longest of the last 16 steps."""
     before: _UInt64
     """The GPU allocator's bytes before its cache was freed. `after` were left, and `live` are in use."""
     after: _UInt64
@@ -53,7 +55,9 @@ class NcclStatus(TypedDict, total=False):
     """Added by the reader."""
     # `FIRST_FIELDS`:
     state: str
+    """`running`, `frozen`, `armed`, `going-down`, `down`, `going-up` or `lost`."""
     why: str
+    """The last failure, or why the rank left the take. `freeze` clears it."""
     busy: bool
     """Whether `counts` may still change."""
     comms: list[NcclCommunicator]
@@ -69,14 +73,18 @@ class NcclStatus(TypedDict, total=False):
     release: int
     """NCCL's version, numbered as by ncclGetVersion."""
     settings: dict[str, str]
+    """The variables that a take checks, as NCCL has read them."""
     address: str
     """The IP address at which NCCL listens to set up communicators."""
     # Still later versions have added these, each by itself:
     why_no_rdma: str
+    """Why the choice of a network fell back to TCP, or empty."""
     steps: NcclSteps
     keep: NcclKeepStatus
     fabric: bool
+    """Whether NCCL has imported memory by a fabric handle."""
     ranks_per_root: int
+    """How many ranks may share a root; 0 if NCCL has only one."""
 
 
 FIRST_FIELDS = frozenset({"state", "why", "busy", "comms", "counts", "refusals", "verbs"})

@@ -81,7 +81,7 @@ def prepare(folder: Path, members: Sequence[TreeProcess]) -> None:
         (folder / _RECORD_FILE).write_text(json.dumps(caches))
 
 
-def _recorded_caches(folder: Path) -> dict[str, Any]:
+def _recorded_caches(folder: Path) -> dict[str, tuple[str, int]]:
     """Return the path and size of each cache that :func:`prepare` has found, by criu's name for the file."""
     record_file = folder / _RECORD_FILE
     return dict(json.loads(record_file.read_text())) if record_file.exists() else {}

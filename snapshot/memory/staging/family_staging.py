@@ -43,43 +43,45 @@ class _FamilyMember(NamedTuple):
     remapped: Ranges
     """The shared pages that this process takes over from criu's memory."""
     left: Ranges
-    """The pages that this process shares with others after a fork and that we can't move into it with
-    mremap(2), so that criu has to restore them from its images.
-    """
+    """The shared pages that can't be moved, which criu restores from its images."""
     head: Any
     """The header of this process's pagemap image."""
     own: list[Any]
-    """The entries of this process's pagemap image (criu's list of its pages) that describe its own pages, as
-    opposed to pages that it shares with other processes after a fork.
+    """That image's entries for the pages that the process does not share."""
+
+
+def _divide_pages(folder: Path, pid: int, mm: Any, *, inherits: bool) -> tuple[_FamilyMember, list[Any]]:
+    """Return which of a member's shared pages can be staged, and the mappings that hold those. They must be
+    plain anonymous ones, in a process that `inherits` criu's memory.
     """
+    head, *entries = images.pagemap(folder, pid)
+    shared = Ranges.of([run_of(entry) for entry in entries if entry.flags & PE_PARENT])
+    own_entries = [entry for entry in entries if not entry.flags & PE_PARENT]
+    vmas = mappings.plain_anonymous(mm, own_entries) if inherits else []
+    shared_sizes = shared.bytes_in(*mappings.bounds(vmas))
+    vmas = [vma for vma, size in zip(vmas, shared_sizes, strict=True) if size]
+    mapped = Ranges.between(*mappings.bounds(vmas))
+    return _FamilyMember(shared & mapped, shared - mapped, head, own_entries), vmas
 
 
 class StagedFamily:
-    """Receives, during a restore, the pages that a group of processes share after a fork, and writes them
-    into the restoring criu's memory for the processes to inherit. Pages that can't be restored that way go to
-    an image file.
+    """Receives a family's stream, and stages its pages. Those that can't be staged go to an image file.
 
     :param folder: criu's images.
-    :param stream: the name under which the snapshot stores these pages.
-    :param file: the image file of the shared pages.
+    :param stream: the stream's name.
+    :param file: that image file.
     """
 
     def __init__(self, folder: Path, stream: str, file: Destination) -> None:
         self._folder = folder
         self._file = file
         self._owner = 0
-        """A stand-in pid for the pages that a group of processes share after a fork: `PageStaging`, which
-        holds arriving pages during a restore, files them by pid. It is negative, so that no real process has
-        it.
-        """
+        """The pid under which `PageStaging` files these pages; negative, so that no process has it."""
         self._addresses = Ranges()
         """The addresses of all pages in the family's stream."""
         self._members: dict[int, _FamilyMember] = {}
         self.staging: PageStaging | None = None
-        """The object that writes the pages which processes share after a fork into the restoring criu's
-        memory, for the restored processes to inherit. If None, they all go to an image file, and criu
-        restores them from there.
-        """
+        """If None, all pages go to the image file."""
         inheriting_pids = direct_fork_parents(images.tasks(folder))
         staged_vmas = []
         # Find the family's members: the processes whose image in the folder of families names our stream.
@@ -95,16 +97,7 @@ class StagedFamily:
                 _, *family_entries = images.pagemap(folder / FOLDER, pid)
                 self._addresses = Ranges.of([run_of(entry) for entry in family_entries])
 
-            # Divide the member's shared pages. Only those in plain anonymous mappings can be staged, and only
-            # if the process inherits criu's memory.
-            head, *entries = images.pagemap(folder, pid)
-            shared = Ranges.of([run_of(entry) for entry in entries if entry.flags & PE_PARENT])
-            own_entries = [entry for entry in entries if not entry.flags & PE_PARENT]
-            vmas = mappings.plain_anonymous(mm, own_entries) if pid in inheriting_pids else []
-            shared_sizes = shared.bytes_in(*mappings.bounds(vmas))
-            vmas = [vma for vma, size in zip(vmas, shared_sizes, strict=True) if size]
-            mapped = Ranges.between(*mappings.bounds(vmas))
-            self._members[pid] = _FamilyMember(shared & mapped, shared - mapped, head, own_entries)
+            self._members[pid], vmas = _divide_pages(folder, pid, mm, inherits=pid in inheriting_pids)
             staged_vmas += vmas
         self.staging_mappings = self._lay_out(staged_vmas)
         self._staged = Ranges.union([member.remapped for member in self._members.values()])
@@ -115,11 +108,10 @@ class StagedFamily:
             )
 
     def _lay_out(self, vmas: list[Any]) -> list[mappings.StagingMapping]:
-        """Return the mappings that the restoring criu must create in itself to hold the pages that the job's
-        processes share after a fork, within the job's mappings `vmas`.
+        """Return the staging mappings for the family's pages within the job's mappings `vmas`.
 
-        These mappings do not ask for huge pages. A single 4 KiB page that stays shared would keep its whole
-        huge page allocated, even after every process has made its own copy of the rest.
+        They do not ask for huge pages. A single 4 KiB page that stays shared would keep its whole huge page
+        allocated, even after every process has made its own copy of the rest.
         """
         spans = []
         claimed = Ranges()
@@ -167,8 +159,7 @@ class StagedFamily:
         """Do nothing: the pages go to new mappings in criu or to a new image file, and both read as zeros."""
 
     def share_with_members(self) -> None:
-        """Once all pages that a group of processes share after a fork are in the restoring criu's memory,
-        record which of them each process is to inherit from there. They are removed from that process's
+        """Once all pages are staged, record which of them each member inherits. They are removed from its
         pagemap image, so that criu does not restore them a second time.
         """
         if self.staging is None:

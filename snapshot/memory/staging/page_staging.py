@@ -61,13 +61,10 @@ class _StagedProcess:
 
     edges: list[int] = field(default_factory=list)
     targets: list[_PageTarget] = field(default_factory=lambda: [None])
-    """Where the pages of one process are written when they arrive during a restore. The addresses in `edges`
-    cut its address space into ranges, and this list has one item for each range: a mapping in criu, the
-    restored process, or None for a buffer in our own memory.
-    """
-    pages: PageBuffer = field(default_factory=PageBuffer)
-    kept: RangeAccumulator = field(default_factory=RangeAccumulator)
-    """The addresses of the pages that wait in our buffer, `pages`."""
+    """`edges` cut the address space into ranges, and this has the target of each range."""
+    buffer: PageBuffer = field(default_factory=PageBuffer)
+    buffered: RangeAccumulator = field(default_factory=RangeAccumulator)
+    """The addresses of the pages that wait in `buffer`."""
     remapped: Ranges = field(default_factory=Ranges)
     """The addresses of the pages that the process takes over from criu's memory."""
     direct: RangeAccumulator = field(default_factory=RangeAccumulator)
@@ -208,8 +205,8 @@ class PageStaging:
             return self._record_write_to_criu(target, pieces)
         if target is None:
             for start, data in pieces:
-                process.kept.add_range(start, start + len(data))
-            return partial(process.pages.write, pieces)
+                process.buffered.add_range(start, start + len(data))
+            return partial(process.buffer.write, pieces)
         for start, data in pieces:
             process.direct.add_range(start, start + len(data))
         return partial(target.write, pieces)
@@ -251,9 +248,7 @@ class PageStaging:
             yield batch
 
     def _pages_in_criu(self, pid: int) -> dict[StagingMapping, Ranges]:
-        """Return the addresses of a process's pages that are held in the restoring criu's memory, grouped by
-        the mapping in criu that holds them.
-        """
+        """Return the addresses of a process's staged pages, by the staging mapping that holds them."""
         sources = {mapping: mapping.lent[pid] for mapping in self._mappings if pid in mapping.lent}
         borrowed = Ranges.union(list(sources.values()))
         sources |= {
@@ -262,9 +257,8 @@ class PageStaging:
         return {mapping: ranges for mapping, ranges in sources.items() if ranges}
 
     def share(self, ns_pid: int, parent: int, runs: Runs) -> None:
-        """During a restore, give the process `ns_pid` the pages that have been received so far for the
-        process `parent` in the address ranges `runs`, because the two shared them after a fork. Pages that
-        wait in criu's memory will be inherited, and so stay shared; those in our own buffer are copied.
+        """Give the process `ns_pid` what has arrived for `parent` in `runs`, which they shared after a fork.
+        Staged pages are lent, and so stay shared; buffered ones are copied.
         """
         with self._lock:
             self._raise_if_closed()
@@ -277,9 +271,9 @@ class PageStaging:
                 if common:
                     mapping.lent[ns_pid] = mapping.lent.get(ns_pid, Ranges()) | common
                     self._borrowers.add(ns_pid)
-                    child.kept = RangeAccumulator(child.kept.all() - common)
+                    child.buffered = RangeAccumulator(child.buffered.all() - common)
                     remaining -= common
-            self.write(ns_pid, self._processes[parent].pages.pieces(remaining))
+            self.write(ns_pid, self._processes[parent].buffer.pieces(remaining))
 
     @contextmanager
     def _exclusive(self) -> Iterator[None]:
@@ -342,9 +336,9 @@ class PageStaging:
             process = self._processes[pid]
             final_pages = private_ranges(sink.mappings) if runs is None else Ranges.of(runs.get(pid, []))
             direct = process.direct.all()
-            copied = (process.kept.all() | direct) & final_pages
+            copied = (process.buffered.all() | direct) & final_pages
             # A direct write came later than any buffered copy of the same page, so it stays.
-            for pieces in process.pages.drain(copied - direct):
+            for pieces in process.buffer.drain(copied - direct):
                 sink.write(pieces)
             stale = (process.remapped | direct) - final_pages
             if stale:

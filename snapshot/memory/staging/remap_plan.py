@@ -30,9 +30,7 @@ from cw_snapshot.snapshot.memory.staging.mappings import StagingMapping, advice_
 from cw_snapshot.snapshot.memory.staging.remap_table import RemapStep, RemapTable, huge_page_bytes
 
 StagedPages = Mapping[StagingMapping, Ranges]
-"""Says where one process's pages wait in the restoring criu's memory: maps each of criu's mappings to the
-addresses, in that process, of the pages that it holds. No page is listed twice.
-"""
+"""The addresses of one process's pages in each staging mapping. No page is listed twice."""
 
 _SHARED_WEIGHT = 8
 """The weight of a page that processes share after a fork, relative to an unshared page, when a restore
@@ -68,7 +66,7 @@ def plan_remap(
         can_remap = pid in parents and pid in areas
         if not can_remap or not sources[pid]:
             continue
-        chosen = _choose_mappings(pid, remappable(folder, pid, mm), sources[pid])
+        chosen = _choose_homes(pid, remappable(folder, pid, mm), sources[pid])
         if chosen:
             _, preserved = layouts[pid]
             rseq = Ranges.of([(area.start, area.size) for area in preserved])
@@ -132,11 +130,9 @@ def _premap_areas(criu: int, layouts: Mapping[int, ProcessLayout]) -> dict[int, 
     return areas
 
 
-def _choose_mappings(pid: int, vmas: list[Any], sources: StagedPages) -> list[tuple[Any, StagingMapping]]:
-    """Return pairs of a job's mapping from `vmas` and the mapping in the restoring criu that mremap(2) will
-    move its pages from. Several of criu's mappings may hold some of those pages. Among those whose address
-    range and flags fit, we choose the one that leaves the least to copy. A job's mapping for which none fits
-    is left out.
+def _choose_homes(pid: int, vmas: list[Any], sources: StagedPages) -> list[tuple[Any, StagingMapping]]:
+    """Return each vma with its home: of the staging mappings whose range and flags fit, the one that leaves
+    the least to copy. A vma for which none fits is left out.
     """
     starts, ends = bounds(vmas)
     flags = np.array([vma.flags for vma in vmas])

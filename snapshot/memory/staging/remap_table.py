@@ -47,9 +47,8 @@ class RemapStep(IntEnum):
     """
 
     WINDOW = 1
-    """Instructs our library in criu to map `bytes` of anonymous memory for the job's pages, aligned like the
-    job's address `from`, and to report its address in the row's `to` column. `detail` is mmap flags | madvise
-    setting << 32.
+    """Create a staging mapping of `bytes`, aligned like the job's address `from`, and report its address in
+    `to`. `detail` is mmap flags | madvise setting << 32.
     """
     TASK = 2
     """Tells our library in criu about one process to restore. In this table row, `pid` is the process and
@@ -58,9 +57,7 @@ class RemapStep(IntEnum):
     forks and its mremap calls.
     """
     PASS = 3
-    """Instructs our library in criu to let the process `pid`, when it is forked, inherit criu's mapping at
-    address `from`, which holds pages for it or its descendants.
-    """
+    """Let `pid` inherit the staging mapping at `from`, which holds pages for it or its descendants."""
     DROP = 4
     """Discard the pages at `to`, which are not this process's."""
     COPY = 5
@@ -68,14 +65,9 @@ class RemapStep(IntEnum):
     ZERO = 6
     """Zero the bytes at `to`, a thread's rseq area."""
     PAD = 7
-    """Instructs our library in criu to leave a gap in the address space before the next of the job's mappings
-    that it moves with mremap(2). The gap lets that mapping be aligned to huge pages as it is at its final
-    address (the row's `from` column), so that huge pages move whole.
-    """
+    """Leave a gap that aligns the next MOVE like the job's address `from`, so that huge pages move whole."""
     MOVE = 8
-    """Instructs our library in criu to mremap(2) the `bytes` at address `from` to where criu assembles the
-    memory of the process `pid`. `detail` is the size of the room reserved before it for alignment.
-    """
+    """Move the `bytes` at `from` to where criu assembles `pid`. `detail` is the size of the PAD before it."""
 
 
 @cache
@@ -94,7 +86,9 @@ class RemapTable:
     def __init__(self) -> None:
         self.fd = os.memfd_create("cw-adopt")
         self._waiting: list[Addresses | Sequence[int]] = []
-        self._published = self._count = self._tasks = 0
+        self._count = 0
+        self._published = 0
+        self._tasks = 0
 
     def close(self) -> None:
         os.close(self.fd)
@@ -136,10 +130,7 @@ class RemapTable:
         return list(memoryview(os.pread(self.fd, _ROW_BYTES, number * _ROW_BYTES)).cast("q"))
 
     def target(self, index: int) -> int:
-        """Return the `to` address in row `index` of the table of instructions for our library in criu. If the
-        row asked for a new mapping, the library has written that mapping's address there, or 0 if it could
-        not create it.
-        """
+        """Return the address that the library has reported for a WINDOW; 0 if it could not map it."""
         _kind, _pid, _source, target, _size, _detail = self._row(1 + index)  # row 0 is the header
         return target
 

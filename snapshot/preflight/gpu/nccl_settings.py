@@ -10,27 +10,19 @@ There are three findings:
 The input is each rank's *status*: the report of libcwnccl.so, our wrapper of NCCL, which runs inside the rank
 (snapshot/gpu/nccl/status.py). Its `settings` are the variables as NCCL has read them, and its `release` is
 NCCL's version.
-
-A job keeps the wrapper that it was started with, so an older cw-snapshot's wrapper may report less:
-
-| wrapper  | does not report                          | we use instead                                    |
-|----------|------------------------------------------|---------------------------------------------------|
-| oldest   | `settings`, `release` and `connects`     | the rank's initial environment, and NCCL's binary |
-| older    | the variables behind `nccl-environment`  | the rank's initial environment                    |
 """
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import PurePosixPath
-from typing import BinaryIO
 
+from cw_snapshot.legacy import nccl_wrappers
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu.environment import settings_that_break_restore, settings_that_lose_job
-from cw_snapshot.snapshot.gpu.nccl.control import initial_environment, settings_of
+from cw_snapshot.snapshot.gpu.nccl.control import settings_of
 from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
 from cw_snapshot.snapshot.kernel import procfs
 
@@ -42,11 +34,6 @@ unload the plugin when the last communicator is destroyed, and afterwards look o
 _UNLOADS_BY_DEFAULT_SINCE = 22800
 """From this version on, NCCL unloads its plugin even if NCCL_NET_PLUGIN_REF_COUNT is unset."""
 _DEFAULT_PLUGIN = "libnccl-net.so"
-_RELEASE = re.compile(rb"NCCL version (\d)\.(\d\d?)\.(\d\d?)[^\0 ]{0,20}\+cuda")
-"""Matches the version text in an NCCL library (VERSION_STRING in its init.cc)."""
-_BLOCK = 4 << 20
-_OVERLAP = 64
-_MAX_BLOCKS = 256
 _POSITIVE = re.compile(r"\s*\+?(0x)?0*[1-9]")
 """Matches the start of a value that NCCL reads as greater than 0 (strtoll(3))."""
 
@@ -57,12 +44,8 @@ def findings(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
     for status in statuses:
         who = f"pid {status['pid']}"
         settings = settings_of(status)
-        # Today's wrapper reports the variables of check_environment() even if they are unset. So if one of
-        # them is missing, the wrapper is an older one.
-        has_checked_variables = "NCCL_NVLS_ENABLE" in settings
-        environment = settings if has_checked_variables else initial_environment(status["pid"])
         if status["comms"]:
-            yield from check_environment(environment, f"{who} ")
+            yield from check_environment(nccl_wrappers.checked_variables(status["pid"], settings), f"{who} ")
         with suppress(procfs.ProcessGoneError):
             plugin = _lost_plugin(status, settings, nccl_versions)
             if plugin:
@@ -151,23 +134,14 @@ def _lost_plugin(
         for mapping in procfs.mappings(pid)
         if mapping.inode
     }
-    # With the oldest wrapper, `settings` is only the initial environment, which lacks a later choice.
-    is_oldest_wrapper = "settings" not in status
-    if is_oldest_wrapper and "NCCL_NET_PLUGIN" not in settings:
-        plugin = _plugin_named_later(pid, files, settings)
+    if nccl_wrappers.may_lack_plugin_choice(status, settings):
+        plugin = nccl_wrappers.plugin_named_later(pid, files, settings)
     else:
         plugin = _named_plugin(files, settings.get("NCCL_NET_PLUGIN", ""))
     if not plugin:
         return ""
 
-    # If the wrapper does not report NCCL's version, search the mapped library for it. 0 means unknown.
-    nccl_version = status.get("release", 0)
-    for path, mapping in files.items():
-        if not nccl_version and path.name.startswith("libnccl.so"):
-            file_id = mapping.device, mapping.inode
-            if file_id not in nccl_versions:
-                nccl_versions[file_id] = _nccl_version_of(pid, mapping)
-            nccl_version = nccl_versions[file_id]
+    nccl_version = status.get("release") or nccl_wrappers.mapped_version(pid, files, nccl_versions)
     if not nccl_version:  # an unknown version may be one that forgets its plugin
         return plugin
     # A positive count has returned above, so a count that is set allows NCCL to unload the plugin.
@@ -195,48 +169,3 @@ def _named_plugin(files: Collection[PurePosixPath], variable: str) -> str:
         if path.name.startswith(("libnccl-net", *names)):
             return str(path)
     return ""
-
-
-def _plugin_named_later(pid: int, files: Collection[PurePosixPath], settings: Mapping[str, str]) -> str:
-    """Return the path of an NCCL net plugin that a process has loaded although its initial environment names
-    none, and that NCCL would not find as libnccl-net.so; else "". The job's code or nccl.conf must have
-    selected it after the process started.
-    """
-    other_plugins = [settings.get(f"NCCL_{kind}_PLUGIN", "") for kind in ("PROFILER", "TUNER")]
-    for path in files:
-        if not path.name.startswith("libnccl-net") or any(
-            other.endswith(path.name) for other in other_plugins
-        ):
-            continue
-        if not os.path.lexists(f"{procfs.PROC}/{pid}/root{path.with_name(_DEFAULT_PLUGIN)}"):
-            return str(path)
-    return ""
-
-
-def _nccl_version_of(pid: int, mapping: procfs.Mapping) -> int:
-    """Return the version of the NCCL library that a process has mapped; 0 if it can't be read."""
-    path = procfs.PROC / str(pid) / "map_files" / f"{mapping.start:x}-{mapping.end:x}"
-    with suppress(OSError):
-        # The library is opened through map_files, since its name may be another file's by now. It must be a
-        # regular file, since a job can map a device too.
-        if path.is_file():
-            with path.open("rb") as file:
-                return release_in(file)
-    return 0
-
-
-def release_in(library: BinaryIO) -> int:
-    """Search an NCCL library file for its version, and return it numbered as by ncclGetVersion; 0 if the file
-    does not say.
-    """
-    tail = b""
-    for _ in range(_MAX_BLOCKS):
-        block = library.read(_BLOCK)
-        if not block:
-            break
-        match = _RELEASE.search(tail + block)
-        if match:
-            major, minor, patch = map(int, match.groups())
-            return major * 10000 + minor * 100 + patch
-        tail = block[-_OVERLAP:]  # the text may span two blocks
-    return 0

@@ -112,32 +112,34 @@ class ShadowBudget:
     def __init__(self, tree: Tree, facts: TreeSize, buffers: int) -> None:
         # GPU memory is copied either into the job's processes, or into in-memory files of ours (arenas).
         # Those count in our cgroups and not in the shadows, so their bytes are kept apart from the job's.
-        self._arenas = facts.gpu_bytes if facts.arena_gpus else 0
+        self._arena_bytes = facts.gpu_bytes if facts.arena_gpus else 0
         pids = [member.pid for member in tree.living]
-        self._facts = replace(facts, gpu_bytes=facts.gpu_bytes - self._arenas)
-        self._needs = headroom.overhead(facts)
+        self._size = replace(facts, gpu_bytes=facts.gpu_bytes - self._arena_bytes)
+        self._overhead = headroom.overhead(facts)
         self._folders = cgroups.folders(pids, "memory")
-        self._groups = self._oom_groups()
+        self._oom_groups_at_start = self._read_oom_groups()
         # The cgroups that this process is in, and the bytes that it needs there.
-        self._shared = {group.place for group in cgroups.memory_of([os.getpid()])}
+        self._our_places = {group.place for group in cgroups.memory_of([os.getpid()])}
         to_store = facts.private_bytes + facts.gpu_bytes + facts.shared_bytes + facts.carried_bytes
-        self._ours = min(buffers, 2 * to_store) + self._needs.images + facts.carried_bytes
+        self._our_bytes = min(buffers, 2 * to_store) + self._overhead.images + facts.carried_bytes
         self._crowded_pids_groups = [
             group for group in _task_limits(pids) if tasks_to_add(group, facts.processes)
         ]
         self._gpu_copy = 0
         """The bytes of the shadows that are the host's copy of GPU memory. Set by :meth:`fits_whole`."""
 
-    def _oom_groups(self) -> list[MemoryGroup]:
+    def _read_oom_groups(self) -> list[MemoryGroup]:
         """Read the present usage of the job's cgroups in which running out of memory kills the whole job."""
         return [group for group in cgroups.memory_groups(self._folders) if group.kills_all]
 
     def _own_bytes_in(self, group: MemoryGroup) -> int:
-        return self._ours if group.place in self._shared else 0
+        return self._our_bytes if group.place in self._our_places else 0
 
     def _demand(self, group: MemoryGroup) -> MemoryDemand:
-        gpu_copy = self._facts.gpu_bytes + (self._arenas if group.place in self._shared else 0)
-        return MemoryDemand(self._needs.rewritable, self._needs.clone + gpu_copy, self._own_bytes_in(group))
+        gpu_copy = self._size.gpu_bytes + (self._arena_bytes if group.place in self._our_places else 0)
+        return MemoryDemand(
+            self._overhead.rewritable, self._overhead.clone + gpu_copy, self._own_bytes_in(group)
+        )
 
     # -- before the pause ---------------------------------------------------------------
 
@@ -146,8 +148,10 @@ class ShadowBudget:
         """The predicted bytes of the job's memory that must be stored during the pause, because its cgroup
         limits leave no room to keep them in shadows while it runs.
         """
-        everything = self._facts.private_bytes + self._facts.gpu_bytes
-        largest_excess = max((excess(group, self._demand(group)) for group in self._groups), default=0)
+        everything = self._size.private_bytes + self._size.gpu_bytes
+        largest_excess = max(
+            (excess(group, self._demand(group)) for group in self._oom_groups_at_start), default=0
+        )
         return everything if self._crowded_pids_groups else min(largest_excess, everything)
 
     @property
@@ -156,7 +160,7 @@ class ShadowBudget:
         what our cgroups and the machine have left if the job rewrites all of its memory.
         """
         job_places = {group.place for group in cgroups.memory_groups(self._folders)}
-        demand_without_job = MemoryDemand(rewritable=0, coming=self._arenas, ours=self._ours)
+        demand_without_job = MemoryDemand(rewritable=0, coming=self._arena_bytes, ours=self._our_bytes)
         spare_by_group = []
         for group in cgroups.memory_of([os.getpid()]):
             demand = self._demand(group) if group.place in job_places else demand_without_job
@@ -168,8 +172,8 @@ class ShadowBudget:
         shadows don't fit. Yield a refusal if the take itself could exceed a memory limit and get the job
         killed.
         """
-        for group in self._groups:
-            needed = self._own_bytes_in(group) + headroom.CLONE_BYTES * self._facts.processes
+        for group in self._oom_groups_at_start:
+            needed = self._own_bytes_in(group) + headroom.CLONE_BYTES * self._size.processes
             if group.headroom < needed:
                 yield Finding(
                     "oom-group",
@@ -189,7 +193,7 @@ class ShadowBudget:
                     "the pause is longer: the job stays paused until a copy of the pages that are not yet "
                     "stored fits into its memory limit. With memory.oom.group, running out of memory would "
                     "kill the whole job",
-                    f"{group}; private memory {self._needs.rewritable // _MIB} MiB",
+                    f"{group}; private memory {self._overhead.rewritable // _MIB} MiB",
                     f"for a short pause, raise that limit by at least {increase // _MIB} MiB",
                 )
 
@@ -204,14 +208,14 @@ class ShadowBudget:
                 "process",
                 f"{crowded}, at most {max(crowded.peak, crowded.tasks)} so far",
                 "for a short pause, raise pids.max by at least "
-                f"{tasks_to_add(crowded, self._facts.processes)}",
+                f"{tasks_to_add(crowded, self._size.processes)}",
             )
 
     def migration_findings(self) -> Iterator[Finding]:
         """Yield a refusal for each memory limit that is too low for a migration, whose shadows live while the
         job runs.
         """
-        for group in self._groups:
+        for group in self._oom_groups_at_start:
             increase = limit_to_add(group, self._demand(group))
             if increase:
                 yield Finding(
@@ -219,7 +223,7 @@ class ShadowBudget:
                     Severity.REFUSAL,
                     "memory.oom.group is set: if memory ran out, the kernel would kill the job together with "
                     "its shadows",
-                    f"{group}; private memory {self._needs.rewritable // _MIB} MiB",
+                    f"{group}; private memory {self._overhead.rewritable // _MIB} MiB",
                     f"raise that limit by at least {increase // _MIB} MiB, "
                     "or use `take --stop` and `restore`",
                 )
@@ -232,9 +236,9 @@ class ShadowBudget:
 
         It also measures the host's copy of GPU memory, for later calls of :meth:`fits`.
         """
-        if not self._groups:
+        if not self._oom_groups_at_start:
             return not self._crowded_pids_groups
-        measured_bytes = self._facts.small_pages * procfs.PAGE_SIZE + self._facts.huge_pages * HUGE_BYTES
+        measured_bytes = self._size.small_pages * procfs.PAGE_SIZE + self._size.huge_pages * HUGE_BYTES
         present_bytes = 0
         for member in stopped.living:
             with suppress(procfs.ProcessGoneError):
@@ -242,15 +246,15 @@ class ShadowBudget:
         # `private_bytes` was measured before the pause, and counts a page that forked processes share once.
         # What the processes have gained since then is added in full. It includes the copy of GPU memory.
         growth = present_bytes - measured_bytes
-        self._gpu_copy = min(max(0, growth), self._facts.gpu_bytes)
-        return self.fits(self._facts.private_bytes + max(0, growth))
+        self._gpu_copy = min(max(0, growth), self._size.gpu_bytes)
+        return self.fits(self._size.private_bytes + max(0, growth))
 
     def fits(self, held: int) -> bool:
         """Return whether the job may resume, without risk of exceeding its cgroup limits, while the shadows
         still hold `held` bytes that are not stored yet. The host copy of GPU memory is not counted: the
         cgroup's usage includes it already, and the job frees it before it computes again.
         """
-        rooms = (room(group, self._own_bytes_in(group)) for group in self._oom_groups())
+        rooms = (room(group, self._own_bytes_in(group)) for group in self._read_oom_groups())
         return not self._crowded_pids_groups and all(
             held - self._gpu_copy <= free_bytes for free_bytes in rooms
         )

@@ -25,7 +25,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.gpu.backend import NoGpu
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
-from cw_snapshot.snapshot.gpu.inventory import GpuMemoryGoneError
+from cw_snapshot.snapshot.gpu.job_memory import GpuMemoryGoneError
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.preflight.prediction import tree_size
 from cw_snapshot.snapshot.process.guard import TreeBusyError

@@ -20,11 +20,11 @@ from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.files.restore.rules import FileDecision, FilePolicy
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.gpu import cuda as gpu_cuda
-from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
+from cw_snapshot.snapshot.gpu import job_memory
 from cw_snapshot.snapshot.gpu.backend import GpuStepFailedError
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.kernel import procfs, tree
-from cw_snapshot.snapshot.restore import gpu_restore
+from cw_snapshot.snapshot.restore import gpu_checks
 from cw_snapshot.snapshot.restore.gpu_restore import GpuNotRestoredError, GpuTreeRestore
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
@@ -273,12 +273,12 @@ def no_unlock_after_an_abort(stage: Stage) -> None:
 
 
 def uuid_pairs_incomplete(stage: Stage) -> None:
-    pairs = gpu_restore.pair_gpus
-    stage.patch.setattr(gpu_restore, "pair_gpus", lambda *gpus: dict(list(pairs(*gpus).items())[:1]))
+    pairs = gpu_checks.pair_gpus
+    stage.patch.setattr(gpu_checks, "pair_gpus", lambda *gpus: dict(list(pairs(*gpus).items())[:1]))
 
 
 def free_memory_unchecked(stage: Stage) -> None:
-    stage.patch.setattr(gpu_inventory, "wait_for", lambda *_: None)
+    stage.patch.setattr(job_memory, "wait_for", lambda *_: None)
 
 
 def deadline_ignored(stage: Stage) -> None:

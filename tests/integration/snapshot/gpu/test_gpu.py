@@ -23,13 +23,15 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import cuda as gpu_cuda
 from cw_snapshot.snapshot.gpu import environment as gpu_environment
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
+from cw_snapshot.snapshot.gpu import job_memory
 from cw_snapshot.snapshot.gpu.backend import AmdBackend, DriverFeature, GpuStepFailedError
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu.inventory import GpuContext, GpuDevice, NoInventoryError
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.preflight.gpu import gpu_findings
 from cw_snapshot.snapshot.preflight.machine import machine_checks
-from cw_snapshot.snapshot.restore.gpu_restore import GpuDriverTooOldError, GpuTreeRestore
+from cw_snapshot.snapshot.restore.gpu_checks import GpuDriverTooOldError
+from cw_snapshot.snapshot.restore.gpu_restore import GpuTreeRestore
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 from tests.support import fake_gpu
 from tests.support.snapshot.gpu import MIB, driver, facts, gpu, saved
@@ -54,16 +56,16 @@ def test_a_machine_without_nvidia_smi_and_nvml(tmp_path: Path, monkeypatch: pyte
 
 
 def test_memory_that_is_wanted_back() -> None:
-    wanted = gpu_inventory.released([gpu("a", 60), gpu("b", 5)], [gpu("a", 10), gpu("b", 9)])
+    wanted = job_memory.released([gpu("a", 60), gpu("b", 5)], [gpu("a", 10), gpu("b", 9)])
     assert wanted == {"a": 50 * MIB, "b": 0}
-    assert gpu_inventory.shortfalls(wanted, [gpu("a", 50), gpu("b", 100)]) == []
-    assert "50 MiB are needed, 40 MiB" in gpu_inventory.shortfalls(wanted, [gpu("a", 60), gpu("b")])[0]
+    assert job_memory.shortfalls(wanted, [gpu("a", 50), gpu("b", 100)]) == []
+    assert "50 MiB are needed, 40 MiB" in job_memory.shortfalls(wanted, [gpu("a", 60), gpu("b")])[0]
 
 
 def test_a_full_gpu_is_not_lost_to_rounding() -> None:
     """99.6 MiB of 100 were used, then 0.4: 99.6 are free again, and nvidia-smi says 100, 0 and 99."""
-    wanted = gpu_inventory.released([gpu("a", 100)], [gpu("a", 0)])
-    assert gpu_inventory.shortfalls(wanted, [gpu("a", 1)]) == []
+    wanted = job_memory.released([gpu("a", 100)], [gpu("a", 0)])
+    assert job_memory.shortfalls(wanted, [gpu("a", 1)]) == []
 
 
 def planned(monkeypatch: pytest.MonkeyPatch, *now: GpuDevice) -> list[Finding]:
@@ -158,20 +160,20 @@ def test_a_job_is_charged_for_its_own_memory() -> None:
     running = gpu_inventory.parse_contexts(
         "alone, 1, 30\nboth, 1, 5\nboth, 2, 6\nboth, 9, 75\ntheirs, 9, [N/A]\n"
     )
-    own = gpu_inventory.attribute_to_job(gpus, running, [1, 2])
+    own = job_memory.attribute_to_job(gpus, running, [1, 2])
     assert [one.used // MIB for one in own] == [32, 11, 0, 0]
     after = [gpu("alone", 1), gpu("both", 0), gpu("theirs", 0), gpu("idle", 1)]  # the neighbour has left too
-    assert gpu_inventory.released(own, after) == {"alone": 31 * MIB, "both": 11 * MIB, "theirs": 0, "idle": 0}
-    assert gpu_inventory.attribute_to_job(gpus, running, [3]) == gpus, "the driver has other pids"
-    assert gpu_inventory.attribute_to_job(gpus, running, [9]) == gpus, "it does not tell a size"
-    assert gpu_inventory.attribute_to_job(gpus[1:], running, [1]) == gpus[1:], (
+    assert job_memory.released(own, after) == {"alone": 31 * MIB, "both": 11 * MIB, "theirs": 0, "idle": 0}
+    assert job_memory.attribute_to_job(gpus, running, [3]) == gpus, "the driver has other pids"
+    assert job_memory.attribute_to_job(gpus, running, [9]) == gpus, "it does not tell a size"
+    assert job_memory.attribute_to_job(gpus[1:], running, [1]) == gpus[1:], (
         "it names a GPU that we don't know"
     )
 
 
 def test_mig_and_mps_on_gpus_that_the_job_does_not_use(monkeypatch: pytest.MonkeyPatch) -> None:
     def codes(*running: GpuContext) -> set[str]:
-        own = gpu_inventory.attribute_to_job(gpus, running, [os.getpid()])
+        own = job_memory.attribute_to_job(gpus, running, [os.getpid()])
         return {f.code for f in gpu_findings.findings([facts("/dev/nvidiactl")], own)} & {
             "gpu-mig",
             "gpu-mps",

@@ -16,13 +16,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.findings import Severity
-from cw_snapshot.snapshot.gpu import access, inventory
+from cw_snapshot.snapshot.gpu import access, inventory, job_memory
 from cw_snapshot.snapshot.gpu.backend import DriverFeature
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu.inventory import GpuContext, GpuDevice, NoInventoryError
 from cw_snapshot.snapshot.kernel.access import roots
 from cw_snapshot.snapshot.preflight.gpu.driver_findings import check_health
-from cw_snapshot.snapshot.restore.gpu_restore import GpusDifferError, check_gpus
+from cw_snapshot.snapshot.restore.gpu_checks import GpusDifferError, check_gpus
 from tests.support import fake_gpu
 from tests.support.fake_gpu import uuid
 from tests.support.snapshot.gpu import MIB, driver, facts, gpu, saved  # noqa: F401
@@ -191,9 +191,9 @@ def test_a_restore_puts_nothing_on_an_unhealthy_gpu(monkeypatch: pytest.MonkeyPa
 @pytest.mark.usefixtures("driver")
 def test_a_restore_right_after_the_jobs_end(monkeypatch: pytest.MonkeyPatch) -> None:
     full = [gpu("a", 80), gpu("b")]
-    monkeypatch.setattr(inventory, "LAG", timedelta(minutes=1))
+    monkeypatch.setattr(job_memory, "LAG", timedelta(minutes=1))
     assert replacements(monkeypatch, full, [gpu("a"), gpu("b")]) == {}
-    monkeypatch.setattr(inventory, "LAG", timedelta())
+    monkeypatch.setattr(job_memory, "LAG", timedelta())
     with pytest.raises(GpusDifferError):
         replacements(monkeypatch, full)
 
@@ -214,10 +214,10 @@ def test_memory_that_is_shown_as_freed_late(
     clock = type(
         "Clock", (), {"monotonic": lambda: now[0], "sleep": lambda more: now.insert(0, now[0] + more)}
     )
-    monkeypatch.setattr(inventory, "time", clock)
+    monkeypatch.setattr(job_memory, "time", clock)
     read = readings(*([gpu("a", used)] for used in later))
-    assert inventory.needed_back([gpu("a", at_lock)], read) == {"a": needed * MIB}
-    assert (now[0] > inventory.LAG.total_seconds()) == (needed < at_lock), "it waits only when in doubt"
+    assert job_memory.needed_back([gpu("a", at_lock)], read) == {"a": needed * MIB}
+    assert (now[0] > job_memory.LAG.total_seconds()) == (needed < at_lock), "it waits only when in doubt"
 
 
 @pytest.mark.usefixtures("driver")

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.gpu.inventory import GpuDevice
 from cw_snapshot.snapshot.gpu.pairing import SavedGpu, pair_gpus
-from cw_snapshot.snapshot.restore.gpu_restore import GpusDifferError, _replacements
+from cw_snapshot.snapshot.restore.gpu_checks import GpusDifferError, _replacements
 
 GIB = 1 << 30
 

@@ -9,7 +9,7 @@ import pytest
 
 from cw_snapshot.snapshot.gpu import rdma
 from cw_snapshot.snapshot.gpu.rdma import RdmaPort
-from cw_snapshot.snapshot.restore.gpu_restore import RdmaPortsMissingError, check_rails
+from cw_snapshot.snapshot.restore.gpu_checks import RdmaPortsMissingError, check_rails
 from cw_snapshot.snapshot.tree_metadata import RailRequirement
 from tests.support.snapshot.gpu_rdma import lay_out_class
 

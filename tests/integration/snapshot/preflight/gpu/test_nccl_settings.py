@@ -13,6 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cw_snapshot.legacy import nccl_wrappers
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu.environment import for_snapshots
 from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
@@ -86,8 +87,8 @@ def test_who_would_connect_late(tmp_path: Path) -> None:
 @given(st.binary(max_size=40), st.integers(0, 40))
 def test_the_release_is_found_across_blocks(noise: bytes, back: int) -> None:
     before = bytes((4 << 20) - back - len(noise)) + noise
-    assert nccl_settings.release_in(io.BytesIO(before)) == 0
-    assert nccl_settings.release_in(io.BytesIO(before + b"NCCL version 2.29.7+cuda12.4")) == 22907
+    assert nccl_wrappers.release_in(io.BytesIO(before)) == 0
+    assert nccl_wrappers.release_in(io.BytesIO(before + b"NCCL version 2.29.7+cuda12.4")) == 22907
 
 
 def test_a_start_warns_of_a_plugin_that_may_be_lost() -> None:

@@ -12,7 +12,7 @@ from cw_snapshot.coordinator.node.gpu.nvlink_domains import NvlinkDomainSplitErr
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import RunningJob, assign_rules
 from cw_snapshot.coordinator.protocol.messages.mirror import with_mirror
-from cw_snapshot.snapshot.restore.gpu_restore import check_pci_addresses
+from cw_snapshot.snapshot.restore.gpu_checks import check_pci_addresses
 from tests.support.gpu_verdicts import verdict
 
 KEEP = "keep-communicators"
