@@ -84,6 +84,12 @@ class SocketEndsJson(TypedDict):
     remote: _Text
 
 
+class LiveSocketJson(SocketEndsJson):
+    """A socket as a migration's nodes report it. No snapshot stores this."""
+
+    idle: NotRequired[bool]
+
+
 # -- files --------------------------------------------------------------------------
 
 
@@ -222,8 +228,8 @@ class CredentialsJson(TypedDict):
     capabilities: Count
 
 
-class TreeContainerJson(TypedDict):
-    """The lasting fields of a `Container`, and what the tree uses of it."""
+class LastingContainerJson(TypedDict):
+    """The lasting fields of a `Container`."""
 
     runtime: _Text
     id: _Text
@@ -234,13 +240,18 @@ class TreeContainerJson(TypedDict):
     namespace: _Text
     uid: _Id
     volumes: list[VolumeJson]
+    owner: NotRequired[Unchecked[str]]
+    own_network: NotRequired[Unchecked[bool]]
+    limits: NotRequired[Unchecked[dict[str, float]]]
+
+
+class TreeContainerJson(LastingContainerJson):
+    """Adds what the tree uses of its container."""
+
     interfaces: dict[str, list[_Text]]
     stdio: dict[str, Annotated[int, range(4)]]
     """Which standard stream each of the runtime's files was; 3 stands for /dev/null."""
     needs: CredentialsJson
-    owner: NotRequired[Unchecked[str]]
-    own_network: NotRequired[Unchecked[bool]]
-    limits: NotRequired[Unchecked[dict[str, float]]]
 
 
 # -- GPUs ---------------------------------------------------------------------------

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.files.container.changes_restore import RestoredChanges
@@ -21,13 +21,18 @@ from cw_snapshot.snapshot.preflight.prediction.predict import TreeSize
 from cw_snapshot.snapshot.preflight.prediction.tree_size import HUGE_BYTES
 from cw_snapshot.snapshot.restore.target import ContainerTarget
 from cw_snapshot.snapshot.runtimes.container import Container
+from cw_snapshot.snapshot.tree_metadata import (
+    CredentialsJson,
+)
 
 if TYPE_CHECKING:
     from cw_snapshot.snapshot.migration.requirement_types import TreeRequirements
 
 
-def describe(container: Container, processes: Sequence[ProcessInfo], job: TreeSize) -> dict[str, Any]:
-    """Return, as JSON data, a running tree's container, the rights that the tree has in it, the paths that it
+def with_container(
+    required: TreeRequirements, container: Container, processes: Sequence[ProcessInfo], job: TreeSize
+) -> TreeRequirements:
+    """Add to `required` a running tree's container, the rights that the tree has in it, the paths that it
     uses, and what it will count against the new container's limits.
     """
     all_rights = []
@@ -40,13 +45,15 @@ def describe(container: Container, processes: Sequence[ProcessInfo], job: TreeSi
     capabilities = 0
     for process_rights in all_rights:
         capabilities |= process_rights.permitted
-    needs = {
+    needs: CredentialsJson = {
         "uids": sorted({process_rights.uid for process_rights in all_rights}),
         "gids": sorted({process_rights.gid for process_rights in all_rights}),
         "capabilities": capabilities,
     }
     return {
-        "container": container.to_json() | {"needs": needs},
+        **required,
+        # Only the dump finds out the fields `interfaces` and `stdio`.
+        "container": {**container.to_json(), "needs": needs},  # type: ignore[typeddict-item]
         "paths": sorted(path for path in paths if path.startswith("/")),
         "charged_bytes": unshared_bytes(job) + job.shared_bytes + job.carried_bytes + job.page_table_bytes,
         "threads": job.threads,

@@ -33,7 +33,10 @@ from cw_snapshot.snapshot.network import lock
 from cw_snapshot.snapshot.network.translation import real_addresses
 from cw_snapshot.snapshot.take.errors import ShadowMakerFailedError
 from cw_snapshot.snapshot.take.tree_take import TreeTake
-from cw_snapshot.snapshot.tree_metadata import as_tree_metadata
+from cw_snapshot.snapshot.tree_metadata import (
+    MetadataParts,
+    TreeMetadata,
+)
 
 
 class _MigrationDump(TreeTake):
@@ -43,7 +46,7 @@ class _MigrationDump(TreeTake):
         """After :meth:`preflight`, find the running job's temporary files."""
         return self._files.survey(describe.root_process_info(self.tree.root), self.tree)
 
-    def _describe(self, records: Sequence[FileRecord]) -> dict[str, Any]:
+    def _describe(self, records: Sequence[FileRecord]) -> TreeMetadata:
         assert self._root_facts is not None
         metadata = describe.metadata(
             self._images,
@@ -124,8 +127,12 @@ class PreCopyDump(_MigrationDump):
             if not name.startswith("pages-")
         }
         copies |= {f"first/{name}": content for name, content in carried.items()}
-        metadata = self._describe(self.records) | self._files.metadata() | self._files.own_files_metadata()
-        return ImageBundle(as_tree_metadata(metadata), needed_images, copies)
+        metadata: TreeMetadata = {
+            **self._describe(self.records),
+            **self._files.metadata(),
+            **self._files.own_files_metadata(),
+        }
+        return ImageBundle(metadata, needed_images, copies)
 
 
 class FinalDump(_MigrationDump):
@@ -138,7 +145,7 @@ class FinalDump(_MigrationDump):
     """The name of the nftables table that :meth:`go` must remove; empty if there is none."""
     _on_frozen: Callable[[], None]
 
-    def expected_files(self) -> dict[str, Any]:
+    def expected_files(self) -> MetadataParts:
         """After :meth:`preflight`, return the summary of the files that the tree's container has written."""
         return self._files.expected_metadata()
 
@@ -212,11 +219,14 @@ class FinalDump(_MigrationDump):
         self.notes += [*self._files.temporary.findings, *repairs.after_pause(self._images)]
         sockets = real_addresses.rewrite_to_real(self._images, self.tree.root.pid)
         assert self._namespaces is not None
-        metadata = (
-            self._describe(self._files.records) | files_metadata | self._namespaces.metadata(self._images)
-        )
-        metadata |= self._files.folder_positions | self._files.own_files_metadata()
-        return ImageBundle(as_tree_metadata(metadata), read_images(self._images), carried), sockets
+        metadata = self._namespaces.with_container(self._describe(self._files.records), self._images)
+        metadata = {
+            **metadata,
+            **files_metadata,
+            **self._files.folder_positions,
+            **self._files.own_files_metadata(),
+        }
+        return ImageBundle(metadata, read_images(self._images), carried), sockets
 
     def detach_paused(self) -> PausedTree:
         """Let criu finish the dump and detach. The tree stays stopped, and the packets of its connections are

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
 
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.findings import Finding
@@ -14,6 +13,9 @@ from cw_snapshot.snapshot.gpu.backend import NoGpu
 from cw_snapshot.snapshot.migration.dumps import FinalDump
 from cw_snapshot.snapshot.preflight.prediction.predict import TreeSize
 from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
+from cw_snapshot.snapshot.tree_metadata import (
+    TreeMetadata,
+)
 
 
 class GpuFinalDump(FinalDump, GpuTreeTake):
@@ -24,8 +26,8 @@ class GpuFinalDump(FinalDump, GpuTreeTake):
     def preflight(self, job: TreeSize) -> list[Finding]:
         return super().preflight(replace(job, private_bytes=0))  # no shadow needs room
 
-    def _describe(self, records: Sequence[FileRecord]) -> dict[str, Any]:
-        return super()._describe(records) | self._gpu_metadata()
+    def _describe(self, records: Sequence[FileRecord]) -> TreeMetadata:
+        return {**super()._describe(records), **self._gpu_metadata()}
 
     def dismiss_guard(self) -> None:
         """Leave the tree paused even if we die. For that, also end cw-gpu, our helper that calls the driver:

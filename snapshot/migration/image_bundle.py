@@ -8,7 +8,7 @@ import mmap
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypedDict
 
 from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.kernel.vm_io import Buffer
@@ -21,6 +21,13 @@ _MAPPED_BYTES = 1 << 20
 """The size from which an image file of criu's is mmapped for sending instead of read. Such large images hold
 the job's shared memory.
 """
+
+
+class _ImageBundleJson(TypedDict):
+    metadata: TreeMetadata
+    images: list[str]
+    carried: list[tuple[str, int, list[int]]]
+    """The name, the size and the pieces' offsets of each file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,21 +46,22 @@ class ImageBundle:
         carried = []
         for name, file in self.carried.items():
             offsets = [offset for offset, _ in file.parts]
-            carried.append([name, file.size, offsets])
+            carried.append((name, file.size, offsets))
             parts += [content for _, content in file.parts]
         return ControlMessage(
-            kind, {"metadata": self.metadata, "images": [*self.images], "carried": carried}, parts
+            kind, _ImageBundleJson(metadata=self.metadata, images=[*self.images], carried=carried), parts
         )
 
     @classmethod
     def from_message(cls, message: ControlMessage) -> ImageBundle:
+        document: _ImageBundleJson = message.document
         parts = iter(message.parts)
-        images = {Path(name).name: next(parts) for name in message.document["images"]}
+        images = {Path(name).name: next(parts) for name in document["images"]}
         carried = {
             name: FileContents([(offset, bytes(next(parts))) for offset in offsets], size)
-            for name, size, offsets in message.document["carried"]
+            for name, size, offsets in document["carried"]
         }
-        return cls(message.document["metadata"], images, carried)
+        return cls(document["metadata"], images, carried)
 
     def write_images(self, folder: Path) -> None:
         for name, content in self.images.items():

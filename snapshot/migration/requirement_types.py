@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NotRequired, TypedDict
 
-from cw_snapshot.snapshot.tree_metadata import FileJson, MetadataParts, PlatformJson, SocketEndsJson
+from cw_snapshot.snapshot.tree_metadata import FileJson, LiveSocketJson, MetadataParts, PlatformJson
 
 
 class ExclusiveFileJson(TypedDict):
@@ -25,7 +25,7 @@ class TreeRequirements(MetadataParts):
     processes: int
     bytes: int
     image_bytes: int
-    sockets: list[SocketEndsJson]
+    sockets: list[LiveSocketJson]
     mapped: list[str]
     """The paths that must exist on the target."""
     held: list[ExclusiveFileJson]

@@ -16,7 +16,7 @@ import stat
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.files.libraries.take import predicted_copies
@@ -44,6 +44,9 @@ from cw_snapshot.snapshot.preflight.prediction import tree_size
 from cw_snapshot.snapshot.process.attributes.capture import tuning_of
 from cw_snapshot.snapshot.process.attributes.restore import RestoredTuning
 from cw_snapshot.snapshot.restore.gpu_checks import check_gpus
+from cw_snapshot.snapshot.tree_metadata import (
+    LiveSocketJson,
+)
 
 if TYPE_CHECKING:
     from cw_snapshot.snapshot.migration.requirement_types import ExclusiveFileJson, TreeRequirements
@@ -52,7 +55,7 @@ _INSTEAD = "use `take --stop`, then `restore --nodes`"
 _CONNECTED = {*tcp_diag.RECEIVING, *tcp_diag.DELIVERING, tcp_diag.TcpState.CLOSE_WAIT}
 
 
-def _is_new_connection(socket: Any, earlier: set[tuple[int, int]]) -> bool:
+def _is_new_connection(socket: LiveSocketJson, earlier: set[tuple[int, int]]) -> bool:
     """Return whether a socket is a TCP connection whose local and remote port are not among `earlier`."""
     if socket["kind"] != "tcp" or not socket["remote"]:
         return False
@@ -67,7 +70,7 @@ def describe_tree(
     *,
     files_below: Root | None = None,
     tmpdirs: Collection[str] = (),
-) -> dict[str, Any]:
+) -> TreeRequirements:
     """Return, as JSON data, what a running tree needs of a migration's target node: its platform, memory,
     ports and mapped files. The tree is only inspected, not stopped.
 
@@ -94,7 +97,7 @@ def describe_tree(
     open_files = {descriptor.target for process in processes for descriptor in process.descriptors}
     sockets = live_sockets(tree.root.pid, open_files)
     sockets = [socket for socket in sockets if not _is_new_connection(socket, earlier)]
-    return {
+    required: TreeRequirements = {
         "read": [record.to_json() for record in read_records],
         whole_digests.KEY: whole_digests.of_inputs(read_records, files_below or ROOT, whole_digests.TIME),
         "tmpdirs": list(tmpdirs),
@@ -105,9 +108,9 @@ def describe_tree(
         "image_bytes": headroom.overhead(job).images,
         "sockets": real_addresses.resolved(sockets, tree.root.pid),
         "mapped": sorted(mapped),
-        **tuning_of(tree),
         "held": list(_exclusive_files(processes)),
     }
+    return {**required, **tuning_of(tree)}
 
 
 def _needed_mappings(processes: Sequence[ProcessInfo], tmpdirs: Collection[str]) -> set[str]:

@@ -41,6 +41,7 @@ from cw_snapshot.snapshot.migration.dirty_pages import CopyRound, PreCopyBaselin
 from cw_snapshot.snapshot.migration.dumps import FinalDump, PreCopyDump
 from cw_snapshot.snapshot.migration.gpu_dump import GpuFinalDump
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree
+from cw_snapshot.snapshot.migration.requirement_types import TreeRequirements
 from cw_snapshot.snapshot.migration.sender import PageSender
 from cw_snapshot.snapshot.migration.transfer import CountingSender, PauseTransfer, SourceStatsJson
 from cw_snapshot.snapshot.network import lock
@@ -197,7 +198,7 @@ class MigrationSource:
             for finding in findings
         ]
 
-    def requirements(self, *, plan_only: bool = False) -> dict[str, Any]:
+    def requirements(self, *, plan_only: bool = False) -> TreeRequirements:
         """Return what the tree needs of a target node, as JSON. Call it after :meth:`preflight`.
 
         :param plan_only: no pre-copy will follow, which would compare the tree's files.
@@ -213,13 +214,15 @@ class MigrationSource:
             tree, self._criu, library_bytes, files_below=root, tmpdirs=self._tmpdirs
         )
         if container:
-            required |= container_requirements.describe(container, gather(tree), tree_size.read(tree, 0))
+            required = container_requirements.with_container(
+                required, container, gather(tree), tree_size.read(tree, 0)
+            )
             # Mapped files are either compared as files that the job reads, or travel with the container.
-            required |= self._last.expected_files() | {"mapped": []}
+            required = {**required, **self._last.expected_files(), "mapped": []}
             required["platform"].pop("container", None)  # that is the agent's container, not the job's
             required["charged_bytes"] += self.gpus.gpu_bytes if self.gpus else 0
         if isinstance(self._last, GpuTreeTake):
-            required |= self._last.gpu_requirements()
+            required = {**required, **self._last.gpu_requirements()}
             required["bytes"] += self._last.gpu_bytes  # it passes through the target's host memory
         return required
 
@@ -227,7 +230,8 @@ class MigrationSource:
         """Return the bytes of private memory, GPU memory and container's files that are sent without a
         pre-copy. Call it after :meth:`preflight`.
         """
-        file_bytes = sum(int(summary["bytes"]) for summary in self._last.expected_files().values())
+        changes = self._last.expected_files().get("changes")
+        file_bytes = int(changes["bytes"]) if changes else 0
         return (
             container_requirements.unshared_bytes(job)
             + file_bytes

@@ -17,13 +17,12 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
@@ -47,6 +46,9 @@ from cw_snapshot.snapshot.network import lock
 from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.process.launch import LaunchedTree
 from cw_snapshot.snapshot.restore.target import ContainerTarget
+from cw_snapshot.snapshot.tree_metadata import (
+    TreeMetadata,
+)
 
 
 class TargetStoppedWaitingError(CwError):
@@ -124,11 +126,11 @@ class MigrationTarget:
         self._writers = 0
         self._messages: dict[BatchKind, ControlMessage] = {}
         self._error: BaseException | None = None
-        self.metadata: Mapping[str, Any] = {}
-        """The tree's metadata from the latest dump, in the same form as in a snapshot."""
+        self.metadata: TreeMetadata
+        """The tree's metadata from the latest dump, once one has arrived."""
         # The bytes that the processes took over from criu's memory ("adopted"), and those copied into them
         # ("poured").
-        self.stats: dict[str, Any] = {"adopted_bytes": 0, "poured_bytes": 0}
+        self.stats = {"adopted_bytes": 0, "poured_bytes": 0}
 
     @property
     def launched(self) -> LaunchedTree | None:
@@ -140,7 +142,7 @@ class MigrationTarget:
     @property
     def root(self) -> int:
         """The pid of the tree's root process in its own pid namespace, known after :meth:`pre_copy`."""
-        return int(self.metadata["root"])
+        return self.metadata["root"]
 
     @property
     def log(self) -> Path | None:

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, cast
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import LastingContainerJson
+
 
 SANDBOX = "sandbox"
 """The value of `Container.runtime` for a sandbox: processes that have another root folder or user namespace,
@@ -73,10 +77,11 @@ class Container:
         """
         return f"kubernetes:{self.namespace}" if self.namespace else f"uid:{self.uid}"
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> LastingContainerJson:
         """Return the fields that still mean something when the container is gone."""
         lasting = {name: value for name, value in asdict(self).items() if name not in ("init", "upper")}
-        return lasting | {"volumes": [asdict(volume) for volume in self.volumes], "owner": self.owner}
+        lasting |= {"volumes": [asdict(volume) for volume in self.volumes], "owner": self.owner}
+        return cast("LastingContainerJson", lasting)
 
     def __str__(self) -> str:
         if self.pod:

@@ -16,7 +16,7 @@ from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu import job_memory, pending_memory
 from cw_snapshot.snapshot.gpu.backend import GpuLostError
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
-from cw_snapshot.snapshot.gpu.cuda_answers import describe
+from cw_snapshot.snapshot.gpu.cuda_answers import GpuStepAnswer, describe
 from cw_snapshot.snapshot.gpu.forks import has_driver_thread
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.timing import gpu_copy_limit
@@ -95,6 +95,6 @@ def _run_cw_gpu_back(pids: Sequence[int], arenas: Sequence[gpu_arenas.Arena]) ->
     output, _ = process.communicate()
     if not output:
         raise GpuLostError(evidence=[f"cw-gpu exited with status {process.returncode}"])
-    answer = json.loads(output.splitlines()[-1])
+    answer: GpuStepAnswer = json.loads(output.splitlines()[-1])
     if not answer["ok"]:
         raise GpuLostError(evidence=[answer["why"], *map(describe, answer["processes"])])

@@ -23,6 +23,10 @@ from cw_snapshot.snapshot.network import netns
 from cw_snapshot.snapshot.preflight.job.job_checks import PreflightRefusedError
 from cw_snapshot.snapshot.runtimes import lookup
 from cw_snapshot.snapshot.runtimes.container import Container
+from cw_snapshot.snapshot.tree_metadata import (
+    TreeContainerJson,
+    TreeMetadata,
+)
 
 _PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 _NSENTER_OPTIONS = {"pid": "--pid", "net": "--net", "mnt": "--mount"}
@@ -78,9 +82,9 @@ class HeldNamespaces:
         so this base method does nothing.
         """
 
-    def metadata(self, folder: Path) -> dict[str, Any]:
-        """Return what the tree's metadata says about its container, if any. `folder` has criu's images."""
-        return {}
+    def with_container(self, metadata: TreeMetadata, folder: Path) -> TreeMetadata:
+        """Return the tree's metadata with its container, if any. `folder` has criu's images."""
+        return metadata
 
     def check_unchanged(self) -> None:
         """Check that the tree's root process is still in the namespaces that we found safe. Call it when criu
@@ -128,13 +132,14 @@ class HeldContainerNamespaces(HeldNamespaces):
         options.manage_cgroups = True
         options.manage_cgroups_mode = rpc().IGNORE
 
-    def metadata(self, folder: Path) -> dict[str, Any]:
-        extra_fields = {
+    def with_container(self, metadata: TreeMetadata, folder: Path) -> TreeMetadata:
+        container: TreeContainerJson = {
+            **self.container.to_json(),
             "interfaces": self.interfaces,
             "stdio": self.stdio.streams,
             "needs": confinement.required_rights(folder),
         }
-        return {"schema": CONTAINER_SCHEMA, "container": self.container.to_json() | extra_fields}
+        return {**metadata, "schema": CONTAINER_SCHEMA, "container": container}
 
 
 def container_of(root: int) -> Container | None:

@@ -30,7 +30,6 @@ from contextlib import ExitStack
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
 
 from cw_snapshot.snapshot.criu.images import files_mapped_for_writing
 from cw_snapshot.snapshot.files import locked_files
@@ -61,6 +60,9 @@ from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root, has_no
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
 from cw_snapshot.snapshot.preflight import access_findings, restorability
+from cw_snapshot.snapshot.tree_metadata import (
+    MetadataParts,
+)
 
 _MOST_ENVIRONMENTS = 8
 """How many processes' environments are read. The root's is not enough: a launch script may set variables."""
@@ -113,14 +115,14 @@ class TakenFiles:
         self._input_folders: list[required_paths.RequiredPath] = []
         self._digests: dict[str, str] = {}
         self._findings: list[Finding] = []
-        self._standby_libraries: dict[str, Any] = {}
+        self._standby_libraries: MetadataParts = {}
         """The metadata about our own libraries that a container's job has loaded from beside cw-standby."""
         self._locked_paths: list[str] = []
         self._access_modes: dict[str, int] = {}
         self.records: list[file_records.FileRecord] = []
         self.places: list[required_paths.RequiredPath] = []
         """The paths of folders, FIFOs and sockets that must be usable for a restore."""
-        self.folder_positions: dict[str, Any] = {}
+        self.folder_positions: MetadataParts = {}
         """The fields of the tree's metadata about the folders that the job is listing."""
 
     def preflight(self, processes: Sequence[ProcessInfo]) -> list[Finding]:
@@ -131,7 +133,7 @@ class TakenFiles:
         self._mapped_paths = {mapping.name for process in processes for mapping in process.mappings}
         return self._container_writes.preflight() if self._container_writes else []
 
-    def expected_metadata(self) -> dict[str, Any]:
+    def expected_metadata(self) -> MetadataParts:
         """After :meth:`preflight`, return the summary of the files that the job's container has written."""
         return self._container_writes.expected_metadata() if self._container_writes else {}
 
@@ -321,7 +323,7 @@ class TakenFiles:
         self._note_folders(images)
         return self._captured.carried
 
-    def metadata(self) -> dict[str, Any]:
+    def metadata(self) -> MetadataParts:
         """Return the fields of the tree's metadata that describe the stored copies of libraries and, for a
         container, the files that it has written.
         """
@@ -333,7 +335,7 @@ class TakenFiles:
             )
         return fields
 
-    def own_files_metadata(self) -> dict[str, Any]:
+    def own_files_metadata(self) -> MetadataParts:
         """Return the fields of the tree's metadata about the job's closed files and its inputs' folders."""
         return self.temporary.metadata(self.places) | {
             own_inputs.FOLDERS_KEY: [place.to_json() for place in self._input_folders],

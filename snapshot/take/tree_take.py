@@ -26,7 +26,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import nullcontext, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.containers.namespaces import root_of
@@ -69,10 +69,13 @@ from cw_snapshot.snapshot.take.errors import PauseExceededError, ShadowMakerFail
 from cw_snapshot.snapshot.take.held_namespaces import HeldNamespaces, container_of, hold_namespaces
 from cw_snapshot.snapshot.take.taken_files import TakenFiles
 from cw_snapshot.snapshot.take.taken_memory import TakenMemory
-from cw_snapshot.snapshot.tree_metadata import as_tree_metadata
 
 if TYPE_CHECKING:
-    from cw_snapshot.snapshot.tree_metadata import ProcessJson
+    from cw_snapshot.snapshot.tree_metadata import (
+        ProcessJson,
+        SocketEndsJson,
+        TreeMetadata,
+    )
 
 _SPARE_ROOM = 1024
 """Extra entries in the table that records the shadows, for processes that start between preflight and the
@@ -464,7 +467,7 @@ class TreeTake:
         memory_pids = [shadows.get(member.ns_pid, member.pid) for member in self.tree.living]
         return self._files.capture_temporary(self._images, memory_pids, in_pause=in_pause)
 
-    def dumped_sockets(self) -> list[dict[str, Any]]:
+    def dumped_sockets(self) -> list[SocketEndsJson]:
         """Return the sockets that the tree's metadata will list. Call it after the pause."""
         self._use_real_addresses()
         return describe.sockets(self._images)
@@ -489,7 +492,7 @@ class TreeTake:
         """
         return self._pages.extra_memory_bytes if self._pages else 0
 
-    def metadata(self) -> dict[str, Any]:
+    def metadata(self) -> TreeMetadata:
         """Build and return the tree's metadata for its manifest. This also hashes those of the job's files
         that did not have to be read during the pause.
         """
@@ -507,15 +510,20 @@ class TreeTake:
             self._root_facts,
             self._pages.families,
         )
-        self.notes += kernel_file_findings.after_dump(
-            as_tree_metadata(metadata), self._root_dir, self.tree.root.pid
-        )
-        metadata |= self._tuning.metadata(self._images)
+        self.notes += kernel_file_findings.after_dump(metadata, self._root_dir, self.tree.root.pid)
         if self.container:  # whether we run in one ourselves means nothing to this job
             metadata["platform"].pop("container", None)
         metadata[needs.KEY] = needs.from_images(self._images).to_json()
-        metadata |= self._files.folder_positions | self._files.own_files_metadata()
-        return metadata | self._files.metadata() | self._namespaces.metadata(self._images)
+        return self._namespaces.with_container(
+            {
+                **metadata,
+                **self._tuning.metadata(self._images),
+                **self._files.folder_positions,
+                **self._files.own_files_metadata(),
+                **self._files.metadata(),
+            },
+            self._images,
+        )
 
     def kill(self) -> None:
         """Kill the stopped job, whose snapshot is durable."""

@@ -10,13 +10,12 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.dataplane.outlines import outline_of
-from cw_snapshot.coordinator.protocol.messages.records import SocketJson
 from cw_snapshot.coordinator.protocol.messages.take import TreeOutline
 from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding
 from cw_snapshot.snapshot.network.tcp import digests
 
 if TYPE_CHECKING:
-    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
+    from cw_snapshot.snapshot.tree_metadata import SocketEndsJson, TreeMetadata
 
 
 class TreeConnections:
@@ -38,7 +37,7 @@ class TreeConnections:
         self._at_preflight = [_ends_of(finding) for finding in self._findings]
         return [finding for finding in findings if finding.code != TCP_OUTSIDE]
 
-    def digest(self, dumped: Iterable[SocketJson]) -> str:
+    def digest(self, dumped: Iterable[SocketEndsJson]) -> str:
         """Return the digest of those connections, and of the ones in criu's images."""
         self._dumped = [(sock["local"], sock["remote"]) for sock in dumped if sock["state"] == "established"]
         self._at_preflight = _with_real_peers(self._at_preflight, self._dumped)

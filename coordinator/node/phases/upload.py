@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.cache.repeating_backend import UploadRepeats
@@ -36,6 +36,10 @@ from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.interfaces import ChunkBroker
 from cw_snapshot.storage.read.sequential import ReadAheadLimits
 from cw_snapshot.storage.write.stats import WriteStats
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
+
 
 _MEMORY_PARTS = 4
 """The divisor of the available memory that gives the budget for the takes' upload buffers: 4 means
@@ -154,7 +158,7 @@ class TreeUpload:
         self._tree = tree
         self._pool = runtime.thread_pool(threads, "read", initializer=yield_to_job)
         self._reads: list[Future[None]] = []
-        self.metadata: dict[str, Any] = {}
+        self.metadata: TreeMetadata
         """The tree's, once it is stored."""
         self.total = 0
         """The bytes of memory and files that this take has queued for storing so far; the total for the

@@ -65,7 +65,7 @@ class BootstrapGroup:
             "binds": all("address" in status for status in self.statuses),
         }
 
-    def reachable_nics(self, targets: Mapping[str, Sequence[Any]], timeout: timedelta) -> list[str]:
+    def reachable_nics(self, targets: Mapping[str, tuple[str, int, str]], timeout: timedelta) -> list[str]:
         """Return the names of the NICs over which these ranks can reach another node.
 
         :param targets: by NIC, the address and port of a test listener on that node, and the random text that

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.criu.binary import Criu
@@ -32,7 +32,12 @@ from cw_snapshot.snapshot.memory.families import ForkFamily
 from cw_snapshot.snapshot.network.socket_peers import streaming_inodes
 
 if TYPE_CHECKING:
-    from cw_snapshot.snapshot.tree_metadata import ProcessJson, TreeMetadata
+    from cw_snapshot.snapshot.tree_metadata import (
+        LiveSocketJson,
+        ProcessJson,
+        SocketEndsJson,
+        TreeMetadata,
+    )
 
 BEGAN = "CW_JOB_BEGAN"
 """The environment variable in which a restored job's cw-init keeps the time when the job first started, which
@@ -200,7 +205,7 @@ def metadata(
     places: Iterable[RequiredPath],
     root: RootProcessInfo,
     families: Sequence[ForkFamily],
-) -> dict[str, Any]:
+) -> TreeMetadata:
     """Return the metadata of a tree's manifest.
 
     :param folder: criu's images.
@@ -249,9 +254,9 @@ def metadata(
     }
 
 
-def sockets(folder: Path) -> list[dict[str, Any]]:
+def sockets(folder: Path) -> list[SocketEndsJson]:
     """Return the kind, state and endpoints of each socket in criu's images, as text."""
-    descriptions: list[dict[str, Any]] = []
+    descriptions: list[SocketEndsJson] = []
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
         if entry.HasField("isk"):
             isk = entry.isk
@@ -270,13 +275,13 @@ def sockets(folder: Path) -> list[dict[str, Any]]:
     return descriptions
 
 
-def live_sockets(pid: int, links: Collection[str]) -> list[dict[str, Any]]:
+def live_sockets(pid: int, links: Collection[str]) -> list[LiveSocketJson]:
     """Return the kind, state and endpoints of each TCP and UDP socket of a running tree, from /proc/PID/net
     (Documentation/networking/proc_net_tcp.rst). The format is that of :func:`sockets`, with `idle` added.
 
     :param links: the targets of the tree's links in /proc/PID/fd, such as `socket:[123]`.
     """
-    descriptions = []
+    descriptions: list[LiveSocketJson] = []
     streams = streaming_inodes(pid)
     for name in ("tcp", "tcp6", "udp", "udp6"):
         with suppress(FileNotFoundError):  # no IPv6

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
@@ -21,6 +21,10 @@ from cw_snapshot.snapshot.network import netns
 from cw_snapshot.snapshot.network.addresses import from_words, to_words, unmapped
 from cw_snapshot.snapshot.network.translation import route_records
 from cw_snapshot.snapshot.network.translation.route_records import Flow
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import LiveSocketJson
+
 
 _KINDS: dict[int, str] = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}
 _PROTOCOLS = {kind: number for number, kind in _KINDS.items()}
@@ -108,13 +112,13 @@ def flow_of(summary: Mapping[str, Any]) -> Flow:
     return Flow(summary["kind"], local, int(local_port), remote, int(remote_port or 0))
 
 
-def resolved(sockets: Iterable[Mapping[str, Any]], root_pid: int) -> list[dict[str, Any]]:
+def resolved(sockets: Iterable[LiveSocketJson], root_pid: int) -> list[LiveSocketJson]:
     """Return copies of the descriptions of a running tree's sockets, in which `remote` is the address to
     which the packets really go. The socket itself may still see the address that its peer had before a
     migration or restore.
     """
     resolver = AddressResolver(root_pid)
-    summaries = [dict(summary) for summary in sockets]
+    summaries = [summary.copy() for summary in sockets]
     for summary in summaries:
         if summary["kind"] not in _PROTOCOLS:
             continue

@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any
+from typing import TypedDict
 
 from cw_snapshot._system.libc import LIBC
 from cw_snapshot.snapshot.kernel import procfs
@@ -66,6 +66,15 @@ class CollapseCandidate:
         return (_PAGES - self.pages) * PAGE_SIZE
 
 
+class CollapseJson(TypedDict):
+    candidate_bytes: int
+    collapsed_bytes: int
+    growth_bytes: int
+    failed: dict[str, int]
+    stopped: str
+    seconds: float
+
+
 @dataclass(slots=True)
 class CollapseResult:
     """The result of collapsing a tree's small pages into huge pages."""
@@ -90,7 +99,7 @@ class CollapseResult:
     prediction.
     """
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> CollapseJson:
         return {
             "candidate_bytes": self.candidates * HUGE_BYTES,
             "collapsed_bytes": self.collapsed * HUGE_BYTES,

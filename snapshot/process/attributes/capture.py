@@ -20,7 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from cw_snapshot._system.libc import LIBC
 from cw_snapshot.snapshot.criu import images
@@ -36,6 +36,9 @@ from cw_snapshot.snapshot.process.attributes.records import (
     TcpOptions,
     ThreadTuning,
     Tuning,
+)
+from cw_snapshot.snapshot.tree_metadata import (
+    MetadataParts,
 )
 
 _T = TypeVar("_T")
@@ -192,7 +195,7 @@ class TuningCapture:
                     break
         return replace(creator or ThreadTuning(), tids=(procfs.ns_pid(tid),))
 
-    def metadata(self, folder: Path | None = None) -> dict[str, Any]:
+    def metadata(self, folder: Path | None = None) -> MetadataParts:
         """Return the tree's CPU affinity, NUMA policies and similar settings as an addition to its metadata;
         it is empty if the job has changed none of them.
 
@@ -245,7 +248,7 @@ class TuningCapture:
         return ProcessTuning(member.ns_pid, threads, tuple(ranges), coredump_filter, sockets)
 
 
-def tuning_of(tree: Tree) -> dict[str, Any]:
+def tuning_of(tree: Tree) -> MetadataParts:
     """Read a running tree's CPU affinity, NUMA policies and similar settings without pausing it, and return
     them as an addition to its metadata.
     """

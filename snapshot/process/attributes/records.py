@@ -5,7 +5,7 @@ drops. A field that is None means that the job has not changed that setting from
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 if TYPE_CHECKING:
     from cw_snapshot.snapshot.tree_metadata import NumaPolicyJson, ProcessTuningJson, TuningJson
@@ -94,8 +94,8 @@ class Tuning:
     allocation: CpuAllocation
     processes: tuple[ProcessTuning, ...]
 
-    def to_json(self) -> dict[str, Any]:
-        return asdict(self, dict_factory=_json_object)
+    def to_json(self) -> TuningJson:
+        return cast("TuningJson", asdict(self, dict_factory=_json_object))
 
     @classmethod
     def from_json(cls, document: TuningJson) -> Tuning:
