@@ -8,7 +8,7 @@ must share one again.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.gpu import choice
@@ -17,6 +17,7 @@ from cw_snapshot.errors.handling import Blame
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.agents import Cluster
+    from cw_snapshot.coordinator.protocol.messages.take import TreeOutline
 
 _MAX_NODES_SHOWN = 8
 
@@ -62,7 +63,7 @@ def require_verdicts(
         )
 
 
-def domains_in(trees: Sequence[Mapping[str, Any]]) -> list[str]:
+def domains_in(trees: Sequence[TreeOutline]) -> list[str]:
     """Return the NVLink domain that each tree has used, from a snapshot's outlines; empty for none."""
     return [tree.get("nvlink_domain", "") for tree in trees]
 

@@ -12,12 +12,14 @@ from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.node.phases.refusals import remaining_refusals
 from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.messages.records import FindingJson
 from cw_snapshot.coordinator.protocol.messages.restore import RestoredTree
 from cw_snapshot.coordinator.protocol.messages.take import PredictionJson, TakenTree, TreeReportJson
 from cw_snapshot.snapshot.findings import Finding, Severity
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.node.phases.take_report import TreeTakeReport
+    from cw_snapshot.coordinator.protocol.messages.migration import PlacedTreeJson
 
 
 @dataclass(slots=True)
@@ -183,13 +185,13 @@ class RestoreReport:
     snapshot: str
     in_cluster: bool
     incarnation: int = 0
-    trees: list[dict[str, Any]] = field(default_factory=list)
-    """In a cluster: each tree's old and new node and addresses."""
+    trees: list[PlacedTreeJson] = field(default_factory=list)
+    """Empty if the job has kept its addresses on this machine."""
     node_facts: dict[str, RestoredTree] = field(default_factory=dict)
     phase_ends: dict[str, float] = field(default_factory=dict)
     phase_durations: dict[str, float] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
-    start_findings: list[dict[str, Any]] = field(default_factory=list)
+    start_findings: list[FindingJson] = field(default_factory=list)
     """Findings about what would make later takes fail on the job's new nodes or in its new containers, as
     JSON for the job's record.
     """

@@ -16,7 +16,7 @@ import socket
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.config.settings import (
     Settings,
@@ -57,6 +57,7 @@ from cw_snapshot.storage.format.commit import Commit
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord
+    from cw_snapshot.coordinator.protocol.messages.records import FindingJson
 
 
 def send(connection: socket.socket, message: str) -> None:
@@ -174,7 +175,7 @@ class StandbyClient:
         """Write to the container's log."""
         send(self.connection, f"note {text}")
 
-    def warn(self, findings: Sequence[dict[str, Any]]) -> None:
+    def warn(self, findings: Sequence[FindingJson]) -> None:
         """Write the findings of a job's start to the container's log."""
         for line in warnings(self.job, findings):
             self.log(line)
@@ -204,7 +205,7 @@ class StandbyClient:
         )
 
     @cached_property
-    def findings(self) -> list[dict[str, Any]]:
+    def findings(self) -> list[FindingJson]:
         """Return the preflight findings for starting the job from the beginning in this container, as the
         JSON objects that a job's record stores.
         """

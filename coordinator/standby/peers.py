@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.cluster import agents, mirrors
 from cw_snapshot.coordinator.cluster.agents import Cluster
@@ -35,6 +35,9 @@ from cw_snapshot.coordinator.standby.pod_hosts import PodHosts
 from cw_snapshot.coordinator.standby.restart_proof import RestartProof
 from cw_snapshot.coordinator.standby.shared_survey import SharedSurvey
 from cw_snapshot.errors import CwError
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.records.jobs.standbys import StandbyDecision
 
 
 def cluster_of(caller: StandbyClient) -> Cluster:
@@ -143,7 +146,7 @@ def zone_of_node(caller: StandbyClient) -> str:
     return cluster_of(caller).zones.get(caller.node, "")
 
 
-def send_decision(caller: StandbyClient, others: Sequence[Standby], decision: Mapping[str, Any]) -> None:
+def send_decision(caller: StandbyClient, others: Sequence[Standby], decision: StandbyDecision) -> None:
     """Send the decision of tree 0's standby to the job's other standbys: to start the job from the beginning,
     or the error that keeps it from running.
     """

@@ -12,12 +12,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.messages.containers import PodHostsJson
 
 
 class PodNodeSilentError(CwError):
@@ -70,5 +74,5 @@ class PodHosts:
         :raises StoreConflictError: another standby has done so since this was read.
         """
         names = sorted(set(nodes))
-        document = {"nodes": names, "standby": standby} if names else None
-        self.store.put(f"pods/{self.job}.json", document, self.version)
+        document: PodHostsJson = {"nodes": names, "standby": standby}
+        self.store.put(f"pods/{self.job}.json", dict(document) if names else None, self.version)

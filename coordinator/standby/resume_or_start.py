@@ -8,11 +8,11 @@ driver on its node starts that from the beginning.
 from __future__ import annotations
 
 import signal
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.dataplane.cache.agent_cache import AgentCache
@@ -39,6 +39,9 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import SnapshotRef
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.records.jobs.standbys import StandbyDecision
 
 
 class ContainerTaintedError(CwError):
@@ -93,7 +96,7 @@ def resume_or_start(caller: StandbyClient, gathered: GatheredStandbys, *, is_rol
         incarnation.start_all(outcome.why)
 
 
-def send_decision(caller: StandbyClient, others: Sequence[Standby], decision: Mapping[str, Any]) -> None:
+def send_decision(caller: StandbyClient, others: Sequence[Standby], decision: StandbyDecision) -> None:
     if others:
         from cw_snapshot.coordinator.standby import peers  # gRPC is slow to import
 
@@ -187,7 +190,7 @@ class _NextIncarnation:
                 mirror = mirror_budget(record.labels)
             jobs.save(record)
             early = all(standby.connects_early for standby in standbys)
-            decision: Mapping[str, Any] = {
+            decision: StandbyDecision = {
                 "why": why,
                 "incarnation": incarnation,
                 "connects_early": early,

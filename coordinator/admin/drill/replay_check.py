@@ -12,11 +12,7 @@ Until it loses the tree, the drill's job is an undisturbed copy of the real one.
 3. Kill the last tree, and recover the job.
 4. The hooks write checksums again after the last skipped step. They must equal those of 1.
 
-A rank's checksums are a JSON document with the number of the `step`, and two lists of (name, checksum):
-
-    state   the training state, such as the weights and the optimizer's tensors
-    kept    the other tensors that the script keeps from one step to the next
-
+A rank's checksums cover its training `state`, and the other tensors that are `kept` from step to step.
 If the hooks can't give checksums, the recovery is still tried, but nothing is compared.
 """
 
@@ -33,7 +29,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.host.signals import raise_if_interrupted
@@ -44,6 +40,9 @@ from cw_snapshot.coordinator.records.jobs.local import JobStore, tree_store
 from cw_snapshot.coordinator.records.jobs.termination import stop
 from cw_snapshot.coordinator.recovery.same_step import ReplayBrokenError, SameStepRecovery, SameStepReport
 from cw_snapshot.snapshot.kernel import tree as trees
+
+if TYPE_CHECKING:
+    from cw_snapshot.same_step.answers import RankChecksumReport
 
 _STEP_LIMIT = timedelta(minutes=10)
 _COPY_LIMIT = timedelta(minutes=5)
@@ -109,13 +108,14 @@ def check_replay(
             if difference:
                 reasons = [f"on rank {rank}, {difference}", report.reason]
                 return DrilledReplay(reason="; ".join(filter(None, reasons)))
+            assert expected is not None
             report.compared_tensors += len(expected["state"]) + len(expected["kept"])
         return report
 
 
-def first_difference(expected: dict[str, Any], actual: dict[str, Any]) -> str:
+def first_difference(expected: RankChecksumReport | None, actual: RankChecksumReport | None) -> str:
     """Say how a replay's checksums differ from the undisturbed copy's, or return ""."""
-    if not expected or actual.get("step") != expected["step"]:
+    if not (expected and actual) or actual["step"] != expected["step"]:
         return "the replay could not be compared with an undisturbed copy"
     for part in ("state", "kept"):
         expected_entries = expected[part]
@@ -187,7 +187,8 @@ def _await_checksums(job: str, stores: Sequence[JobStore], files: dict[int, IO[b
 
 def _await_copies(job: str, state_dirs: Sequence[Path], files: dict[int, IO[bytes]]) -> bool:
     """Wait until two nodes have the state at which each rank stands still. Return False on a timeout."""
-    versions = [(rank, _read_checksums(file)["step"]) for rank, file in files.items()]
+    reports = {rank: _read_checksums(file) for rank, file in files.items()}
+    versions = [(rank, report["step"]) for rank, report in reports.items() if report]
     deadline = time.monotonic() + _COPY_LIMIT.total_seconds()
     while time.monotonic() < deadline:
         # A slot's stamp says whose state it holds. Its first two fields are the rank and the step.
@@ -199,8 +200,8 @@ def _await_copies(job: str, state_dirs: Sequence[Path], files: dict[int, IO[byte
     return False
 
 
-def _read_checksums(file: IO[bytes] | None) -> dict[str, Any]:
-    """Return a rank's document of checksums; an empty dict if it is missing, half written or malformed."""
+def _read_checksums(file: IO[bytes] | None) -> RankChecksumReport | None:
+    """Return a rank's document of checksums; None if it is missing, half written or malformed."""
     if file is not None:
         size = min(os.fstat(file.fileno()).st_size, _MOST_REPORT_BYTES)
         with suppress(ValueError, TypeError, KeyError, RecursionError):
@@ -208,5 +209,5 @@ def _read_checksums(file: IO[bytes] | None) -> dict[str, Any]:
             parts = {
                 part: [(name, checksum) for name, checksum in document[part]] for part in ("state", "kept")
             }
-            return {"step": int(document["step"]), **parts}
-    return {}
+            return {"step": int(document["step"]), "state": parts["state"], "kept": parts["kept"]}
+    return None

@@ -17,13 +17,12 @@ import secrets
 import shutil
 import signal
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, replace
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
 
 from cw_snapshot._system.libc import CLONE_NEWNS, LIBC
 from cw_snapshot.coordinator.admin.drill.host_store import HostNetworkBackend, enter_empty_network
@@ -46,6 +45,7 @@ from cw_snapshot.coordinator.host.signals import deliver_deferred
 from cw_snapshot.coordinator.operations.containers import check_targets
 from cw_snapshot.coordinator.operations.executor import ProgressSink
 from cw_snapshot.coordinator.operations.local_executor import LocalExecutor, is_of_cluster
+from cw_snapshot.coordinator.protocol.messages.records import SocketJson
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.directory import make_private_dir
@@ -257,7 +257,7 @@ def _delete_old_drills(drills: Path) -> None:
                 shutil.rmtree(folder, ignore_errors=True)
 
 
-def _addresses(sockets: Sequence[Mapping[str, Any]]) -> set[str]:
+def _addresses(sockets: Sequence[SocketJson]) -> set[str]:
     """Return the local IP addresses of a job's TCP and UDP sockets, except loopback and wildcard ones. A
     drill adds them to its network namespace.
     """

@@ -184,7 +184,7 @@ class _Transfer:
         """Write the decided record to the target. An import then sets this machine's files aside."""
         if decision.action != KEPT:
             if self._importing:
-                mark = rebuilt_mark(decision.record.job) if decision.action == REBUILT else None
+                mark = dict(rebuilt_mark(decision.record.job)) if decision.action == REBUILT else None
                 self._shared_store.update(f"{REBUILT_MARKS}/{job}.json", lambda _: mark)
             self._target_jobs.save(decision.record.job)
             if decision.record.migration:

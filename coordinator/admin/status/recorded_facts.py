@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping
 from dataclasses import replace
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.admin.status import remote_status
 from cw_snapshot.coordinator.admin.status.facts import StatusFacts
@@ -40,6 +39,9 @@ from cw_snapshot.coordinator.records.store.opening import kubernetes_api, open_s
 from cw_snapshot.coordinator.schedulers.node_lines import moves_text
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel.procfs import boot_id
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.records.operation_types import ListedOperation
 
 _ID_TIME_LENGTH = 16
 """An operation's id begins with its time, in so many characters."""
@@ -206,7 +208,7 @@ def _read_policy_state(facts: StatusFacts, job: JobOverview, documents: PolicySt
 
 def _read_operations(facts: StatusFacts, settings: Settings) -> None:
     """Add each operation to its job's timeline: those that the store lists, and this machine's."""
-    summaries: dict[str, Mapping[str, Any]] = {}
+    summaries: dict[str, ListedOperation] = {}
     with facts.noting_errors("operations of other machines"):
         shared = SharedOperations.of(settings) if facts.store_usable else None
         if shared:
@@ -227,7 +229,7 @@ def _read_operations(facts: StatusFacts, settings: Settings) -> None:
             _add_operation(facts, operation)
 
 
-def _add_operation(facts: StatusFacts, record: Mapping[str, Any]) -> None:
+def _add_operation(facts: StatusFacts, record: ListedOperation) -> None:
     event = TimelineEvent(
         id=record["id"],
         kind=str(record["kind"]),
@@ -253,6 +255,7 @@ def _add_operation(facts: StatusFacts, record: Mapping[str, Any]) -> None:
         event.text = "\n".join(" ".join(line.split()) for line in lines if line)
     elif event.kind == "migrate":
         event.text = moves_text(record["moves"], "→")
+        assert record["migration"] is not None
         event.seen = int(record["migration"]["bytes"] or 0)
         event.stored = int(record["migration"]["wire_bytes"] or 0)
     elif event.kind == "restore":

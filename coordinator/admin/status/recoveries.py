@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.recovery.wording import redone_text
 from cw_snapshot.coordinator.schedulers.node_lines import moves_text
 
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.records.operation_types import ListedOperation
 
-def fold_restores(operations: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+
+def fold_restores(operations: Sequence[ListedOperation]) -> list[ListedOperation]:
     """Return the summaries of operations, without the restores that are part of a listed recovery.
 
     A recovery shows the phase and progress of its running restore instead.
@@ -28,7 +31,7 @@ def fold_restores(operations: Sequence[Mapping[str, Any]]) -> list[Mapping[str, 
     return list(folded.values())
 
 
-def recovery_text(operation: Mapping[str, Any]) -> str:
+def recovery_text(operation: ListedOperation) -> str:
     """Return what a successful recovery did and cost, from its summary."""
     recovery = operation.get("recovery")
     if not recovery:

@@ -47,6 +47,7 @@ from cw_snapshot.errors import CwError, ExitCode, UsageError
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.links.straggler_rules import Straggler
     from cw_snapshot.coordinator.node.jobs.logs import LogBlock, ReadLog
+    from cw_snapshot.coordinator.operations.jobs.handle import StartedJobJson
 
 
 class StopUnrecordedError(CwError):
@@ -155,9 +156,14 @@ class ClusterJobHandle(JobHandle):
         document["start_findings"] = job.start_findings
         return JobReport(document, f"{job.id} runs on {nodes_text(job.nodes)}")
 
-    def describe(self) -> dict[str, Any]:
+    def describe(self) -> StartedJobJson:
         job = self._record()
-        return {name: getattr(job, name) for name in ("incarnation", "command", "nodes", "start_findings")}
+        return {
+            "incarnation": job.incarnation,
+            "command": job.command,
+            "nodes": job.nodes,
+            "start_findings": job.start_findings,
+        }
 
     def runs(self) -> bool:
         return self._running_check()

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 from cw_snapshot.coordinator.node.gpu import choice
 
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.node.jobs.logs import ReadLog
     from cw_snapshot.coordinator.node.jobs.start import StartRequest
     from cw_snapshot.coordinator.protocol.messages.gpu import NodeVerdicts
+    from cw_snapshot.coordinator.protocol.messages.records import FindingJson
     from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 
 LOCAL_NODE = "-"
@@ -59,6 +60,16 @@ class JobExit(JobReport):
     """Whether `take --stop` may have been what ended the job: a local job died of SIGKILL, or a cluster job
     exited with a status other than 0.
     """
+
+
+class StartedJobJson(TypedDict):
+    """A job of this machine has `log`, and one of a cluster `nodes`."""
+
+    incarnation: int
+    command: list[str]
+    log: NotRequired[str]
+    nodes: NotRequired[list[str]]
+    start_findings: list[FindingJson]
 
 
 class JobHandle(ABC):
@@ -108,10 +119,8 @@ class JobHandle(ABC):
         """Start the job from the beginning. `interface` and `assume_dead` apply only to a cluster."""
 
     @abstractmethod
-    def describe(self) -> dict[str, Any]:
-        """Return a JSON description of the job: its `incarnation`, its `command`, the preflight findings of
-        its start (`start_findings`), and its `log` path or its `nodes`.
-        """
+    def describe(self) -> StartedJobJson:
+        """Describe the job's current incarnation."""
 
     @abstractmethod
     def runs(self) -> bool:

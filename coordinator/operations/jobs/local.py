@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.links.straggler_rules import Straggler
     from cw_snapshot.coordinator.node.jobs.logs import ReadLog
     from cw_snapshot.coordinator.node.jobs.start import StartRequest
+    from cw_snapshot.coordinator.operations.jobs.handle import StartedJobJson
 
 
 class LocalJobHandle(JobHandle):
@@ -87,9 +88,14 @@ class LocalJobHandle(JobHandle):
         document["start_findings"] = record.start_findings
         return JobReport(document, f"job {record.id} runs, pid {record.init}, log {record.log}")
 
-    def describe(self) -> dict[str, Any]:
+    def describe(self) -> StartedJobJson:
         record = self.environment.store.find(self.id).record
-        return {name: getattr(record, name) for name in ("incarnation", "command", "log", "start_findings")}
+        return {
+            "incarnation": record.incarnation,
+            "command": record.command,
+            "log": record.log,
+            "start_findings": record.start_findings,
+        }
 
     def runs(self) -> bool:
         return self.environment.store.find(self.id).runs

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from itertools import chain
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.cluster import gpu_nodes
 from cw_snapshot.coordinator.cluster.agents import AgentTooOldError, Cluster
@@ -47,12 +47,16 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.records.jobs.start_findings import from_record
+from cw_snapshot.coordinator.records.store.interface import Document
 from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.messages.containers import PodHostsJson
 
 _MAX_STANDBYS_SHOWN = 8
 _PROBED_PATHS = 3
@@ -337,7 +341,7 @@ class ContainerMoves:
 
     def add_hosts(self) -> None:
         """Before the pause, count the destinations among the nodes that may run a pod's job."""
-        self._change_hosts(without=(), fields={})
+        self._change_hosts(without=())
 
     def settle_hosts(self, *, committed: bool) -> None:
         """Once every node has applied the outcome, drop those without a tree from a pod's hosts. If this
@@ -348,28 +352,28 @@ class ContainerMoves:
         vacated_nodes = {self._job.nodes[tree] for tree in self.into} if committed else new_nodes - old_nodes
         first_standby = self.into.get(0) if committed else None
         with dropping(CwError):
-            self._change_hosts(
-                vacated_nodes,
-                {"standby": f"{first_standby.node}/{first_standby.target.key}"} if first_standby else {},
-            )
+            self._change_hosts(vacated_nodes, first_standby)
 
-    def _change_hosts(self, without: Iterable[str], fields: Mapping[str, Any]) -> None:
+    def _change_hosts(self, without: Iterable[str], first_standby: Standby | None = None) -> None:
         """On Kubernetes, add the destinations to the job's hosts: the nodes on which its pods may run.
 
         They are listed in `pods/JOB.json`, which coordinator/standby/pod_hosts.py describes.
 
         :param without: the nodes to remove from that list.
-        :param fields: other fields to set in the document.
+        :param first_standby: the new standby of tree 0, if that has moved.
         """
         store = open_store(self._executor.settings)
         if isinstance(store, KubernetesStore):
             new_nodes = {standby.node for standby in self.into.values()}
             dropped_nodes = set(without)
 
-            def with_new_hosts(document: dict[str, Any] | None) -> dict[str, Any] | None:
+            def with_new_hosts(document: Document | None) -> Document | None:
                 if not document:
                     return document
                 nodes = {*document.get("nodes", ()), *new_nodes} - dropped_nodes
-                return {**document, **fields, "nodes": sorted(nodes)}
+                changes: PodHostsJson = {"nodes": sorted(nodes)}
+                if first_standby:
+                    changes["standby"] = first_standby.place
+                return {**document, **changes}
 
             store.update(f"pods/{self._job.id}.json", with_new_hosts)

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, cast
 
 from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
 from cw_snapshot.coordinator.cluster.loss.node_survey import survey_nodes
@@ -36,6 +37,9 @@ from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.format.commit import SnapshotRef
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.messages.migration import MigratedTreeJson
 
 _RESTART_WOULD_FAIL = (
     "busy",
@@ -266,7 +270,8 @@ def _restart(
         raise MigrationAbortedError(cause=cause, fix=error.fix, evidence=evidence) from error
     return MigrationReport(
         job.id,
-        trees=[tree for tree in restore_report.trees if tree["from"] != tree["to"]],
+        # A restart measures none of the optional figures.
+        trees=[cast("MigratedTreeJson", tree) for tree in restore_report.trees if tree["from"] != tree["to"]],
         findings=take_report.findings,
         notes=[*take_report.notes, *restore_report.notes],
         pause_seconds=round(runtime.monotonic() - started_at, 3),

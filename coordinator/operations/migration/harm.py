@@ -42,7 +42,7 @@ class HarmCheck:
     containers: ContainerMoves | None
 
     def check_errors_after_commit(self) -> None:
-        """Raise if a node has reported that it killed ranks. No other error undoes a commit."""
+        """Raise if a node has reported that it killed ranks. Other errors are only notes by now."""
         lost = [error for error in self.done.errors.values() if error.code in _RANKS_LOST]
         if lost:
             evidence = [line for error in lost for line in (error.message, *error.evidence)]

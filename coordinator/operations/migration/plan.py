@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, get_args
+from typing import TYPE_CHECKING, Any, Literal, get_args
 
 from cw_snapshot.coordinator.protocol.messages.migration import GpuPauseFigures
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers.host_lists import compress, nodes_text
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.findings import Finding
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.messages.migration import MigratedTreeJson
 
 _FIXED_SECONDS = 0.2
 _PROCESS_SECONDS = 0.05
@@ -90,8 +93,7 @@ class MigrationReport:
 
     job: str
     operation: str | None = None
-    trees: list[dict[str, Any]] = field(default_factory=list)
-    """The nodes and measurements of each migrating tree."""
+    trees: list[MigratedTreeJson] = field(default_factory=list)
     findings: list[Finding] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     pause_seconds: float | None = None
@@ -145,7 +147,7 @@ class MigrationReport:
                 lines.append(f"the time for {text} is assumed; a take of the job would measure it")
         return lines
 
-    def _total(self, key: str) -> int | None:
+    def _total(self, key: _Summed) -> int | None:
         """Return the sum of one measurement over the trees; None unless every tree has it."""
         if self.trees and all(key in tree for tree in self.trees):
             return sum(tree[key] for tree in self.trees)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.operations.migration.participants import MigrationParticipants
@@ -12,6 +12,9 @@ from cw_snapshot.coordinator.operations.phase_driver import OperationResult
 from cw_snapshot.coordinator.protocol.messages import migration as migration_messages
 from cw_snapshot.coordinator.protocol.messages.migration import TreeFigures
 from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding, Severity
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.messages.migration import MigratedTreeJson
 
 
 def fill_report(
@@ -49,7 +52,7 @@ def fill_report(
 
 def _tree_report(
     tree: int, done: OperationResult, participants: MigrationParticipants, rerouting: Rerouting
-) -> dict[str, Any]:
+) -> MigratedTreeJson:
     source = participants.before[tree]
     figures: TreeFigures = {}
     plan = done.results(migration_messages.PLAN).get(source)
@@ -58,13 +61,16 @@ def _tree_report(
     figures |= done.results(migration_messages.PRE_COPY).get(source, {})
     for name in (source, participants.after[tree]):
         figures |= done.results(migration_messages.COMPLETE).get(name, {})
-    return {
+    entry: MigratedTreeJson = {
         "tree": tree,
         "from": participants.nodes[tree],
         "to": participants.destinations[tree],
         "addresses": dict(rerouting.address_tables(tree).own),
-        **{key: figures[key] for key in TREE_FIELDS if key in figures},
     }
+    for key in TREE_FIELDS:
+        if key in figures:
+            entry[key] = figures[key]
+    return entry
 
 
 def long_pause_refusals(report: MigrationReport, settings: Settings, *, gpu: bool) -> list[Finding]:

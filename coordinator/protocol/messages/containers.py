@@ -65,3 +65,10 @@ class ContainerMigrationInfo(TypedDict, total=False):
     """For a source, the destination node."""
     job: dict[str, Any]
     """The job's `ClusterJob` after the commit, if the node that then has tree 0 must keep it."""
+
+
+class PodHostsJson(TypedDict, total=False):
+    """`pods/JOB.json` in the cluster store; `PodHosts` explains it."""
+
+    nodes: list[str]
+    standby: str

@@ -115,6 +115,16 @@ class TreeFigures(TypedDict, total=False):
     to_gpus_seconds: float
 
 
+PlacedTreeJson = TypedDict(
+    "PlacedTreeJson", {"tree": int, "from": str, "to": str, "addresses": dict[str, str]}
+)
+"""A tree's old and new node, and its new address for each old one."""
+
+
+class MigratedTreeJson(PlacedTreeJson, TreeFigures):
+    """The nodes and measurements of one migrating tree."""
+
+
 class MigrationCompleteResult(TreeFigures, total=False):
     notes: list[str]
 

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -28,6 +28,7 @@ from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.kernel import procfs
 
 if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.wire.remote_errors import ErrorJson
     from cw_snapshot.coordinator.records.jobs.local import ExitStatusJson
 
 SAVED = "saved"
@@ -217,6 +218,21 @@ class Standby:
         )
 
 
+class StandbyDecision(TypedDict, total=False):
+    """What the standby of tree 0 tells another: an `error`, or `nodes`, or to start its command."""
+
+    error: ErrorJson
+    nodes: list[str]
+    """For a spare: where the job runs."""
+    # The arguments of `start_command`. Older agents may send only the first two.
+    why: str
+    incarnation: int
+    connects_early: bool
+    same_step: bool
+    mirror: int
+    gpu: dict[str, str]
+
+
 class StandbyRegistry:
     """The files that record which job each container on this node asks for, and which standbys are waiting.
     Each file is named after a process, by pid and start time, and no longer counts once that process has
@@ -299,9 +315,9 @@ class StandbyRegistry:
         make_private_dir(self._folder)  # this node may have rebooted since the standby was seen
         write_json(self._folder / f"{check_name('standby', key)}.answer", answer, durable=False)
 
-    def pop_answer(self, key: str) -> dict[str, Any] | None:
+    def pop_answer(self, key: str) -> StandbyDecision | None:
         path = self._folder / f"{key}.answer"
-        answer: dict[str, Any] | None = read_json(path)
+        answer: StandbyDecision | None = read_json(path)
         if answer is not None:
             path.unlink()
         return answer

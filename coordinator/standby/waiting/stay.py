@@ -22,7 +22,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.cluster.leases import LeaseStatus
 from cw_snapshot.coordinator.cluster.loss.assessment import JobAssessment
@@ -66,6 +66,9 @@ from cw_snapshot.coordinator.standby.waiting.same_step import StandbyReplay
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.commit import Commit
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.messages.topics import RollbackOrder
 
 _LATE_TREES_POLLED = 16
 """How many of the standbys that don't wait yet are polled. Once these wait, nearly all do."""
@@ -297,7 +300,7 @@ def _is_still_late(tree: TreeRecord, answer: ContainerTreesAnswer) -> bool:
     )
 
 
-def _file_policy(order: Mapping[str, Any]) -> FilePolicy:
+def _file_policy(order: RollbackOrder) -> FilePolicy:
     """Older standbys don't know `set-aside`, so an order has `rewind` and a flag for it."""
     files = FilePolicy(order["files"])
     return FilePolicy.SET_ASIDE if files is FilePolicy.REWIND and order.get("sets_aside") else files

@@ -92,5 +92,5 @@ def outside_finding(holder: str, connection: TcpConnection) -> Finding:
     """Return the finding about a connection that leaves the tree. `holder` names its process and fd."""
     finding = as_variant("idle", _IDLE) if connection.idle else _IN_TRANSFER
     ends = "{}:{} {}:{}".format(*connection.local, *connection.remote)
-    # Only the evidence crosses to other nodes, where `legacy.finding_texts` reads its last three words.
+    # An older coordinator reads the ends from the last three words of the evidence.
     return replace(finding, target=ends, evidence=f"{holder} {connection}")

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
-from typing import Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -22,14 +22,16 @@ from cw_snapshot.coordinator.records.requester import format_requester
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.records.operation_types import ListedOperation, NodeProgressJson
+
 _RECENT = 10
 """How many finished operations to show without --all."""
 _LONGEST_NODES = 24
 _HEADS = ("OPERATION", "JOB", "NODES", "STATE", "PHASE", "DONE", "BEGUN", "TOOK", "BY", "RESULT")
-OperationRow = Mapping[str, Any]
 
 
-def shown(operations: Sequence[OperationRow], *, everything: bool) -> list[OperationRow]:
+def shown(operations: Sequence[ListedOperation], *, everything: bool) -> list[ListedOperation]:
     """Return the running operations and the newest finished ones.
 
     :param operations: oldest first.
@@ -61,7 +63,7 @@ def took_text(begun: str, ended: str | None, now: datetime) -> str:
     return f"{minutes} m {seconds:02} s" if minutes else f"{seconds} s"
 
 
-def done_text(progress: Mapping[str, Mapping[str, int]]) -> str:
+def done_text(progress: Mapping[str, NodeProgressJson]) -> str:
     """Format the progress of all nodes together, as a percentage of their bytes."""
     total = sum(node["total_bytes"] for node in progress.values())
     if not total:
@@ -69,12 +71,12 @@ def done_text(progress: Mapping[str, Mapping[str, int]]) -> str:
     return f"{sum(node['done_bytes'] for node in progress.values()) / total:.0%} of {size_text(total)}"
 
 
-def _state(operation: OperationRow) -> str:
+def _state(operation: ListedOperation) -> str:
     code = operation["exit_code"]
     return f"{operation['standing']} ({code})" if code else str(operation["standing"])
 
 
-def _result(operation: OperationRow) -> str:
+def _result(operation: ListedOperation) -> str:
     recoverable = operation.get("recoverable")
     if recoverable and not operation["snapshot"]:
         why = str(operation["message"] or "").split()
@@ -86,7 +88,7 @@ def _result(operation: OperationRow) -> str:
     return str(operation["snapshot"] or "-") if operation["standing"] == "ok" else "-"
 
 
-def _row(operation: OperationRow, now: datetime) -> tuple[str, ...]:
+def _row(operation: ListedOperation, now: datetime) -> tuple[str, ...]:
     died = operation["standing"] == DIED
     return (
         operation["id"],
@@ -102,7 +104,7 @@ def _row(operation: OperationRow, now: datetime) -> tuple[str, ...]:
     )
 
 
-def _node_progress_line(operation: OperationRow) -> str:
+def _node_progress_line(operation: ListedOperation) -> str:
     node_texts = (f"{node} {done_text({node: progress})}" for node, progress in operation["progress"].items())
     return f"{operation['id']}: {', '.join(merge_lines(node_texts))}"
 

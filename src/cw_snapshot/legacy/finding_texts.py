@@ -1,7 +1,7 @@
 """Reads two facts from the texts of a `tcp-outside` finding, which reports a connection that leaves the job.
 
-The facts can't travel between nodes as fields: releases up to 0.2.0 (commit 56b7c01c) send none for them, and
-refuse a finding's JSON if it has unknown fields.
+A finding's JSON has no fields for them, since releases up to 0.2.0 (commit 56b7c01c) refuse unknown ones.
+Today's agents send the ends beside the findings (`OutsideEnds`).
 """
 
 from __future__ import annotations
