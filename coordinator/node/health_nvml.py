@@ -15,7 +15,10 @@ import os
 import select
 import time
 from ctypes import byref, c_int, c_int64, c_uint, c_uint64, c_void_p
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypedDict
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.messages.topics import GpuHealthJson
 
 LIBRARY = "CW_SNAPSHOT_LIBNVML"
 _NO_PERMISSION = 4
@@ -37,6 +40,13 @@ _MOST_EVENTS = 1000
 """The maximum number of NVML events, such as Xid errors, in one reading. A broken GPU can raise them without
 end.
 """
+
+
+class NvmlReading(TypedDict):
+    """One line of this program's output."""
+
+    gpus: list[GpuHealthJson]
+    problem: str
 
 
 class _Field(ctypes.Structure):
@@ -98,7 +108,7 @@ class _Nvml:
             self._lost.add(index)
         return status == 0
 
-    def read(self) -> list[dict[str, Any]]:
+    def read(self) -> list[GpuHealthJson]:
         xids: dict[int | None, set[int]] = {}
         event = _Event()
         for _ in range(_MOST_EVENTS):
@@ -111,8 +121,8 @@ class _Nvml:
             for index, device in enumerate(self._devices)
         ]
 
-    def _gpu(self, index: int) -> dict[str, Any]:
-        reading: dict[str, Any] = {"index": index}
+    def _gpu(self, index: int) -> GpuHealthJson:
+        reading: GpuHealthJson = {"index": index}
         errors = c_uint64()
         pending = c_uint()
         failed = c_uint()
@@ -167,7 +177,7 @@ def main() -> None:
     exit_at = 0.0
     while request := os.read(0, 64):
         exit_at = max(exit_at, time.monotonic() + float(request))
-        print(json.dumps({"gpus": nvml.read(), "problem": nvml.problem}), flush=True)
+        print(json.dumps(NvmlReading(gpus=nvml.read(), problem=nvml.problem)), flush=True)
         if nvml.problem:
             return
         readable, _, _ = select.select([0], [], [], max(0.0, exit_at - time.monotonic()))

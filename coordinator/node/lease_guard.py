@@ -12,15 +12,7 @@ owner. It must not be done earlier, since it changes how the job's connections c
 For a tree without a cw-init it traces the container's pid 1, and detaches when the tree ends.
 
 The program forks into two processes: the guard, and its parent, which only logs why the guard has died.
-`lease_guard_start.py` writes the request, a JSON object:
 
-    lease       the `Lease`. Its *term* is the seconds for which one renewal lasts
-    tree, node  the tree's number, and this node's name
-    init        the pid to trace: cw-init, or the container's pid 1
-    pidfd       a descriptor that becomes readable when the tree has ended
-    log         a descriptor of the job's log
-    patience    the seconds to wait for the witnesses' first grant
-    mark        the SO_MARK for the packets to the witnesses
 This module imports little, because a restore waits for the guard to start. It imports all of that at the top,
 because an upgrade may replace the files while the guard runs.
 """
@@ -39,12 +31,15 @@ import sys
 import threading
 import time
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 from cw_snapshot.coordinator.protocol import lease_renewals
 from cw_snapshot.coordinator.protocol.lease_renewals import Renewal, now
 from cw_snapshot.coordinator.protocol.lease_rules import Lease
 from cw_snapshot.snapshot.kernel.net import abortive_close
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.messages.records import LeaseJson
 
 _PTRACE_CONT = 7
 _PTRACE_SEIZE = 0x4206
@@ -66,6 +61,24 @@ _DEADLINE = struct.Struct("d")
 _SIGEVENT = struct.Struct("Pii48x")  # value, signal, kind of notification
 _ITIMERSPEC = struct.Struct("4l")  # interval and expiry, each in seconds and nanoseconds
 _libc = ctypes.CDLL("librt.so.1", use_errno=True)  # has timer_create before glibc 2.34, and leads to libc
+
+
+class LeaseGuardRequest(TypedDict):
+    """What `lease_guard_start.py` writes to our stdin."""
+
+    lease: LeaseJson
+    node: str
+    tree: int
+    init: int
+    """The pid to trace: cw-init, or the container's pid 1."""
+    pidfd: int
+    """A descriptor that becomes readable when the tree has ended."""
+    log: int
+    """A descriptor of the job's log."""
+    patience: float
+    """The seconds to wait for the witnesses' first grant."""
+    mark: int
+    """The SO_MARK for the packets to the witnesses."""
 
 
 def _call_libc(name: str, *arguments: Any) -> None:
@@ -189,7 +202,7 @@ def _reply(text: str) -> None:
     os.dup2(null, 2)
 
 
-def _guard(lease: Lease, request: dict[str, Any], shared_deadline: mmap.mmap) -> None:
+def _guard(lease: Lease, request: LeaseGuardRequest, shared_deadline: mmap.mmap) -> None:
     """Run the lease guard: get the witnesses' first grant, attach to the tree's cw-init with ptrace so that
     the tree dies with this process, and keep renewing the lease. Return when the tree has ended, or if the
     grant or the attach failed. Die when the lease runs out.
@@ -239,7 +252,7 @@ def _guard(lease: Lease, request: dict[str, Any], shared_deadline: mmap.mmap) ->
     return None
 
 
-def _log_guard_death(lease: Lease, request: dict[str, Any], shared_deadline: mmap.mmap) -> None:
+def _log_guard_death(lease: Lease, request: LeaseGuardRequest, shared_deadline: mmap.mmap) -> None:
     """Wait for the lease guard, a child of this process. If its death killed the tree, write the reason to
     the job's log, which the guard can't do itself after SIGKILL.
     """
@@ -260,7 +273,7 @@ def _log_guard_death(lease: Lease, request: dict[str, Any], shared_deadline: mma
 
 
 def main() -> None:
-    request = json.load(sys.stdin)
+    request: LeaseGuardRequest = json.load(sys.stdin)
     lease = Lease(**request["lease"])
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)  # a scheduler's notice must leave the job its grace time

@@ -18,6 +18,7 @@ import subprocess
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from pathlib import Path
+from typing import TYPE_CHECKING, NotRequired, TypedDict
 
 from cw_snapshot._system.launcher import PIPE, HelperMode, HelperProcess, python_module
 from cw_snapshot.coordinator.config.settings import Settings
@@ -34,13 +35,23 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access import trusted_paths
 from cw_snapshot.snapshot.network.translation import old_addresses
 
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.node.lease_guard import LeaseGuardRequest
+
 FIRST_GRANT_TIMEOUT = timedelta(seconds=8)
 """How long a new lease guard waits for a majority of witnesses to grant its lease."""
 _GUARD = "cw_snapshot.coordinator.node.lease_guard"
 _FILE = "lease.json"
-"""The file in the job's folder that has the `lease`, the pid and start time of the watched process (under
-`init`), and the `traced` pid. If `traced` is missing, the watched process is the traced one.
-"""
+
+
+class _GuardedTreeJson(TypedDict):
+    """The content of `_FILE`, in the job's folder."""
+
+    lease: LeaseJson
+    init: list[int]
+    """The pid and start time of the watched process."""
+    traced: NotRequired[int]
+    """The traced pid. If it is missing, the watched process is the traced one."""
 
 
 class NotGuardedError(CwError):
@@ -87,29 +98,36 @@ class LeaseGuardProcess:
         traced_pid = lookup.namespace_init(watched_pid)
         if traced_pid is None:
             raise NotGuardedError(tree=tree, job=self._job, why="the tree has no pid namespace of its own")
-        # The guard's request names the traced process `init`, and has the watched one as `pidfd`.
-        request = {"lease": lease, "node": node, "tree": tree, "init": traced_pid}
         # A lease includes the secret that signs its renewals. So it gets a file of its own: snapshots and
         # `ps` show what is in the job's record.
-        lease_record = {
+        lease_record: _GuardedTreeJson = {
             "lease": lease,
             "init": [watched_pid, procfs.read_stat(watched_pid).starttime],
             "traced": traced_pid,
         }
         write_json(store.folder(self._job) / _FILE, lease_record, durable=False)
         with ExitStack() as stack, os.fdopen(os.memfd_create("lease"), "w+") as request_file:
-            fds = {"pidfd": os.pidfd_open(watched_pid), "log": _open_log(log)}
-            for fd in fds.values():
+            request: LeaseGuardRequest = {
+                "lease": lease,
+                "node": node,
+                "tree": tree,
+                "init": traced_pid,
+                "pidfd": os.pidfd_open(watched_pid),
+                "log": _open_log(log),
+                "patience": FIRST_GRANT_TIMEOUT.total_seconds(),
+                "mark": old_addresses.EXEMPT,
+            }
+            fds = [request["pidfd"], request["log"]]
+            for fd in fds:
                 stack.callback(os.close, fd)
-            options = {"patience": FIRST_GRANT_TIMEOUT.total_seconds(), "mark": old_addresses.EXEMPT}
-            json.dump(request | fds | options, request_file)
+            json.dump(request, request_file)
             request_file.seek(0)
             self._process = HelperProcess(
                 "lease guard",
                 python_module(_GUARD),
                 HelperMode.DAEMON,
                 stdio=(request_file, PIPE, subprocess.STDOUT),
-                fds=list(fds.values()),
+                fds=fds,
                 env=os.environ | log_variables(),
             )
 
@@ -140,7 +158,7 @@ def _open_log(log: Path) -> int:
 
 def lease_of(store: JobStore, record: JobRecord) -> LeaseJson | None:
     """Return the lease under which a running tree is guarded, or None."""
-    lease_record = read_json(store.folder(record.id) / _FILE)
+    lease_record: _GuardedTreeJson | None = read_json(store.folder(record.id) / _FILE)
     if not lease_record:
         return None
     watched_pid = _watched_pid(record)

@@ -146,6 +146,8 @@ def main(folder: str, job: str) -> None:
     raise_descriptor_limit()  # as a take does, whose preflight looks at the limit
     with suppress(OSError):  # we may share the job's memory limit
         Path("/proc/self/oom_score_adj").write_text("1000")
+    # For a tree of a cluster's job, `folder` is trees/N. Opened without that number, the store has the right
+    # records and locks but not the right index, so a check must not list or save jobs.
     store = JobStore(Path(folder))
     # We take the check's lock and then test the job's lock. An operation does the reverse, so at least one of
     # the two sees the other.

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypedDict
 
 from cw_snapshot.coordinator.protocol.messages.quiesce import BETWEEN_STEPS_LABEL, KEEP_LABEL, wants_keeping
 from cw_snapshot.snapshot.gpu.environment import for_snapshots
@@ -140,7 +140,12 @@ def job_variables(
     return variables
 
 
-def to_json(labels: Mapping[str, str]) -> dict[str, Any] | None:
+class GpuFeatureJson(TypedDict):
+    on: bool
+    why: str
+
+
+def to_json(labels: Mapping[str, str]) -> dict[str, GpuFeatureJson] | None:
     """Return for each feature whether it is on, and why. None unless the job :func:`uses_gpus`."""
     if not uses_gpus(labels):
         return None

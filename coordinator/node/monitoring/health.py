@@ -13,7 +13,6 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Iterable
 from datetime import timedelta
-from typing import Any
 
 from cw_snapshot._system.launcher import INHERIT, HelperProcess, bare_python, helper_socket
 from cw_snapshot.coordinator.config.settings import Settings
@@ -71,7 +70,7 @@ class NvmlProcess:
         self.asked: float | None = None
         """When the NVML process was sent the request for a reading that it has not answered yet."""
 
-    def read(self, stay: float, limit: timedelta) -> dict[str, Any] | None:
+    def read(self, stay: float, limit: timedelta) -> health_nvml.NvmlReading | None:
         """Ask the child process for the GPUs' health, and return its reply; None if that has not come within
         `limit`.
 
@@ -86,7 +85,7 @@ class NvmlProcess:
                 self.close()
         return {"gpus": [], "problem": "NVML crashes its caller"}
 
-    def _exchange(self, stay: float, limit: timedelta) -> dict[str, Any]:
+    def _exchange(self, stay: float, limit: timedelta) -> health_nvml.NvmlReading:
         if self._reader is None:
             with helper_socket() as (our_end, reader_fd):
                 command = bare_python(health_nvml.__file__)
@@ -106,7 +105,8 @@ class NvmlProcess:
         reply = self._received
         self._received = b""
         self.asked = None
-        return dict(json.loads(reply))
+        reading: health_nvml.NvmlReading = json.loads(reply)
+        return reading
 
     def close(self) -> None:
         if self._reader is not None:

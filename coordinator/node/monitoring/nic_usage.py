@@ -7,26 +7,23 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot.coordinator.node.monitoring.plugin_replies import (
+    NetCommunicatorStats,
+    NetLaneStats,
+    NetStats,
+    NetStatsOrSilence,
+    ProcessNetStats,
+    trimmed_reply,
+)
 from cw_snapshot.snapshot.gpu.nccl import plugin_control as net_control
 from cw_snapshot.snapshot.kernel import tree
 
-_LANE = {"nic": str, "state": str, "last_event": str} | dict.fromkeys(
-    ("bytes", "rtt_us", "failures", "last_event_s"), int
-)
-_STATS = {
-    "transport": "tcp",
-    "port": 0,
-    "nics": [{"nic": str, "disabled": bool}],
-    "communicators": [{"role": str, "home": "", "lanes": [{**_LANE, "switches": 0}]}],
-}
-"""The fields that we use of our NCCL net plugin's reply to `stats`, with their types."""
-_LONGEST_TEXT = 256
 _TREE_SECONDS = 60
 _TREE_BYTES = 64 << 20
 """The most bytes of net plugin statistics to collect from one tree, which can have any number of
@@ -34,65 +31,40 @@ processes.
 """
 
 
-def of_processes(root: int) -> list[dict[str, Any]]:
-    """Ask each process below `root` that uses our NCCL net plugin for its statistics. Returns for each its
-    pid, its rank (or None), and either the plugin's `stats` reply or, under `silent`, why there was none.
-    """
-    processes = []
+def of_processes(root: int) -> list[ProcessNetStats]:
+    """Ask each process below `root` that uses our NCCL net plugin for its statistics."""
+    processes: list[ProcessNetStats] = []
     deadline = time.monotonic() + _TREE_SECONDS
     bytes_left = _TREE_BYTES
     for member in tree.find(root).members:
-        identity: dict[str, Any] = {"pid": member.pid, "rank": rank_of(member.pid)}
+        rank = rank_of(member.pid)
         if bytes_left < 0 or time.monotonic() > deadline:
             why = (
                 f"Processes from {member.pid} on were not asked: "
                 "earlier processes took too long or sent too much"
             )
-            processes.append(identity | _silent(why))
+            processes.append({"pid": member.pid, "rank": rank, **_silent(why)})
             break
         answer = stats_of(member.pid)
         if answer is not None:
             bytes_left -= len(json.dumps(answer))
-            processes.append(identity | answer)
+            processes.append({"pid": member.pid, "rank": rank, **answer})
     return processes
 
 
-def stats_of(pid: int) -> dict[str, Any] | None:
+def stats_of(pid: int) -> NetStatsOrSilence | None:
     """Return one process's statistics, or under `silent` why there are none; None without the plugin."""
     try:
         answer = net_control.request(pid, "stats")
-        return None if answer is None else dict(checked_shape(answer, _STATS))
+        return None if answer is None else {**trimmed_reply(answer, NetStats)}
     except (net_control.PluginSilentError, net_control.PluginRefusedError) as error:
         return _silent(error.message)
     except ValueError:
         return _silent(f"What process {pid} sent is not the net plugin's statistics")
 
 
-def _silent(why: str) -> dict[str, Any]:
+def _silent(why: str) -> NetStatsOrSilence:
     return {"silent": why, "nics": [], "communicators": []}
-
-
-def checked_shape(value: Any, shape: Any) -> Any:
-    """Check an untrusted JSON value against `shape`, a template of the same nesting with types in place of
-    values. Return a copy with only the template's keys. Older releases of our NCCL plugins omit some fields:
-    for those the template has a default in place of the type, and a missing boolean counts as false.
-
-    :raises ValueError: a field is missing or of another type.
-    """
-    if isinstance(shape, str | int):  # a default
-        return shape if value is None else checked_shape(value, type(shape))
-    if isinstance(shape, dict) and isinstance(value, dict):
-        return {key: checked_shape(value.get(key), inner) for key, inner in shape.items()}
-    if isinstance(shape, list) and isinstance(value, list):
-        return [checked_shape(element, shape[0]) for element in value]
-    if shape is bool:
-        return value is True
-    if shape is str and isinstance(value, str):
-        return value[:_LONGEST_TEXT]
-    is_counter = isinstance(value, int) and -1 <= value < 1 << 64
-    if shape is int and is_counter:
-        return value
-    raise ValueError(shape)
 
 
 def rank_of(pid: int) -> int | None:
@@ -143,11 +115,9 @@ class NicUse:
         return asdict(self)
 
 
-def uses(node: str, process: Mapping[str, Any]) -> list[NicUse]:
-    """Return one process's traffic totals on each NIC, from the statistics of our NCCL net plugin in that
-    process (one item of :func:`of_processes`).
-    """
-    lanes: dict[str, list[tuple[str, Mapping[str, Any]]]] = {nic["nic"]: [] for nic in process["nics"]}
+def uses(node: str, process: ProcessNetStats) -> list[NicUse]:
+    """Return one process's traffic totals on each NIC."""
+    lanes: dict[str, list[tuple[str, NetLaneStats]]] = {nic["nic"]: [] for nic in process["nics"]}
     for comm in process["communicators"]:
         for lane in comm["lanes"]:
             if lane["nic"]:
@@ -162,23 +132,17 @@ def _best_state(lane_states: set[str]) -> str:
     return "down" if lane_states else "unused"
 
 
-def _use(
-    node: str, process: Mapping[str, Any], nic: str, lanes: list[tuple[str, Mapping[str, Any]]]
-) -> NicUse:
+def _use(node: str, process: ProcessNetStats, nic: str, lanes: list[tuple[str, NetLaneStats]]) -> NicUse:
     """Sum up a process's lanes on one NIC. Each lane comes with its communicator's role: send or receive."""
 
-    def is_up_here(comm: Mapping[str, Any]) -> bool:
+    def is_up_here(comm: NetCommunicatorStats) -> bool:
         return any(lane["nic"] == nic and lane["state"] == "up" for lane in comm["lanes"])
-
-    def total(key: str, role: str = "") -> int:
-        return sum(lane[key] for lane_role, lane in lanes if role in ("", lane_role))
 
     events = [lane for _, lane in lanes if lane["last_event_s"] >= 0]
     # Among events in the same second, a failure is more informative than a success.
     last = min(
         events, key=lambda lane: (lane["last_event_s"], lane["last_event"] == "connected"), default=None
     )
-    # Older agents pass on only the fields that they know.
     disabled = any(entry["nic"] == nic and entry.get("disabled") for entry in process["nics"])
     state = _best_state({lane["state"] for _, lane in lanes})
     home_comms = [comm for comm in process["communicators"] if comm.get("home") == nic]
@@ -189,10 +153,10 @@ def _use(
         nic=nic,
         lanes=len(lanes),
         lanes_up=sum(lane["state"] == "up" for _, lane in lanes),
-        sent=total("bytes", "send"),
-        received=total("bytes", "receive"),
+        sent=sum(lane["bytes"] for role, lane in lanes if role == "send"),
+        received=sum(lane["bytes"] for role, lane in lanes if role == "receive"),
         rtt_us=max((lane["rtt_us"] for _, lane in lanes), default=0),
-        failures=total("failures"),
+        failures=sum(lane["failures"] for _, lane in lanes),
         last_event=last["last_event"] if last else "",
         last_event_s=last["last_event_s"] if last else -1,
         transport=process.get("transport", "tcp"),

@@ -5,10 +5,14 @@ from __future__ import annotations
 import json
 import os
 import time
+from contextlib import suppress
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.node.monitoring.nic_usage import checked_shape, rank_of
+from cw_snapshot.coordinator.node.monitoring.nic_usage import rank_of
+from cw_snapshot.coordinator.node.monitoring.plugin_replies import trimmed_reply
 from cw_snapshot.coordinator.protocol.messages.topics import (
+    CommunicatorWaits,
+    LaneWaits,
     PluginWaits,
     ProcessWaits,
     WaitsAnswer,
@@ -18,13 +22,6 @@ from cw_snapshot.coordinator.records.jobs.local import tree_store
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.snapshot.kernel import procfs, tree
 
-_MARK = {"before": int, "at_us": int, "inside_us": int}
-_COMMUNICATOR = {"id": str, "ranks": int, "rank": int, "sent_to_itself": bool, "marks": [_MARK]}
-_LANE = {"id": str, "role": str, "nic": str} | dict.fromkeys(
-    ("samples", "span_us", "waited_us", "rate", "chunk_us"), int
-)
-_REPLIES = {"profiler": {"communicators": [_COMMUNICATOR]}, "net": {"lanes": [_LANE]}}
-"""The form of each plugin's reply, as a template for `checked_shape`."""
 _TREE_SECONDS = 8
 _TREE_BYTES = 3 << 20
 
@@ -68,11 +65,13 @@ def _ask(pid: int, seconds: float) -> PluginWaits:
     started = procfs.read_stat(pid).starttime / os.sysconf("SC_CLK_TCK")
     seconds = max(0.0, min(seconds, time.clock_gettime(time.CLOCK_BOOTTIME) - started))
     waits: PluginWaits = {}
-    for kind, shape in _REPLIES.items():
-        try:
-            reply = plugin_control.request(pid, f"waits {int(seconds * 1000)}", kind=kind)
-        except plugin_control.PluginRefusedError:
-            continue  # the net plugin of an older release
+    command = f"waits {int(seconds * 1000)}"
+    with suppress(plugin_control.PluginRefusedError):
+        reply = plugin_control.request(pid, command, kind="profiler")
         if reply is not None:
-            waits |= checked_shape(reply, shape)
+            waits["communicators"] = trimmed_reply(reply.get("communicators"), list[CommunicatorWaits])
+    with suppress(plugin_control.PluginRefusedError):  # the net plugin of an older release
+        reply = plugin_control.request(pid, command, kind="net")
+        if reply is not None:
+            waits["lanes"] = trimmed_reply(reply.get("lanes"), list[LaneWaits])
     return waits

@@ -16,6 +16,7 @@ import socket
 import threading
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TypedDict
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.probing.prober import open_receiver
@@ -37,6 +38,13 @@ from cw_snapshot.errors import CwError
 
 _RESTART_SECONDS = 5.0
 _log = logging.getLogger(__name__)
+
+
+class _SavedRunJson(TypedDict):
+    """The content of `ALWAYS_ON_FILE`."""
+
+    plan: ProbeStartQuestion
+    ports: dict[str, int]
 
 
 @dataclass
@@ -111,7 +119,7 @@ def start_run(_node: str, settings: Settings, question: ProbeStartQuestion) -> N
             threading.Thread(target=probing.serve, name="probes", daemon=True).start()
             return {}
         ports = {nic: receiver.getsockname()[1] for nic, receiver in run.receivers.items()}
-        write_json(settings.state_dir / ALWAYS_ON_FILE, {"plan": question, "ports": ports})
+        write_json(settings.state_dir / ALWAYS_ON_FILE, _SavedRunJson(plan=question, ports=ports))
         assert run.deadline
         run.deadline.cancel()
         threading.Thread(
@@ -163,7 +171,7 @@ def _find(question: ProbeRunQuestion) -> _OpenRun:
 def resume_always_on(settings: Settings) -> None:
     """Go on with the run that was always on before this agent started."""
     try:
-        saved = read_json(settings.state_dir / ALWAYS_ON_FILE)
+        saved: _SavedRunJson = read_json(settings.state_dir / ALWAYS_ON_FILE)
         arguments = _runs.setdefault(ALWAYS_ON, _OpenRun()), saved["plan"], saved["ports"]
     except (CwError, LookupError, TypeError) as error:
         _log.warning("%s can't be used, so this node does not probe: %s", ALWAYS_ON_FILE, error)
