@@ -5,12 +5,8 @@ One is kept for control messages, which must not wait behind pages. Each of the 
 at both ends. Reading, encrypting, sending and writing pages are one native call each for a whole batch,
 without the GIL. docs/internals/page-link.md has the format.
 
-The source listens on one address of each interface, and only until the destination has connected. Each
-interface has at least two lanes. A lane has buffers for two batches at each end, with huge pages where the
-kernel offers them. A free lane takes the next batch, and the processes' batches alternate, so all ranks are
-read and written at once. A batch is compressed while compression has lately saved more time on the wire than
-it cost. Waking a thread costs more than copying a packet, so a lane's reader sleeps until 1 MiB has arrived
-(SO_RCVLOWAT).
+The source listens only until the destination has connected. A free lane takes the next batch, and the
+processes' batches alternate, so all ranks are read and written at once. `page_lanes.py` has a lane's work.
 
 `send` returns when all batches are acknowledged, which orders messages after pages. A destination that can't
 write pages yet stops reading, and the rest waits in the source's processes.
@@ -22,7 +18,7 @@ The source calls `accept` while the destination calls `connect`. Then it calls `
 each series of batches. The ends may be of different releases, so each learns the other's `peer_revision`:
 
     0    There are always `_OLD_CONNECTIONS` connections, numbered as they arrive.
-    1    The destination chooses how many. On each, it gets `_FULL_PACKETS` and answers with a `_JOIN`.
+    1    The destination chooses how many. On each, it gets `_FULL_PACKETS` and answers with a `JOIN`.
     2    As 1, and a batch may have up to `LARGEST_BATCH` bytes.
 """
 
@@ -36,16 +32,25 @@ import socket
 import struct
 import threading
 import time
-from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 from itertools import chain, repeat, takewhile
 from typing import NamedTuple
 
-import zstandard
-
+from cw_snapshot.coordinator.dataplane.page_lanes import (
+    HANDLING,
+    JOIN,
+    LARGEST_BATCH,
+    PROBE,
+    RAW,
+    LaneSender,
+    PageLane,
+    receive_batches,
+    receive_numbers,
+)
 from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE
 from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection, frame_buffer
 from cw_snapshot.coordinator.protocol.keyed_server import KeyedServer
@@ -53,8 +58,6 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame
 from cw_snapshot.snapshot.migration.sender import BATCH_BYTES, BatchPacker
 
-WINDOW = 4
-"""The most batches that a lane has sent and the destination has not yet acknowledged."""
 MIN_LANES = 4
 MAX_LANES = 48
 """The bounds of a tree's lanes, of which there is one for each core. A lane carries 1 to 3 GB/s."""
@@ -62,18 +65,8 @@ _OLD_CONNECTIONS = 7
 """The number of connections between two ends of which one has revision 0."""
 _REVISION = 2
 """This release's revision of the protocol."""
-LARGEST_BATCH = 32 << 20
-"""The most bytes in a batch on a fast link. Each batch takes the GIL for about the same time, whatever its
-size, and that must not limit the rate.
-"""
-_RAW, _ZSTD, _PROBE, _ACK, _JOIN = range(5)
-"""The kinds of frames: a batch, a compressed batch, test data, an acknowledgement, a connection's number."""
-_HANDLING = struct.Struct("<d")
-"""The body of a migration destination's acknowledgement of a batch of pages: the seconds that it spent on the
-batch.
-"""
 _PLACE = struct.Struct("<HH")
-"""The body of a `_JOIN`: the connection's number, and how many there are. Number 0 is for messages."""
+"""The body of a `JOIN`: the connection's number, and how many there are. Number 0 is for messages."""
 _FULL_PACKETS = bytes(32 << 10)
 """What the source sends first on each connection. It does not arrive if the interfaces' MTUs don't fit."""
 _PROBE_BATCHES = 16
@@ -104,55 +97,6 @@ def batch_bytes_for(rate: float) -> int:
     carried_bytes = int(rate * 0.1)
     power_of_two = (1 << carried_bytes.bit_length()) // 2
     return min(max(power_of_two, BATCH_BYTES), LARGEST_BATCH)
-
-
-class CompressionChooser:
-    """Decides from moving averages whether compressing a batch of pages gets it to a migration's destination
-    sooner.
-    """
-
-    _SAMPLE_EVERY = 32
-    _SAMPLE_RARELY = 512
-    """The batches from one trial of compression to the next. Trials are rare while a batch is sent in less
-    time than compressing it would take.
-    """
-    _UNPACKING = 1.4
-    """The estimated time to compress and then decompress a batch of pages, as a multiple of the time to
-    compress it.
-    """
-    _SEND_DECAY = 0.8
-    _COMPRESS_DECAY = 0.7
-    """The weights that the sums of earlier measurements keep when a new measurement is added."""
-
-    def __init__(self) -> None:
-        self._batches = 0
-        self._sent_bytes = 0.0
-        self._send_seconds = 0.0
-        self._input_bytes = 0.0
-        self._saved_bytes = 0.0
-        self._compress_seconds = 0.0
-
-    def should_compress(self) -> bool:
-        """Return whether to compress the next batch of pages. Now and then it says yes only to get a new
-        measurement.
-        """
-        self._batches += 1
-        # Compression pays if sending the saved bytes would take longer than compressing and decompressing.
-        # All three times are multiplied by `_sent_bytes`, which avoids a division by zero.
-        cost = self._UNPACKING * self._compress_seconds * self._sent_bytes
-        gain = self._saved_bytes * self._send_seconds
-        best_possible_gain = self._input_bytes * self._send_seconds
-        trial_interval = self._SAMPLE_EVERY if best_possible_gain >= cost else self._SAMPLE_RARELY
-        return gain > cost or self._batches % trial_interval == 0
-
-    def sent(self, nbytes: int, seconds: float) -> None:
-        self._sent_bytes = self._SEND_DECAY * self._sent_bytes + nbytes
-        self._send_seconds = self._SEND_DECAY * self._send_seconds + seconds
-
-    def compressed(self, nbytes: int, saved_bytes: int, seconds: float) -> None:
-        self._input_bytes = self._COMPRESS_DECAY * self._input_bytes + nbytes
-        self._saved_bytes = self._COMPRESS_DECAY * self._saved_bytes + saved_bytes
-        self._compress_seconds = self._COMPRESS_DECAY * self._compress_seconds + seconds
 
 
 def _pack_probe(_buffer: memoryview) -> int:
@@ -203,23 +147,6 @@ class _StreamEnd:
             sock.close()
 
 
-class _Lane:
-    """One TCP connection over which a migration's source sends batches, with its own buffer and compressor.
-    One thread uses it at a time.
-    """
-
-    def __init__(self, link: socket.socket, connection: EncryptedConnection) -> None:
-        self.link = link
-        self.connection = connection
-        self.address: str = link.getsockname()[0]
-        self.buffer = frame_buffer(BATCH_BYTES)
-        self.compressor = zstandard.ZstdCompressor(level=1)
-        self.unacknowledged: deque[tuple[int, float]] = deque()
-        """The bytes of each batch in the window, and the seconds that it took to hand them to the kernel."""
-        self.acknowledged_bytes = 0
-        self.acknowledged_at = 0.0
-
-
 class PageStreamSender(_StreamEnd):
     """Sends a migrating tree's pages from the source, over encrypted TCP connections. After :meth:`accept` it
     serves as the migration's `PageSender`.
@@ -248,22 +175,25 @@ class PageStreamSender(_StreamEnd):
         self.port = self.ports[host]
 
         # The connections.
-        self._joined: dict[int, _Lane] = {}
-        """All connections so far, by their number in `_JOIN`."""
-        self._lanes: list[_Lane] = []
+        self._joined: dict[int, PageLane] = {}
+        """All connections so far, by their number in `JOIN`."""
+        self._lanes: list[PageLane] = []
         """The connections that carry pages. Empty until all have joined."""
-        self._free: queue.Queue[_Lane] = queue.Queue()
-        self._control_lane: queue.Queue[_Lane] = queue.Queue()
+        self._free: queue.Queue[PageLane] = queue.Queue()
+        self._control_lane: queue.Queue[PageLane] = queue.Queue()
         """Holds the one connection for control messages, while it is free."""
 
         # Sending.
-        self._compression = CompressionChooser()
+        self._sender = LaneSender()
         self._threads = ThreadPoolExecutor(4 * MAX_LANES, "page link")
         self._lock = threading.Lock()
-        """Guards the joining of connections, and later the counts of what was sent."""
+        """Guards the joining of connections."""
         self.batch_bytes = BATCH_BYTES
-        self.wire_bytes = 0
-        """Bytes sent to the migration's destination so far, after compression."""
+
+    @property
+    def wire_bytes(self) -> int:
+        """Bytes sent to the destination so far, after compression."""
+        return self._sender.wire_bytes
 
     @property
     def _is_connected(self) -> bool:
@@ -291,7 +221,7 @@ class PageStreamSender(_StreamEnd):
         threading.Thread(target=self._watch, args=[control.link], daemon=True).start()
 
     def _shake_hands(self, caller: socket.socket) -> EncryptedConnection:
-        return EncryptedConnection(caller, self._key, _HANDLING.size, HANDSHAKE, revision=_REVISION)
+        return EncryptedConnection(caller, self._key, HANDLING.size, HANDSHAKE, revision=_REVISION)
 
     def _join(self, caller: socket.socket, connection: EncryptedConnection) -> None:
         """Register an authenticated connection. Once all have arrived, set `_lanes` and stop listening."""
@@ -299,19 +229,19 @@ class PageStreamSender(_StreamEnd):
         place = None
         peer_sends_join = connection.peer_revision >= 1
         if peer_sends_join:
-            connection.send(_PROBE, _FULL_PACKETS)
-            place = _receive(connection, _JOIN, _PLACE)
+            connection.send(PROBE, _FULL_PACKETS)
+            place = receive_numbers(connection, JOIN, _PLACE)
         with self._lock:
-            # A destination of revision 0 sends no `_JOIN`, so its connections are numbered as they arrive.
+            # A destination of revision 0 sends no `JOIN`, so its connections are numbered as they arrive.
             number, count = place or (len(self._joined), _OLD_CONNECTIONS)
-            self._joined[int(number)] = _Lane(caller, connection)
+            self._joined[int(number)] = PageLane(caller, connection)
             all_have_joined = count > 1 and self._joined.keys() == set(range(int(count)))
             if all_have_joined and not self._is_connected:
                 self._lanes = [self._joined[number] for number in range(1, int(count))]
                 for server in self._servers:
                     server.close()  # ends `accept`
 
-    def _set_lanes(self, lanes: list[_Lane]) -> None:
+    def _set_lanes(self, lanes: list[PageLane]) -> None:
         self._lanes = lanes
         self._free = queue.Queue()
         for lane in lanes:
@@ -361,7 +291,7 @@ class PageStreamSender(_StreamEnd):
             total_rate, _ = self._measure(self._lanes)
         return total_rate
 
-    def _measure(self, lanes: list[_Lane]) -> tuple[float, dict[str, float]]:
+    def _measure(self, lanes: list[PageLane]) -> tuple[float, dict[str, float]]:
         """Return the bytes per second of these lanes together, and by address."""
         self._set_lanes(lanes)
         for lane in lanes:
@@ -370,9 +300,9 @@ class PageStreamSender(_StreamEnd):
         # Send one batch for each lane in any case, and more while there is time.
         further_probes = repeat(_pack_probe, _PROBE_BATCHES * len(lanes))
         in_time = takewhile(lambda _: time.monotonic() - started_at < _PROBE_SECONDS, further_probes)
-        self._send_all(chain([_pack_probe] * len(lanes), in_time), _PROBE, urgent=False)
+        self._send_all(chain([_pack_probe] * len(lanes), in_time), PROBE, urgent=False)
 
-        def rate(measured_lanes: Sequence[_Lane]) -> float:
+        def rate(measured_lanes: Sequence[PageLane]) -> float:
             seconds = max(lane.acknowledged_at for lane in measured_lanes) - started_at
             return sum(lane.acknowledged_bytes for lane in measured_lanes) / seconds
 
@@ -382,7 +312,7 @@ class PageStreamSender(_StreamEnd):
         }
 
     def send(self, batches: Iterable[BatchPacker], *, urgent: bool = False) -> None:
-        self._send_all(batches, _RAW, urgent=urgent)
+        self._send_all(batches, RAW, urgent=urgent)
 
     def _send_all(self, batches: Iterable[BatchPacker], kind: int, *, urgent: bool) -> None:
         """Send batches over all lanes, with a thread for each, and return when all are acknowledged.
@@ -404,11 +334,13 @@ class PageStreamSender(_StreamEnd):
                 first = next_batch()
                 if first:
                     lane = lanes.get()
-                    if kind == _RAW and not urgent:
+                    if kind == RAW and not urgent:
                         # No time limit: the destination may stop reading for minutes, and the kernel would
                         # end the connection for that too (tcp(7)).
                         lane.link.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
-                    self._stream(lane, kind, chain([first], iter(next_batch, None)))
+                    if kind == RAW and len(lane.buffer) < self.batch_bytes:
+                        lane.buffer = frame_buffer(self.batch_bytes)
+                    self._sender.send(lane, kind, chain([first], iter(next_batch, None)))
             except Exception as error:
                 self.fail(error, lane.address if lane else "")
             finally:
@@ -427,54 +359,9 @@ class PageStreamSender(_StreamEnd):
         if self._failure:
             raise self._failure
 
-    def _stream(self, lane: _Lane, kind: int, batches: Iterator[BatchPacker]) -> None:
-        """Send batches over one lane, and return when all are acknowledged."""
-        if kind == _RAW and len(lane.buffer) < self.batch_bytes:
-            lane.buffer = frame_buffer(self.batch_bytes)
-        for pack in batches:
-            sent_as = kind
-            packed_bytes = pack(lane.buffer)
-            data = lane.buffer[:packed_bytes]
-            if kind == _RAW and self._compression.should_compress():
-                started_at = time.monotonic()
-                compressed = lane.compressor.compress(data)
-                self._compression.compressed(
-                    len(data), len(data) - len(compressed), time.monotonic() - started_at
-                )
-                if len(compressed) < len(data):
-                    sent_as = _ZSTD
-                    data = memoryview(compressed)
-            started_at = time.monotonic()
-            lane.connection.send(sent_as, data)
-            lane.unacknowledged.append((len(data), time.monotonic() - started_at))
-            if len(lane.unacknowledged) == WINDOW:
-                self._await_acknowledgement(lane, kind)
-        while lane.unacknowledged:
-            self._await_acknowledgement(lane, kind)
-
-    def _await_acknowledgement(self, lane: _Lane, kind: int) -> None:
-        started_at = time.monotonic()
-        (handling_seconds,) = _receive(lane.connection, _ACK, _HANDLING)
-        nbytes, sending_seconds = lane.unacknowledged.popleft()
-        lane.acknowledged_bytes += nbytes
-        lane.acknowledged_at = time.monotonic()
-        wire_seconds = sending_seconds + lane.acknowledged_at - started_at - handling_seconds
-        with self._lock:
-            self._compression.sent(nbytes, max(0.0, wire_seconds))
-            if kind != _PROBE:
-                self.wire_bytes += nbytes
-
     def close(self) -> None:
         super().close()
         self._threads.shutdown(wait=False)
-
-
-def _receive(connection: EncryptedConnection, kind: int, body: struct.Struct) -> tuple[float, ...]:
-    """Return the numbers in the next frame, which must be of this kind."""
-    received_kind, data = connection.receive()
-    if received_kind != kind or len(data) != body.size:
-        raise ConnectionError("the other end has sent an unexpected frame")
-    return body.unpack(data)
 
 
 class PagePath(NamedTuple):
@@ -565,7 +452,7 @@ class PageStreamReceiver(_StreamEnd):
                 opened.append(self._dial(path._replace(limit=limit), key, limit))
             for number, dialled in enumerate(opened):
                 if source_expects_join:
-                    dialled.connection.send(_JOIN, _PLACE.pack(number, count))
+                    dialled.connection.send(JOIN, _PLACE.pack(number, count))
                 threading.Thread(target=self._serve, args=[dialled], daemon=True).start()
         except OSError as error:
             raise self.fail(error, usable[len(opened) % len(usable)].host) from error
@@ -586,18 +473,7 @@ class PageStreamReceiver(_StreamEnd):
         return _Dialled(path.host, connection)
 
     def _serve(self, lane: _Dialled) -> None:
-        decompressor = zstandard.ZstdDecompressor()
         try:
-            while True:
-                kind, data = lane.connection.receive()
-                started_at = time.monotonic()
-                if kind == _ZSTD:
-                    # Check the declared size first, since decompressing allocates that much.
-                    if not 0 <= zstandard.frame_content_size(data) <= LARGEST_BATCH:
-                        raise ConnectionError("a batch of pages is too large")
-                    data = memoryview(decompressor.decompress(data))
-                if kind != _PROBE:
-                    self._take_in(data)
-                lane.connection.send(_ACK, _HANDLING.pack(time.monotonic() - started_at))
+            receive_batches(lane.connection, self._take_in)
         except Exception as error:
             self._failed(self.fail(error, lane.host))

@@ -18,11 +18,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.dataplane import page_stream
-from cw_snapshot.coordinator.dataplane.page_stream import (
+from cw_snapshot.coordinator.dataplane.page_lanes import (
+    JOIN,
     LARGEST_BATCH,
-    MIN_LANES,
     WINDOW,
     CompressionChooser,
+    receive_numbers,
+)
+from cw_snapshot.coordinator.dataplane.page_stream import (
+    MIN_LANES,
     PagePath,
     PageStreamError,
     PageStreamReceiver,
@@ -248,11 +252,11 @@ def test_a_destination_of_revision_0_gets_its_pages(sender):
 @given(st.integers(0, 5), st.binary(max_size=8))
 def test_any_frame_in_place_of_a_join_gives_numbers_or_a_connection_error(kind, body):
     frames = SimpleNamespace(receive=lambda: (kind, memoryview(body)))
-    if (kind, len(body)) == (page_stream._JOIN, 4):
-        assert len(page_stream._receive(frames, page_stream._JOIN, page_stream._PLACE)) == 2
+    if (kind, len(body)) == (JOIN, 4):
+        assert len(receive_numbers(frames, JOIN, page_stream._PLACE)) == 2
     else:
         with pytest.raises(ConnectionError):
-            page_stream._receive(frames, page_stream._JOIN, page_stream._PLACE)
+            receive_numbers(frames, JOIN, page_stream._PLACE)
 
 
 @pytest.mark.parametrize(("alone", "used"), [(1e6, {HOST}), (9e8, {HOST, "127.0.0.2"})])
