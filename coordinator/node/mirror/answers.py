@@ -1,13 +1,5 @@
 """The agent's part in the mirror: it sets up a job's folder, keeps its process running, and deletes both.
 
-The *mirror* keeps each rank's recent state in the memory of two nodes (docs/internals/mirror.md). A *version*
-is a rank's state after one step, and a *slot* is a file in memory that holds one. The *holder* is the other
-node, which keeps a copy.
-
-`live` is the folder of the slots in use (see `folders.py`). Its file `ORDER` has the settings for the
-mirror's process. After a node's death, the first step of the recovery (the *rescue*) renames that folder to
-preserve it. Its slots are then called *taken*, which has nothing to do with a take.
-
 A job's slots are deleted:
 
 - at once if it is stopped (also by `take --stop`), migrates off the node, or begins a new incarnation there.
@@ -80,11 +72,9 @@ def open_mirror(
     job = check_name("job id", question["job"])
     with _folders_lock:
         live = folders.live_folder(state_dir, job)
-        order: MirrorSettings | None = read_json(live / ORDER) if live else None
-        same_settings = order and (order["placement"], order["budget"]) == (
-            question["placement"],
-            question["budget"],
-        )
+        mirror: MirrorSettings | None = read_json(live / ORDER) if live else None
+        wanted = (question["placement"], question["budget"])
+        same_settings = mirror and (mirror["placement"], mirror["budget"]) == wanted
         is_reusable = live and same_settings and _revive(state_dir, live)
         if not is_reusable:
             folders.drop_live(state_dir, job)
@@ -94,12 +84,12 @@ def open_mirror(
             live = make_private_dir(folder / f"live-{secrets.token_hex(8)}")
             with listen_everywhere() as listener:
                 access = messages.OpenMirrorAnswer(port=listener.getsockname()[1], key=secrets.token_hex(32))
-                order = {**question, **access}
-                write_json(live / ORDER, order, durable=False)
+                mirror = {**question, **access}
+                write_json(live / ORDER, mirror, durable=False)
                 _spawn(state_dir, live, listener)
     keep_tending(state_dir)
-    assert live is not None and order is not None
-    return {"port": order["port"], "key": order["key"], "capacity": _capacity(live.parent)}
+    assert live is not None and mirror is not None
+    return {"port": mirror["port"], "key": mirror["key"], "capacity": _capacity(live.parent)}
 
 
 def _capacity(folder: Path) -> int:
@@ -135,9 +125,9 @@ def _revive(state_dir: Path, live: Path) -> bool:
     """
     with suppress(OSError):
         if not process_runs(live):
-            order = read_json(live / ORDER)
-            if order:
-                with listen_everywhere(order["port"]) as listener:
+            mirror: MirrorSettings | None = read_json(live / ORDER)
+            if mirror:
+                with listen_everywhere(mirror["port"]) as listener:
                     _spawn(state_dir, live, listener)
         return process_runs(live)
     return False

@@ -1,10 +1,5 @@
 """Where a node keeps the slots of its jobs, and how a recovery gets them.
 
-The mirror keeps each rank's recent state in the memory of two nodes (docs/internals/mirror.md). A *slot* is a
-file for one *version*: the rank's state after one step. It is *whole* if its header, the *stamp*, says that
-the version is fully written. Each rank has two `own` slots on its node, and two `held` slots on another node.
-A *rescue* is the first step of a recovery, which takes the slots out of use so that nothing overwrites them.
-
 `mirror` in the state directory is a link to a folder in memory that only root can enter. That has a folder
 for each job, with `live-ID/` for the slots in use, and `taken-*/` for those that rescues have taken.
 """

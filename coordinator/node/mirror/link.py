@@ -1,7 +1,6 @@
 """Copies versions from a rank's slots to its holder's, over the page link's encrypted connection.
 
-A *slot* is a file with one *version* of a rank's state, which the *stamp* at its start names. The *holder* is
-the node that keeps the copies. The frames of a connection are:
+The frames of a connection are:
 
     sender                         holder
     PAIR   rank, size of a slot    GO_ON, or REFUSED if it has no room       once

@@ -1,9 +1,8 @@
 """Finds a job's ranks on this node, and attaches them to their slots, but never during an operation.
 
-The mirror (docs/internals/mirror.md) gives each rank two *slots*, files in memory for versions of its state,
-and a *channel*, a socket on which it announces new versions. To *attach* a rank is to pass it those
-descriptors. They go to the control socket of the *hook*, our code in the rank. The rank keeps the versions
-that it has made, and announces them again.
+To *attach* a rank is to pass it its two slots and a *channel*, a socket on which it announces new versions.
+They go to the control socket of its same-step hook. The rank keeps the versions that it has made, and
+announces them again.
 
 criu can't dump a rank that has these descriptors, or a connection to its control socket. So we take the lock
 that checks of a running job use (node/checks/check.py), and then test whether an operation holds the tree's

@@ -1,9 +1,4 @@
-"""Allocates the slots of one job on one node, within the job's budget and the node's free memory.
-
-A slot is a file in memory that holds one version of a rank's state (docs/internals/mirror.md). Its header,
-the *stamp*, names that version. `own` slots are for this node's ranks, and `held` slots for copies from
-another node. *Taken* slots are those that a recovery has moved out of use, in its first step, the rescue.
-"""
+"""Allocates the slots of one job on one node, within the job's budget and the node's free memory."""
 
 from __future__ import annotations
 

@@ -1,60 +1,36 @@
 """An agent's answers to the questions of a same-step recovery (docs/internals/same-step.md).
 
-After a node's death, a *rescue* saves what the surviving ranks have: their *journals* of the steps since the
-snapshot, and the newest tensors. One rank of each group of replicas, the *donor*, writes those. The job is
-then restored, and in a *replay* it skips to the step of the death and installs the tensors. The *hook* is our
-code in each rank, which does this on request.
-
-A recovery asks in this order (protocol/messages/same_step.py explains the fields):
-
-    rescue        stop the survivors, and save their journals. The coordinator makes a *plan* of the reports
-    save          save the tensors of the plan's `target` step. Questions carry the plan as `kept`
-    offer, fetch  copy those files to the nodes that lack them
-    replay        give the restored ranks their files
-    status        report the replay's progress, from lines that each rank writes to a file
-    drop          delete the files
-
-A *stored plan* wraps the plan, which is under its key `plan`, with facts such as the rescue's `number`.
-
-A job with `--mirror` keeps *versions* of each rank's tensors in memory files (*slots*) on two nodes. A plan
-may install those instead of donors' tensors. The files of a rescue are:
-
-    journal-RANK   the journal of RANK
-    mirror-RANK    a peer's copy of that journal (`mirrored` in the peer's report); unrelated to `--mirror`
-    tensors-GROUP  a group's tensors. With versions, each rank is a group of its own, so GROUP is the rank
+protocol/messages/same_step.py has the order of the questions. `journals.py` and `tensors.py` save what the
+survivors have.
 """
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Mapping
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from datetime import timedelta
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.caller_context import ordinary_uid
-from cw_snapshot.coordinator.node.mirror.checksums import is_damaged, require_undamaged
-from cw_snapshot.coordinator.node.mirror.folders import take_away, whole_slots
+from cw_snapshot.coordinator.node.mirror.checksums import require_undamaged
+from cw_snapshot.coordinator.node.mirror.folders import take_away
 from cw_snapshot.coordinator.node.same_step import transfer
 from cw_snapshot.coordinator.node.same_step.files import RescueFolder, drop_rescues, rescue_costs
 from cw_snapshot.coordinator.node.same_step.hooks import HookedRank, ask_hook, find_ranks
+from cw_snapshot.coordinator.node.same_step.journals import save_journals
 from cw_snapshot.coordinator.node.same_step.plan_excerpts import parts_of
+from cw_snapshot.coordinator.node.same_step.tensors import link_versions, write_tensors
 from cw_snapshot.coordinator.protocol.messages import same_step as messages
-from cw_snapshot.coordinator.protocol.messages.checks import check
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, NoAnswer
 from cw_snapshot.coordinator.records.jobs import rollback_marks
 from cw_snapshot.coordinator.records.jobs.local import JobState, JobView
 from cw_snapshot.coordinator.records.jobs.rollback_marks import replay_outcome
 from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
 from cw_snapshot.errors import CwError
-from cw_snapshot.same_step import journal
-from cw_snapshot.same_step.plan import RescueReport
 from cw_snapshot.snapshot.kernel import tree as trees
 
-_WRITE_TIMEOUT = timedelta(minutes=30)
-_STOP_TIMEOUT = timedelta(minutes=1)
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.node.same_step.files import ReplayProgressLine
+
 _UNDER_WAY = ("skipping", "proving")
 
 
@@ -77,7 +53,7 @@ def _has_current_hook(rank: HookedRank) -> bool:
     return rank.mirrors is not None
 
 
-def _refusal(lines: list[dict[str, Any]], view: JobView | None) -> str:
+def _refusal(lines: list[ReplayProgressLine], view: JobView | None) -> str:
     """Return why a replay has failed, or "", from the last progress line of each rank."""
     why = next((line["why"] for line in lines if line["phase"] == "refused"), "")
     if why:
@@ -90,8 +66,8 @@ def _refusal(lines: list[dict[str, Any]], view: JobView | None) -> str:
     return ""
 
 
-def _progress(settings: Settings, tree: int, view: JobView) -> list[dict[str, Any]]:
-    lines: list[dict[str, Any]] = []
+def _progress(settings: Settings, tree: int, view: JobView) -> list[ReplayProgressLine]:
+    lines: list[ReplayProgressLine] = []
     for folder in RescueFolder.all_of(settings.state_dir, view.record.id):
         lines.extend(folder.progress(f"{tree}-{view.record.incarnation}-*").values())
     return lines
@@ -130,7 +106,9 @@ def status(_node: str, settings: Settings, question: messages.HookQuestion) -> m
     return answer
 
 
-def _add_tolerance(answer: messages.HookAnswer, ranks: list[HookedRank], lines: list[dict[str, Any]]) -> None:
+def _add_tolerance(
+    answer: messages.HookAnswer, ranks: list[HookedRank], lines: list[ReplayProgressLine]
+) -> None:
     """Add whether a replay may differ slightly from the first run, if the hooks or progress lines say."""
     # An older agent that loads this file after an upgrade has its own `HookedRank`, without this field.
     tolerances = [getattr(rank, "tolerant", None) for rank in ranks]
@@ -166,7 +144,12 @@ def rescue(_node: str, settings: Settings, question: messages.RescueQuestion) ->
     job = question["job"]
     answer = messages.RescueAnswer(reports=[], problems=[], kept=[], excerpts=[])
     _reopen_earlier_rescues(settings, job, answer)
-    _rescue_ranks(settings, question, answer)
+    folder = RescueFolder(settings.state_dir, job, question["number"])
+    for tree in question["trees"]:
+        ranks, obstacle = _ranks(_view(settings, job, tree))
+        if not ranks:
+            answer["problems"].append(obstacle)
+        save_journals(ranks, folder, answer, digests=question.get("digests", False))
     slots = take_away(settings.state_dir, job, question["number"])
     answer["versions"] = [slot.stamp for slot in slots]
     return answer
@@ -188,52 +171,6 @@ def _reopen_earlier_rescues(settings: Settings, job: str, answer: messages.Rescu
             earlier_rescue.forget_progress()
 
 
-def _rescue_ranks(
-    settings: Settings, question: messages.RescueQuestion, answer: messages.RescueAnswer
-) -> None:
-    """Have each rank save its journal and its copy of a peer's. Add its report or problem to `answer`."""
-    job = question["job"]
-    folder = RescueFolder(settings.state_dir, job, question["number"])
-
-    def rescue_rank(rank: HookedRank, in_memory: bool) -> None:
-        # The copy is named after the rank that holds it, until the report says whose journal it is.
-        provisional_name = f"mirror-of-{rank.rank}"
-        try:
-            with (
-                folder.writing(f"journal-{rank.rank}", in_memory=in_memory) as journal_file,
-                folder.writing(provisional_name, in_memory=in_memory) as peer_journal_file,
-            ):
-                reply = ask_hook(rank.pid, "rescue", [journal_file, peer_journal_file], _STOP_TIMEOUT)
-            # The job wrote this. Unchecked, a wrong report would cost the answer of the whole node.
-            check(reply, RescueReport, "Its report")
-            report = cast(RescueReport, reply)
-            peer_rank = int(report["mirrored"]["rank"])
-            (folder.path / provisional_name).rename(folder.path / f"mirror-{peer_rank}")
-            if question.get("digests"):
-                _digest_fingerprints(report)
-            answer["reports"].append(report)
-        except (CwError, OSError, KeyError, TypeError, ValueError) as error:
-            answer["problems"].append(f"rank {rank.rank} could not be rescued: {error}")
-
-    for tree in question["trees"]:
-        ranks, obstacle = _ranks(_view(settings, job, tree))
-        if not ranks:
-            answer["problems"].append(obstacle)
-        # A journal's size is not known beforehand, so the rank allocates its pages.
-        in_memory = folder.fits_in_memory(2 * journal.MOST_BYTES * len(ranks), [rank.pid for rank in ranks])
-        with ThreadPoolExecutor(len(ranks) or 1) as threads:
-            list(threads.map(rescue_rank, ranks, [in_memory] * len(ranks)))
-
-
-def _digest_fingerprints(report: RescueReport) -> None:
-    """Replace each step's list of fingerprints by one hash of it, which makes the report smaller."""
-    for summary in (report["own"], report["mirrored"]):
-        summary["fingerprints"] = [
-            (step, [int.from_bytes(hashlib.blake2b(repr(prints).encode(), digest_size=16).digest())])
-            for step, prints in summary["fingerprints"]
-        ]
-
-
 def _earlier_refusal(settings: Settings, job: str, folder: RescueFolder) -> str:
     """Return why the replay of an earlier rescue has failed, or ""."""
     for path, line in folder.progress("*").items():
@@ -253,76 +190,20 @@ def save(_node: str, settings: Settings, question: messages.SaveQuestion) -> mes
     folder = RescueFolder(settings.state_dir, question["job"], stored_plan["number"])
     damaged = []
     if _installs_versions(stored_plan):
-        damaged = _link_versions(settings, question, folder)
+        damaged = link_versions(settings, question, folder)
     else:
-        _write_tensors(settings, question, folder)
+        ranks: list[HookedRank] = []
+        for tree in question["trees"]:
+            tree_ranks, _ = _ranks(_view(settings, question["job"], tree))
+            ranks += tree_ranks
+        write_tensors(ranks, stored_plan, folder)
     folder.keep_plan(stored_plan)
     return {"files": folder.names(), "damaged": damaged}
 
 
-def _installs_versions(stored_plan: Mapping[str, Any]) -> bool:
+def _installs_versions(stored_plan: messages.StoredReplayPlan) -> bool:
     """Return whether the tensors come from the versions of `--mirror`, and not from donors."""
     return bool(stored_plan["plan"].get("mirrored"))
-
-
-def _link_versions(settings: Settings, question: messages.SaveQuestion, folder: RescueFolder) -> list[int]:
-    """Link the mirror's copies of the target step into the rescue. Return the ranks whose copy is damaged.
-
-    The copies of other nodes' ranks are linked too, so that the rescue outlives another death.
-    """
-    stored_plan = question["kept"]
-    slots = whole_slots(settings.state_dir, question["job"])
-    parts = parts_of(stored_plan, [slot.stamp.rank for slot in slots])
-    planned_slots = []
-    for slot in slots:
-        # The token is a random number that tells this run of the step from any other.
-        rank, step, token = slot.stamp
-        if rank in parts and (step, token) == (stored_plan["plan"]["target"], parts[rank].get("token")):
-            planned_slots.append(slot)
-    with ThreadPoolExecutor(len(planned_slots) or 1) as threads:
-        verdicts = list(threads.map(lambda slot: is_damaged(slot.path, slot.stamp), planned_slots))
-    damaged = []
-    for slot, fails_checksum in zip(planned_slots, verdicts, strict=True):
-        if fails_checksum:  # the rank then gets its other copy, if that node lives
-            damaged.append(slot.stamp.rank)
-        else:
-            folder.link(f"tensors-{slot.stamp.rank}", slot.path)
-    return damaged
-
-
-def _write_tensors(settings: Settings, question: messages.SaveQuestion, folder: RescueFolder) -> None:
-    """Have one donor of each group on this node write its tensors."""
-    stored_plan = question["kept"]
-    ranks: list[HookedRank] = []
-    for tree in question["trees"]:
-        tree_ranks, _ = _ranks(_view(settings, question["job"], tree))
-        ranks += tree_ranks
-    parts = parts_of(stored_plan, [rank.rank for rank in ranks])
-    donors = {}
-    for rank in ranks:
-        part = parts.get(rank.rank)
-        if part and part["is_donor"]:
-            donors[part["group"]] = rank
-
-    sizes = {group: _announced_bytes(donor) for group, donor in donors.items()}
-    # Before any writes: the donors of a node write at once, and each would find room for itself alone.
-    has_room = folder.choose_memory(sum(sizes.values()), stored_plan)
-
-    def write_group(group: int) -> None:
-        in_memory = has_room and sizes[group] > 0
-        with folder.writing(f"tensors-{group}", sizes[group], in_memory=in_memory) as file:
-            ask_hook(donors[group].pid, "tensors", [file], _WRITE_TIMEOUT, step=stored_plan["plan"]["target"])
-
-    with ThreadPoolExecutor(len(donors) or 1) as threads:
-        list(threads.map(write_group, donors))
-
-
-def _announced_bytes(rank: HookedRank) -> int:
-    """Return how many bytes a donor will write at least; 0 if its hook is too old to say."""
-    if not _has_current_hook(rank):
-        return 0
-    size = ask_hook(rank.pid, "size").get("bytes")
-    return max(size, 0) if isinstance(size, int) else 0
 
 
 def offer(_node: str, settings: Settings, question: messages.OfferQuestion) -> messages.OfferAnswer:
@@ -370,13 +251,20 @@ def replay(_node: str, settings: Settings, question: messages.ReplayQuestion) ->
         missing = [name for name, mode in names_and_modes if mode == "rb" and name not in present_names]
         if missing:
             raise FileNotFoundError(f"the rescue has lost its file {missing[0]}")
-        replay_arguments: dict[str, Any] = {"sources": part["sources"], "groups": groups}
-        replay_arguments["steps"] = [stored_plan["plan"]["start"], stored_plan["plan"]["target"]]
+        steps = [stored_plan["plan"]["start"], stored_plan["plan"]["target"]]
         with ExitStack() as opened:
             files: list[Any] = [
                 opened.enter_context((folder.path / name).open(mode)) for name, mode in names_and_modes
             ]
-            ask_hook(rank.pid, "replay", files, number=stored_plan["number"], **replay_arguments)
+            ask_hook(
+                rank.pid,
+                "replay",
+                files,
+                number=stored_plan["number"],
+                sources=part["sources"],
+                groups=groups,
+                steps=steps,
+            )
     return {}
 
 

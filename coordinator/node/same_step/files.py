@@ -1,10 +1,5 @@
 """The folder in which a node keeps one rescue of a job. It outlives the ranks and the `recover` command.
 
-A rescue is what a same-step recovery saves from the surviving ranks (docs/internals/same-step.md): each
-rank's *journal* of its training steps, and the tensors of each *group* of replicas. With those, the restored
-job skips ahead to the step of the failure. That is the *replay*, and the *plan* says which rank uses which
-files. An *excerpt* is the part of a plan for some ranks.
-
 Journals and tensors are the job's pickles: root only copies them. They are in memory if that has room, and
 else on the state directory's disk. A file has its name only once it is whole.
 
@@ -25,7 +20,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING, TypedDict
 
 from cw_snapshot.coordinator.node.mirror.folders import drop_taken
 from cw_snapshot.coordinator.protocol.messages.same_step import StoredReplayPlan
@@ -62,9 +57,23 @@ class NoRoomForRescueError(CwError):
     exit_code = ExitCode.REFUSED
 
 
+class ReplayProgressLine(TypedDict, total=False):
+    """How far a rank's replay has come."""
+
+    phase: str
+    why: str
+    first_skipped: int
+    tolerant: bool
+
+
 class RescueFolder:
-    """Has `journal-RANK`, `mirror-RANK` (the copy from another node), `tensors-GROUP`, `plan.json` or
-    `excerpt.json`, and `progress-TREE-INCARNATION-RANK` for each rank that was given the plan.
+    """The files of one rescue.
+
+    - `journal-RANK`: the journal of RANK.
+    - `mirror-RANK`: a peer's copy of that journal. It is unrelated to `--mirror`.
+    - `tensors-GROUP`: a group's tensors. With versions, each rank is a group of its own.
+    - `plan.json` or `excerpt.json`.
+    - `progress-TREE-INCARNATION-RANK`: the lines in which a rank reports on its replay.
     """
 
     def __init__(self, state_dir: Path, job: str, number: int) -> None:
@@ -187,16 +196,16 @@ class RescueFolder:
                 return stored_plan
         return None
 
-    def progress(self, pattern: str) -> dict[Path, dict[str, Any]]:
+    def progress(self, pattern: str) -> dict[Path, ReplayProgressLine]:
         """Return the last line of each progress file whose name matches. A job has written them."""
-        lines: dict[Path, dict[str, Any]] = {}
+        lines: dict[Path, ReplayProgressLine] = {}
         for path in self.path.glob(f"progress-{pattern}"):
             with (
                 suppress(OSError, ValueError, LookupError, TypeError, RecursionError),
                 path.open("rb") as file,
             ):
                 last_line = json.loads(file.read(_MOST_PROGRESS_BYTES).splitlines()[-1])
-                lines[path] = {key: str(last_line[key]) for key in ("phase", "why")}
+                lines[path] = {"phase": str(last_line["phase"]), "why": str(last_line["why"])}
                 lines[path]["first_skipped"] = int(last_line["first_skipped"])
                 lines[path]["tolerant"] = bool(last_line.get("tolerant"))
         return lines

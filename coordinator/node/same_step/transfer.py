@@ -1,8 +1,7 @@
 """Copies the files of a rescue from agent to agent, encrypted with a key that `recover` has sent to both.
 
-A *rescue* is what a same-step recovery has saved from the surviving ranks: their tensors, and their journals
-of training steps (docs/internals/same-step.md). These files are not encrypted, so they travel over the same
-kind of encrypted connection as a migration's pages. The cache's server would send them as they are.
+These files are not encrypted, so they travel over the same kind of encrypted connection as a migration's
+pages. The cache's server would send them as they are.
 
 A file of tensors is a row of self-contained entries, then their offsets as JSON, then the length of that JSON
 in 8 bytes (same_step/rescue.py). A *donor* is a node that has the file. The files of two donors have the same

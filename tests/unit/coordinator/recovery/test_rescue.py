@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.node.same_step import answers, files, transfer
 from cw_snapshot.coordinator.node.same_step.files import RescueFolder, drop_rescues, rescue_costs
+from cw_snapshot.coordinator.node.same_step.journals import _digest_fingerprints
 from cw_snapshot.coordinator.node.same_step.plan_excerpts import excerpt_of, parts_of
 from cw_snapshot.coordinator.protocol.messages import same_step as asked
 from cw_snapshot.coordinator.records.jobs.rescues import free_orphaned_memory
@@ -194,7 +195,7 @@ class FakeNodes(same_step.SameStepRecovery):
         if rank in self.older:
             return {"reports": [report], "problems": [], "kept": []}
         if question["digests"]:
-            answers._digest_fingerprints(report)
+            _digest_fingerprints(report)
         return {"reports": [report], "problems": [], "kept": [], "excerpts": []}
 
 
