@@ -17,23 +17,21 @@ import math
 import socket
 import threading
 import time
-from bisect import bisect_left
-from collections import deque
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from itertools import islice
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 
 import numpy as np
 from numpy.typing import NDArray
 
 from cw_snapshot.coordinator.node.probing.counting import COUNTS, ArrivalCounter
+from cw_snapshot.coordinator.node.probing.history import EARLY_SECONDS, EARLY_STEP, STEP, TotalsHistory
 from cw_snapshot.coordinator.node.probing.prober import MUTE, Prober, ProberReport, has_carrier
 from cw_snapshot.coordinator.node.probing.tracing import NicTracer
 from cw_snapshot.coordinator.protocol.messages.probes import (
     ABSENT,
     ALWAYS_ON,
-    HISTORY_SECONDS,
     NicReadingJson,
     ProbeReadAnswer,
     ProbeReadQuestion,
@@ -45,10 +43,7 @@ SILENT_PEER_SECONDS = 3600
 """Nothing is sent to a node that neither we nor a command have heard for so long: its addresses may be
 somebody else's by now.
 """
-_STEP = 1.0
 _TRACE_STEP = 0.05
-_EARLY_SECONDS = 30.0
-_EARLY_STEP = 0.25
 _FIRST_PASS = 0.2
 _PASS_IN_TEST = 15.0
 _PASS_ALWAYS_ON = 60.0
@@ -99,19 +94,15 @@ class NodeProbeRun:
 
         # The state of each NIC's socket.
         self._drops = [0] * len(receivers)
-        self._disturbed_at = [now] * len(receivers)
-        """For each NIC, when its arrivals were last left uncounted because of such drops."""
         self._full_at = [-math.inf] * len(receivers)
         """For each NIC, when its socket was last found to have dropped packets."""
+        self._disturbed_at = [now] * len(receivers)
+        """For each NIC, when its arrivals were last left uncounted because of such drops."""
 
         # Times and history.
         self._heard_at = {flow["node"]: now for flow in self._flows}
         self._started_at = now
-        self._early_history = [(now, self._totals())]
-        """The totals of the first seconds, in which routes become known. A whole run is counted from one of
-        them.
-        """
-        self._history = deque(self._early_history, HISTORY_SECONDS + 1)
+        self._history = TotalsHistory(self._totals, now)
         self._next_pass = now + _FIRST_PASS
         self._reported_at = now
 
@@ -136,10 +127,10 @@ class NodeProbeRun:
                     time.sleep(_TRACE_STEP)
                 self._ask(without_traces, notes_hops=True)  # a report has the hops of the request before
                 if not has_traces:
-                    early = time.monotonic() - self._started_at < _EARLY_SECONDS
+                    early = time.monotonic() - self._started_at < EARLY_SECONDS
                     with self._state_condition:
                         hurried = early or any(tracer.urgent for tracer in self._tracers)
-                    self._wake.wait(_EARLY_STEP if hurried else _STEP)
+                    self._wake.wait(EARLY_STEP if hurried else STEP)
                     self._wake.clear()
         self._prober.close()
         with self._state_condition:
@@ -174,50 +165,41 @@ class NodeProbeRun:
             self._state_condition.wait_for(lambda: self._ended or self._reported_at >= asked_at, _PATIENCE)
             if self._reported_at < asked_at:
                 raise NotProbingError(why="its cw-prober does not answer")
-            seconds = question["seconds"]
-            tracers = self._tracers
-            since = self._started_at if seconds is None else max(self._started_at, asked_at - seconds)
-            ages = [
-                -1 if tracer.varying or not tracer.hops else max(0, int(1e3 * (asked_at - tracer.settled_at)))
-                for tracer in tracers
-            ]
-            columns = {"id": [flow["id"] for flow in self._flows], "epoch": [self._prober.epoch] * len(ages)}
-            columns |= {"sent": self._sent, "age": ages, "revision": [tracer.revision for tracer in tracers]}
-            plan_digest = hashlib.sha256(self._plan["key"].encode()).hexdigest()[:16]
-            answer = ProbeReadAnswer(
-                plan=plan_digest,
-                seconds=asked_at - since,
-                nics=[],
-                flows=columns,
-                addresses=[],
-                routes=[],
-                lines=[],
-            )
-            opposite_ages = question["ages"]
-            if opposite_ages is not None:
-                self._heard_at |= {
-                    flow["node"]: asked_at
-                    for flow, age in zip(self._flows, opposite_ages, strict=True)
-                    if age != ABSENT
-                }
-                # What we sent is counted for our routes' ages, and what arrived for those of the senders.
-                columns["recent"], *_ = self._growth_of_totals(ages, since, asked_at)
-                _, *arrival_columns = self._growth_of_totals(opposite_ages, since, asked_at)
-                columns |= dict(zip(COUNTS, arrival_columns, strict=True))
-                self._add_details(answer)
-            return answer
+            return self._answer(question, asked_at)
 
-    def _growth_of_totals(self, ages: Sequence[int], since: float, now: float) -> list[list[int]]:
-        """Return by how much each column of `_totals` has grown after `since`, or within a flow's age."""
-        totals = self._totals()
-        samples = sorted([*self._early_history, *self._history, (math.inf, totals)], key=itemgetter(0))
-        start_rows = []
-        for row, age in enumerate(ages):
-            start = since if age < 0 else max(since, now - age / 1e3)
-            _, totals_at_start = samples[bisect_left(samples, start, key=itemgetter(0))]
-            start_rows.append(totals_at_start[row])
-        columns: list[list[int]] = (totals - np.array(start_rows)).T.tolist()
-        return columns
+    def _answer(self, question: ProbeReadQuestion, asked_at: float) -> ProbeReadAnswer:
+        seconds = question["seconds"]
+        tracers = self._tracers
+        since = self._started_at if seconds is None else max(self._started_at, asked_at - seconds)
+        ages = [
+            -1 if tracer.varying or not tracer.hops else max(0, int(1e3 * (asked_at - tracer.settled_at)))
+            for tracer in tracers
+        ]
+        columns = {"id": [flow["id"] for flow in self._flows], "epoch": [self._prober.epoch] * len(ages)}
+        columns |= {"sent": self._sent, "age": ages, "revision": [tracer.revision for tracer in tracers]}
+        plan_digest = hashlib.sha256(self._plan["key"].encode()).hexdigest()[:16]
+        answer = ProbeReadAnswer(
+            plan=plan_digest,
+            seconds=asked_at - since,
+            nics=[],
+            flows=columns,
+            addresses=[],
+            routes=[],
+            lines=[],
+        )
+        opposite_ages = question["ages"]
+        if opposite_ages is not None:
+            self._heard_at |= {
+                flow["node"]: asked_at
+                for flow, age in zip(self._flows, opposite_ages, strict=True)
+                if age != ABSENT
+            }
+            # What we sent is counted for our routes' ages, and what arrived for those of the senders.
+            columns["recent"], *_ = self._history.growth(ages, since, asked_at)
+            _, *arrival_columns = self._history.growth(opposite_ages, since, asked_at)
+            columns |= dict(zip(COUNTS, arrival_columns, strict=True))
+            self._add_details(answer)
+        return answer
 
     def _retrace(self, ids: Collection[int]) -> None:
         """Trace the flows with these ids again, and wait a short time for the answers."""
@@ -228,7 +210,7 @@ class NodeProbeRun:
         if self._reported_at - self._started_at < _PATIENCE:
             # The run has just begun. Without its first traces, the fabric would seem to have no routes.
             self._state_condition.wait_for(
-                lambda: self._reported_at - self._started_at > _FIRST_PASS + _TRACE_STEP + _EARLY_STEP,
+                lambda: self._reported_at - self._started_at > _FIRST_PASS + _TRACE_STEP + EARLY_STEP,
                 _PATIENCE,
             )
             self._state_condition.wait_for(
@@ -268,12 +250,7 @@ class NodeProbeRun:
                 for nic in self._nic_tracers:
                     nic.note(list(islice(addresses, len(nic.flows))), now)
 
-            last_early_at, _ = self._early_history[-1]
-            if now - self._started_at < _EARLY_SECONDS and now - last_early_at >= _EARLY_STEP:
-                self._early_history.append((now, self._totals()))
-            last_sample_at, _ = self._history[-1]
-            if now - last_sample_at >= _STEP:
-                self._history.append((now, self._totals()))
+            self._history.sample(now)
             self._reported_at = now
             self._state_condition.notify_all()
 
@@ -308,16 +285,13 @@ class NodeProbeRun:
         for nic, counter, disturbed_at in zip(nics, self._counters, self._disturbed_at, strict=True):
             steady = self._reported_at - disturbed_at > _STEADY_SECONDS
             number = nic["number"]
-            name = nic["name"]
-            address = nic["address"]
-            network = nic["network"]
             answer["nics"].append(
                 NicReadingJson(
                     number=number,
-                    name=name,
-                    address=address,
-                    network=network,
-                    carrier=has_carrier(name),
+                    name=nic["name"],
+                    address=nic["address"],
+                    network=nic["network"],
+                    carrier=has_carrier(nic["name"]),
                     steady=steady,
                 )
             )
