@@ -90,7 +90,7 @@ def _make_folder(folder: Path) -> Path:
     return folder
 
 
-def _remember_addresses(_participant: object, addresses: AddressTables) -> None:
+def _remember_addresses(_restore: object, addresses: AddressTables, _table: str) -> None:
     for tree in trees.trees_here():
         tree.former = addresses.former
 
@@ -171,6 +171,7 @@ def _stand_ins() -> dict[str, object]:
         "snapshot.network.translation.old_addresses:jobs_with_tables": no_findings,
         "snapshot.network.translation.old_addresses:exempt_port": nothing,
         "snapshot.network.translation.old_addresses:remove": nothing,
+        "coordinator.node.phases.restoring.addresses:translate_addresses": _remember_addresses,
         "coordinator.node.jobs.listeners:answer": trees.answer_listeners,
         "coordinator.node.monitoring.nic_maintenance:keep_copying": nothing,
         "coordinator.node.monitoring.health:readings": _healthy_readings,
@@ -236,6 +237,5 @@ def make_hollow(patience: int) -> None:
     pids.show_to_product()
     for module in ("restore", "migration.destination"):
         product(f"coordinator.node.phases.{module}").AddressMap = lambda _own, peers, _endpoints: peers
-    product("coordinator.node.phases.restore:RestoreParticipant")._translate_addresses = _remember_addresses
     # A real tree has so many chunks that its metadata is also an object of its own.
     product("storage.write.writer").LARGE_MANIFEST = 0

@@ -116,8 +116,16 @@ class NcclLostError(CwError):
 
 class TreeCommunicators:
     """Has the ranks of one tree destroy their communicators at a point that all ranks of the job agree on,
-    and recreate them afterwards. Call the methods in the order they are defined. :meth:`conclude` lets the
-    ranks go on from any state.
+    and recreate them afterwards. :meth:`conclude` lets the ranks go on from any state.
+
+    The phases call these methods:
+
+        PLAN  filter_findings
+        CUT   choose_nics, seek_step_end, quiesce
+        DOWN  down
+        LOCK  release
+        HOLD  stop_renewing, renew_while_down
+        UP    resume, conclude
 
     If this process dies, the ranks stop waiting for it after a while, and recreate them by themselves.
 
@@ -316,7 +324,7 @@ class TreeCommunicators:
 
         :param dumped: the driver and criu will save this tree. Otherwise its imports stay.
         """
-        self.check_down()
+        self.renew_while_down()
         if not self.keeps:
             return
         self._send_until_down("release" if dumped else "release imports=0")
@@ -342,7 +350,7 @@ class TreeCommunicators:
                 return
         raise NcclRefusedError(evidence=[str(finding) for finding in merge_similar(refusals)])
 
-    def check_down(self) -> None:
+    def renew_while_down(self) -> None:
         """Renew the ranks' lease, and check that none has come up by itself."""
         _expect(self.ranks.send("renew"), "down")
 

@@ -94,7 +94,7 @@ class NcclTakeParticipant(GpuTakeParticipant):
 
     def _hold(self) -> None:
         self._nccl.stop_renewing()
-        self._nccl.check_down()
+        self._nccl.renew_while_down()
         super()._hold()
 
     def _skeleton(self) -> DumpResult:

@@ -3,12 +3,6 @@
 PLAN checks that the tree fits this node. FETCH writes criu's images and the job's files. In SKELETON criu
 rebuilds the processes and holds them, PAGES fills their memory, GO resumes them, and COMPLETE detaches them.
 
-A snapshot stores a tree as named *streams*: files such as criu's images, which have a size, and the memory of
-processes, whose size is None. A *family* is a group of forked processes that share pages.
-
-*Later* entries are the files and folders that the job has made after the snapshot. PLAN reports them. If the
-coordinator then says so, the job's own checkpoints among them are *set aside*: moved out of the job's sight.
-
 In the request, `into` is the waiting process of the container to restore into, or None outside containers.
 `addresses` is None if this tree is the whole job and keeps its addresses.
 """
@@ -16,43 +10,38 @@ In the request, `into` is the waiting process of the container to restore into, 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.dataplane.manifests import open_tree
-from cw_snapshot.coordinator.dataplane.page_workers.parallel_restore import ParallelRestore
-from cw_snapshot.coordinator.dataplane.prefetch_threads import prefetch_threads
-from cw_snapshot.coordinator.dataplane.request_limits import restore_memory
 from cw_snapshot.coordinator.host import caller_context, runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, step_daemon, with_allocation_labels
 from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.node.jobs import start_checks
-from cw_snapshot.coordinator.node.jobs.set_aside import working_folder
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.node.lease_guard_start import LeaseGuardProcess
 from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.node.phases.container_limits import ContainerLimits
 from cw_snapshot.coordinator.node.phases.participant import OperationContext, Participant
+from cw_snapshot.coordinator.node.phases.restoring.addresses import translate_addresses
+from cw_snapshot.coordinator.node.phases.restoring.later_entries import LaterEntries
+from cw_snapshot.coordinator.node.phases.restoring.streams import RestoreStreams, size_of
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
 from cw_snapshot.coordinator.protocol.messages import restore as restore_messages
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject, PhaseHandler
 from cw_snapshot.coordinator.protocol.messages.restore import (
     FetchInput,
-    PostSnapshotEntries,
     PostSnapshotInput,
     RestoreCompleteResult,
     RestoreGoResult,
     RestorePagesResult,
     RestorePlanResult,
 )
-from cw_snapshot.coordinator.protocol.node_requests import AddressTables, NodeRestoreRequest
+from cw_snapshot.coordinator.protocol.node_requests import NodeRestoreRequest
 from cw_snapshot.coordinator.records.directory import make_private_dir
 from cw_snapshot.coordinator.records.jobs import lost_work
 from cw_snapshot.coordinator.records.jobs.local import (
@@ -67,25 +56,19 @@ from cw_snapshot.coordinator.records.jobs.termination import wait_for_remaining_
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.containers.mount_checks import UNUSED_VOLUME_CODE
 from cw_snapshot.snapshot.criu.binary import find_criu
-from cw_snapshot.snapshot.files.later.restore import PostSnapshotFiles
-from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
-from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.gpu.nccl.control import NcclFailedError, NcclRanks, describe_statuses
 from cw_snapshot.snapshot.images.metadata.privileges import uids_of
-from cw_snapshot.snapshot.kernel import cgroups, procfs
+from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
-from cw_snapshot.snapshot.memory.staging.family_staging import is_worth_staging
 from cw_snapshot.snapshot.network import netns
 from cw_snapshot.snapshot.network.addresses import AddressMap
 from cw_snapshot.snapshot.network.tcp import resets
-from cw_snapshot.snapshot.network.translation import old_addresses, remembered, reserved_ports
+from cw_snapshot.snapshot.network.translation import old_addresses
 from cw_snapshot.snapshot.process.attributes.inherited import DEFAULT_SETTINGS
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 from cw_snapshot.snapshot.restore.user_restore import restore_class_for
 from cw_snapshot.snapshot.tree_metadata import as_tree_metadata
-from cw_snapshot.storage.pages import PAGE_SIZE
-from cw_snapshot.storage.read.prefetch import Prefetcher
 from cw_snapshot.storage.read.reader import TreeReader
 
 _MOST_REPORTED = 64
@@ -112,15 +95,6 @@ class NcclNotRestoredError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-def _staged_families(reader: TreeReader) -> dict[str, int]:
-    """Return the sizes of the streams of shared pages that are written into criu's memory, by name."""
-    return {
-        name: stream.size
-        for name, stream in reader.streams.items()
-        if stream.size and is_worth_staging(name, stream.size)
-    }
-
-
 def _changes_to_report(decisions: list[FileDecision]) -> list[dict[str, Any]]:
     """Return all changes to open files, and the first `_MOST_REPORTED` to folders and closed files."""
     changes = [decision for decision in decisions if decision.act is not FileAction.USE]
@@ -141,6 +115,7 @@ class RestoreParticipant(Participant):
         self._record = request.record
         """The job's record at the time of the take, with what the coordinator has added for this restore."""
         self._container_limits = ContainerLimits(request.into.pid) if request.into else None
+        self._later = LaterEntries(request)
         self._nft_table = old_addresses.table_name(request.job)
         self.pause_limit = context.settings.pause_limit.total_seconds()
 
@@ -151,18 +126,13 @@ class RestoreParticipant(Participant):
         # Set in PLAN.
         self._tree_operation: TreeRestore | None = None
         self._reader: TreeReader | None = None
-        self._parallel: ParallelRestore | None = None
-        self._prefetcher: Prefetcher | None = None
-        self._new_prefetcher: Callable[[list[str]], Prefetcher] | None = None
-        """Starts a prefetcher for the named streams; None if this restore does not prefetch."""
+        self._streams: RestoreStreams | None = None
         self._incarnation_folder: Path | None = None
         self._log = Path()
-        self._later_files: PostSnapshotFiles | None = None
         self._start_findings: list[dict[str, Any]] = []
 
-        # Set in SKELETON and PAGES.
+        # Set in SKELETON.
         self._lease_guard: LeaseGuardProcess | None = None
-        self._set_aside_notes: list[str] = []
 
         # Set in GO.
         self._addresses_translated = False
@@ -207,13 +177,6 @@ class RestoreParticipant(Participant):
         """Return the restore of the tree, with the rights of the user who has asked for it."""
         request = self._request
         addresses = request.addresses
-        connections = sum(name.startswith("image/tcp-stream-") for name in reader.streams)
-        file_bytes = sum(stream.size or 0 for stream in reader.streams.values())
-        pages = sum(
-            int(stream.extents["pages"].sum()) for stream in reader.streams.values() if stream.size is None
-        )
-        size = DeadlineInputs(len(reader.metadata["processes"]), pages * PAGE_SIZE, connections, file_bytes)
-
         caller = caller_context.current
         groups = (caller.gid, *caller.groups) if caller else ()
         inherited = None
@@ -229,7 +192,7 @@ class RestoreParticipant(Participant):
             as_tree_metadata(reader.metadata),
             criu=find_criu(),
             name=self._context.name,
-            limits=deadlines.restore_limits(size),
+            limits=deadlines.restore_limits(size_of(reader)),
             log=self._log,
             status=status,
             log_level=self._settings.criu_log_level,
@@ -245,45 +208,38 @@ class RestoreParticipant(Participant):
             addresses=AddressMap(addresses.own, addresses.peers, addresses.endpoints) if addresses else None,
         )
 
+    def _planned_paths(self) -> tuple[Path, Path]:
+        """Return the paths of the log and the status file for a dry run, which creates nothing."""
+        folder = self._store.folder(self._request.job) / str(self._request.incarnation)
+        return Path(self._record.get("log", os.devnull)), folder / "status.json"
+
+    def _begin_incarnation(self) -> tuple[Path, Path]:
+        """Create the new incarnation's folder. Return the paths of its log and its status file."""
+        request = self._request
+        recover_dead_operations()
+        wait_for_remaining_processes(self._store, request.job)
+        _, folder = self._store.next_incarnation(request.job, request.incarnation)
+        log = (
+            container_log(folder) if request.into else Path(self._record.get("log") or folder / "output.log")
+        )
+        self._incarnation_folder = folder
+        return log, folder / "status.json"
+
     def _plan(self) -> RestorePlanResult:
         request = self._request
         repository = self._context.repository()
         reader = open_tree(repository, request.manifest)
-        if request.plan_only:
-            log = Path(self._record.get("log", os.devnull))
-            status = self._store.folder(request.job) / str(request.incarnation) / "status.json"
-        else:
-            recover_dead_operations()
-            wait_for_remaining_processes(self._store, request.job)
-            _, incarnation_folder = self._store.next_incarnation(request.job, request.incarnation)
-            if request.into:
-                log = container_log(incarnation_folder)
-            else:
-                log = Path(self._record.get("log") or incarnation_folder / "output.log")
-            status = incarnation_folder / "status.json"
-            self._incarnation_folder = incarnation_folder
-        self._log = log
+        self._log, status = self._planned_paths() if request.plan_only else self._begin_incarnation()
         tree_restore = self._tree_restore(reader, status)
         self._tree_operation = tree_restore
         self._reader = reader
 
-        # The downloads start now, so that they overlap with the checks below.
-        headroom = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
-        pages = sum(int(stream.extents["pages"].sum()) for stream in reader.streams.values())
-        memory = restore_memory(self._settings, headroom, pages * PAGE_SIZE)
-        self._parallel = ParallelRestore(
-            repository, reader, request.manifest, self._settings, memory.downloads, self._context.open_caches
-        )
+        self._streams = RestoreStreams(repository, reader, request.manifest, self._context)
         if not request.plan_only:
-            threads = prefetch_threads(repository.backend, self._settings.threads)
-            if threads:
-                self._new_prefetcher = partial(reader.prefetch, threads=threads, memory=memory.prefetch)
-            self._parallel.start_workers(
-                name for name in reader.streams if name.startswith(("pages/", "gpu/"))
-            )
-            self._start_prefetch(list(_staged_families(reader)))
+            self._streams.start()  # now, so that the downloads overlap with the checks below
 
-        later = self._put_back_and_find_later_entries()
+        our_paths = [str(self._settings.state_dir), str(self._log.parent), self._settings.repository]
+        later = self._later.put_back_and_find(tree_restore, list(filter(None, our_paths)))
         findings, decisions = tree_restore.plan(
             request.files, request.redirect_to, self._settings.ignore_cpu_flags
         )
@@ -304,69 +260,11 @@ class RestoreParticipant(Participant):
             "later": later,
         }
 
-    def _put_back_and_find_later_entries(self) -> PostSnapshotEntries:
-        """Find what the job has made after the snapshot. First put back what earlier restores have set aside
-        and this snapshot needs.
-        """
-        request = self._request
-        tree_restore, _ = self._restoring
-        # The period whose work this restore discards.
-        lost_period = self._record.get("lost")
-        if lost_period is None:  # an older coordinator
-            return {"checkpoints": [], "others": [], "unfinished": []}
-        job_folder = working_folder(request.into.pid) if request.into else self._record.get("folder", "")
-        later = tree_restore.later_files(
-            request.job, job_folder, self._record.get("command", ()), lost_period["since"]
-        )
-        self._later_files = later
-        if not request.plan_only:
-            tree_restore.notes += later.put_back()
-        our_paths = [str(self._settings.state_dir), str(self._log.parent), self._settings.repository]
-        later.search(lost_period["until"], list(filter(None, our_paths)), only_local=request.tree > 0)
-        return {
-            "checkpoints": [entry.path for entry in later.entries if entry.is_checkpoint][:_MOST_REPORTED],
-            "others": [entry.path for entry in later.entries if not entry.is_checkpoint][:_MOST_REPORTED],
-            "unfinished": later.unfinished[:_MOST_REPORTED],
-        }
-
-    def _start_prefetch(self, families: list[str]) -> None:
-        """Start fetching and decompressing the pages that are written next, in background threads. This uses
-        cores that would be idle while the restore checks files and criu rebuilds the skeleton.
-
-        :param families: the streams to fetch; if empty, those of the processes' private pages.
-        """
-        assert self._parallel is not None
-        if self._new_prefetcher:
-            _, reader = self._restoring
-            streams = reader.streams
-            process_streams = [
-                name for name in streams if name.startswith("pages/") and not self._parallel.is_large(name)
-            ]
-            self._prefetcher = self._new_prefetcher(families or process_streams)
-
     def _fetch(self) -> None:
-        tree_restore, reader = self._restoring
+        tree_restore, _ = self._restoring
+        assert self._streams is not None
         make_private_dir(self._log.parent)
-        families = _staged_families(reader)
-        sizes = {
-            name: stream.size
-            for name, stream in reader.streams.items()
-            if stream.size is not None and name not in families
-        }
-        reader.restore_pages(tree_restore.image_sinks(sizes), threads=self._settings.threads)
-
-        def write_stored(record: FileRecord, target: int) -> None:
-            sink = FileSink(target, sizes[record.carried])
-            try:
-                reader.restore_pages({record.carried: sink}, threads=self._settings.threads)
-            finally:
-                sink.close()
-
-        tree_restore.prepare(write_stored, self._request.snapshot)
-        if families:
-            with tree_restore.family_sinks(families) as sinks:
-                reader.restore_pages(sinks, threads=self._settings.threads, prefetcher=self._prefetcher)
-                self._start_prefetch(families=[])  # the private pages come next
+        self._streams.write_files(tree_restore, self._request.snapshot)
 
     def _skeleton(self) -> None:
         tree_restore, reader = self._restoring
@@ -392,36 +290,22 @@ class RestoreParticipant(Participant):
 
     def _pages(self) -> RestorePagesResult:
         tree_restore, _ = self._restoring
-        assert self._parallel is not None
-        written_bytes = 0
-
-        def progress(done: int, total: int) -> None:
-            nonlocal written_bytes
-            written_bytes = total
-            self._context.progress(done, total)
-
+        assert self._streams is not None
         # Every tree has its sockets by now, so packets may flow again. Unlocking the network overlaps with
         # the pages, since nft mostly waits for the kernel.
         with runtime.thread_pool(1, "unlock") as thread:
             unlocked = thread.submit(tree_restore.unlock)
-            self._parallel.restore_pages(tree_restore.sinks(), progress, self._prefetcher)
+            result = self._streams.write_pages(tree_restore)
         unlocked.result()
         tree_restore.fill()
 
         # The later checkpoints are set aside as late as possible, but before any tree runs.
         # The coordinator asks for that by sending `other_jobs`, whose folders must be left alone.
-        if self._later_files and "other_jobs" in self._later_input:
-            self._set_aside_notes = self._later_files.set_aside(self._later_input["other_jobs"])
+        if "other_jobs" in self._later_input:
+            self._later.set_aside(self._later_input["other_jobs"])
         if self._lease_guard:
             self._lease_guard.confirm()
         self.stopped_since = runtime.monotonic()  # time spent writing pages does not count
-        result: RestorePagesResult = {"poured_bytes": written_bytes}
-        if self._context.source_bytes:
-            workers_bytes = self._parallel.source_bytes
-            result["source_bytes"] = {
-                kind: own_bytes + workers_bytes[kind]
-                for kind, own_bytes in self._context.source_bytes.items()
-            }
         return result
 
     def _go(self) -> RestoreGoResult:
@@ -429,34 +313,11 @@ class RestoreParticipant(Participant):
         if self._request.addresses is not None:
             self._addresses_translated = True
             with self._network():
-                self._translate_addresses(self._request.addresses)
+                translate_addresses(tree_restore, self._request.addresses, self._nft_table)
         # Record first: from now on, every query for the job must find this tree.
         self._save_record()
         log_begin = self._log.stat().st_size if self._log.is_file() else 0
         return {"pid": tree_restore.go(), "log_begin": log_begin}
-
-    def _translate_addresses(self, addresses: AddressTables) -> None:
-        """Lead the addresses that the job remembers to its present ones. Call it in the tree's network."""
-        tree_restore, _ = self._restoring
-        assert tree_restore.launched is not None
-        local_addresses: set[str] = set()
-        for interface_addresses in netns.addresses().values():
-            local_addresses.update(interface_addresses)
-        targets = remembered.usable_targets(addresses.former, set(addresses.peers.values()))
-        entries = remembered.entries_for(targets, addresses.own, local_addresses)
-        # The nftables table redirects all TCP, unless the addresses can be translated for this tree alone.
-        all_tcp = True
-        if entries:
-            try:
-                remembered.TreeAddresses(tree_restore.launched.init).update(entries)
-                all_tcp = False
-            except remembered.UnavailableError as error:
-                tree_restore.notes.append(remembered.limits_note(error))
-        old_addresses.reset(self._nft_table, targets, all_tcp=all_tcp)
-        try:
-            reserved_ports.reserve(self._nft_table, old_addresses.single_ports(targets), local_addresses)
-        except reserved_ports.NotReservedError as error:
-            tree_restore.notes.append(str(error))
 
     def _network(self) -> AbstractContextManager[None]:
         return netns.network_of(self._request.into.pid) if self._request.into else nullcontext()
@@ -520,9 +381,7 @@ class RestoreParticipant(Participant):
         is_part = self._request.addresses is not None and self._request.into is None
         if is_part and self._store.find(record.id).state is not JobState.RUNNING:
             raise RestoredTreeEndedError(evidence=[f"pid {record.init}", f"log {record.log}"])
-        if self._later_files:
-            self._later_files.moves.finish(job_runs=True)
-            tree_restore.notes += self._set_aside_notes
+        tree_restore.notes += self._later.commit()
         try:
             tree_restore.end()
         except OSError as error:  # no reason to kill a job that runs
@@ -565,17 +424,14 @@ class RestoreParticipant(Participant):
     def undo(self, error: BaseException | None = None) -> None:
         """Kill the half-restored tree."""
         self.stopped_since = None
-        if self._prefetcher is not None:
-            self._prefetcher.cancel()
-        if self._parallel is not None:
-            self._parallel.close()
+        if self._streams is not None:
+            self._streams.cancel()
         if self._tree_operation is not None:
             self._context.keep_log(self._tree_operation.log, error)
             if isinstance(error, CwError):
                 error.evidence += [f"stays so: {note}" for note in self._tree_operation.notes]
             self._tree_operation.abort()
-        if self._later_files is not None:
-            self._later_files.moves.finish(job_runs=False)
+        self._later.undo()
         if self._addresses_translated:
             with dropping(procfs.ProcessGoneError), self._network():
                 old_addresses.remove(self._nft_table)

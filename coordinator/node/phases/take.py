@@ -5,12 +5,10 @@ its private memory, SHADOW forks a copy-on-write shadow of each process, and GO 
 the shadows' memory. If that went into the node's cache, UPLOAD waits until the repository has it.
 
 In a cluster, an agent's worker runs this, and `context.confer` leads to the coordinator. On a single machine
-that callback is None. Three things exist only in a cluster:
+that callback is None.
 
-- `context.group`: the trees that agree among themselves which of them stores a chunk that several have.
-- `context.behind`: returns the backend that writes to the node's cache, and uploads in the background.
-- A *digest* of the tree's TCP connections, from which the coordinator learns which may lead out of the job
-  (`tree_connections.py`).
+`take_storage.py` stores the tree's data. `tree_connections.py` makes the *digest* of its TCP connections,
+from which the coordinator learns which of them may lead out of the job.
 """
 
 from __future__ import annotations
@@ -35,13 +33,9 @@ from cw_snapshot.coordinator.node.phases.take_errors import (
 )
 from cw_snapshot.coordinator.node.phases.take_predictor import TakePredictor
 from cw_snapshot.coordinator.node.phases.take_report import TreeTakeReport
+from cw_snapshot.coordinator.node.phases.take_storage import TakeStorage
 from cw_snapshot.coordinator.node.phases.tree_connections import TreeConnections, outside_ends
-from cw_snapshot.coordinator.node.phases.upload import (
-    TreeUpload,
-    store_space_findings,
-    tree_writer,
-    writer_memory,
-)
+from cw_snapshot.coordinator.node.phases.upload import store_space_findings, writer_memory
 from cw_snapshot.coordinator.node.same_step.files import drop_rescues
 from cw_snapshot.coordinator.node.same_step.hooks import before_take
 from cw_snapshot.coordinator.protocol import deadlines
@@ -53,7 +47,6 @@ from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject, Pha
 from cw_snapshot.coordinator.protocol.messages.records import (
     ContainerJson,
     JobRecordJson,
-    WriteStatsJson,
 )
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.messages.take import (
@@ -86,24 +79,8 @@ from cw_snapshot.snapshot.preflight.prediction import tree_size
 from cw_snapshot.snapshot.preflight.prediction.predict import Prediction, TreeSize
 from cw_snapshot.snapshot.take.tree_take import TreeTake
 from cw_snapshot.snapshot.tree_metadata import as_tree_metadata
-from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.format.manifest import ManifestRef
-from cw_snapshot.storage.interfaces import ChunkBroker
-from cw_snapshot.storage.write.known_chunks import KnownChunks, TreeHistory
-from cw_snapshot.storage.write.writer import TreeWriter
 
 _log = logging.getLogger(__name__)
-
-
-def _group_trouble_finding(why: str) -> Finding:
-    fix = "let the nodes reach every TCP port of each other's agent address"
-    return Finding(
-        "claims-link",
-        Severity.WARNING,
-        "data that this node shares with other nodes is uploaded more than once",
-        why,
-        fix,
-    )
 
 
 class TakeParticipant(Participant):
@@ -130,9 +107,7 @@ class TakeParticipant(Participant):
         self._root_start = 0
         """The root process's start time. Together with its pid, it shows whether the job has ended."""
         self._tree_operation: TreeTake | None = None
-        self._writer: TreeWriter | None = None
-        self._repository_is_upgraded = False
-        self._upload: TreeUpload | None = None
+        self._storage: TakeStorage | None = None
         self._budget: ShadowBudget | None = None
 
         # Set in the pause.
@@ -183,10 +158,10 @@ class TakeParticipant(Participant):
         """Return the findings of preflight alone. Unlike :meth:`plan`, this predicts nothing, and so measures
         nothing of this machine and reads none of the job's files.
         """
-        _, _, findings = self._run_preflight(gpu_seconds_per_byte=0.0)
+        _, _, findings = self._examine_tree(gpu_seconds_per_byte=0.0)
         return findings
 
-    def _run_preflight(self, gpu_seconds_per_byte: float) -> tuple[TreeTake, TreeSize, list[Finding]]:
+    def _examine_tree(self, gpu_seconds_per_byte: float) -> tuple[TreeTake, TreeSize, list[Finding]]:
         """Return the take of the running tree, which has not begun; the tree's size; and the findings."""
         request = self._request
         slurm_refusals.check_signal(self._record)
@@ -224,15 +199,16 @@ class TakeParticipant(Participant):
             findings = [finding for finding in findings if finding.code != preflight_checks.PTRACE_CODE]
         return tree_take, size, findings
 
-    def _inspect(self, predictor: TakePredictor) -> tuple[TreeTake, Prediction]:
-        """Run preflight on the running tree, and predict the pause and cost of taking it. The job is not
-        stopped.
+    def _examine_and_predict(self, predictor: TakePredictor) -> tuple[TreeTake, Prediction]:
+        """Put the findings and the predicted cost into the report, and set the shadows' budget.
+
+        :raises PreflightRefusedError: a finding refuses the take, and this is no dry run.
         """
         started_at = runtime.monotonic()
         request = self._request
         report = self.report
         with kept_detached(self._context.store, self._record, plan_only=request.plan_only):
-            tree_take, size, findings = self._run_preflight(predictor.rates.gpu_seconds_per_byte)
+            tree_take, size, findings = self._examine_tree(predictor.rates.gpu_seconds_per_byte)
         tree = tree_take.tree
         findings += self._same_step_findings(tree)
         if not request.plan_only:
@@ -281,7 +257,7 @@ class TakeParticipant(Participant):
         stopping the job.
         """
         predictor = TakePredictor(self._request.job, self._settings)
-        tree_take, predicted = self._inspect(predictor)
+        tree_take, predicted = self._examine_and_predict(predictor)
         # The prediction reads the job's files, which would break a write lease (fcntl(2)) on one of them.
         has_write_lease = any(finding.code == "write-lease" for finding in self.report.findings)
         if not has_write_lease and not remaining_refusals(self.report.findings, force=True):
@@ -295,45 +271,38 @@ class TakeParticipant(Participant):
     def _preflight(self) -> PreflightResult:
         """Inspect the tree and refuse what can't be taken, before anything is stopped."""
         recover_dead_operations(self._root)
-        context = self._context
-        repository = context.repository()
-        self._repository_is_upgraded = repository.config.upgraded
-        # The writer comes first, so that its threads have settled by the time of the pause.
-        self._writer = tree_writer(
-            repository,
-            self._broker(repository),
-            self._settings,
-            lambda stats: context.progress(stats.seen_bytes, self._upload.total if self._upload else 0),
-            owner_of(self._record) if self._record else ROOT,
-            restorable=False,
-            repeats=context.repeats,
+        # The storage comes first, so that its threads have settled by the time of the pause.
+        self._storage = TakeStorage(
+            self._request, self._context, owner_of(self._record) if self._record else ROOT
         )
-
         predictor = TakePredictor(self._request.job, self._settings)
         evidence = []
-        tree_take, predicted = self._inspect(predictor)
+        tree_take, predicted = self._examine_and_predict(predictor)
         # To collapse is to merge the job's small pages into huge pages, which are quicker to fork.
         if self._request.collapse:
-            context.stage("collapse")
+            self._context.stage("collapse")
             self.report.collapsing = predictor.collapse(tree_take.tree, predicted)
             collapsed = self.report.collapsing.collapse.collapsed
             if collapsed:
                 evidence = [
                     f"{collapsed * tree_size.HUGE_BYTES >> 20} MiB were already turned into huge pages"
                 ]
-            tree_take, predicted = self._inspect(predictor)  # again, since collapsing may have taken long
+            tree_take, predicted = self._examine_and_predict(
+                predictor
+            )  # again, since collapsing may have taken long
         if not self._request.stop:
             refuse_if_too_long(
                 predicted, self._settings.pause_limit, [*evidence, *self._why_stored_in_pause()]
             )
 
         assert self._budget is not None
-        self._writer.allow_more(self._budget.spare_bytes)
         self._tree_operation = tree_take
-        self._upload = TreeUpload(tree_take, self._writer, self._settings.threads, self._request.tree)
-        container = tree_take.container
-        context.stage("pause")
+        self._storage.begin(tree_take, self._budget.spare_bytes)
+        self._context.stage("pause")
+        return self._preflight_report(predicted)
 
+    def _preflight_report(self, predicted: Prediction) -> PreflightResult:
+        container = self._tree_take.container
         record = self._record
         # The coordinator's record of the job has the former addresses, whose number grows with the job.
         if record and self._is_in_cluster:
@@ -362,33 +331,6 @@ class TakeParticipant(Participant):
                 **result,
             }
         return result
-
-    def _broker(self, repository: Repository) -> ChunkBroker:
-        """Return the broker that tells the writer which chunks to store.
-
-        It skips the chunks that earlier takes have stored, and asks the operation's broker about the rest.
-        """
-        request = self._request
-        previous_take = self._request.previous
-        if previous_take is None:  # some agent is too old, so the coordinator looks up earlier takes' chunks
-            return self._context.broker
-        previous_manifest = None
-        if previous_take:  # empty if the tree has no earlier take
-            previous_manifest = ManifestRef(
-                previous_take["manifest"],
-                previous_take["size"],
-                locations=previous_take["locations"],
-                peers=tuple(previous_take["peers"]),
-                folders=frozenset(previous_take.get("folders") or ()) or None,
-            )
-        history = TreeHistory(
-            request.job,
-            request.tree,
-            previous_manifest,
-            request.group.trees if request.group else (),
-            previous_take.get("group_number"),
-        )
-        return KnownChunks(repository, history, self._context.broker)
 
     def _why_stored_in_pause(self) -> list[str]:
         """Return why pages are expected to be stored within the pause; empty if they are not."""
@@ -434,14 +376,14 @@ class TakeParticipant(Participant):
         """Store pages while the job is still paused, until the shadows fit into the memory that is left. This
         is part of the phase SHADOW, so the other nodes wait, and every deadline of the pause applies.
         """
-        assert self._upload is not None
+        assert self._storage is not None
         tree_take = self._tree_take
         started_at = runtime.monotonic()
         was_predicted = bool(self._why_stored_in_pause())
         if not was_predicted:  # at preflight, the shadows still seemed to fit
             tree_take.notes.append(GROWN)
         try:
-            self._upload.store_until_shadows_fit(
+            self._storage.upload.store_until_shadows_fit(
                 budget, tree_take.times.begin + self._settings.pause_limit.total_seconds()
             )
         except CwError as error:
@@ -467,64 +409,32 @@ class TakeParticipant(Participant):
 
     def _pages(self) -> PagesResult:
         tree_take = self._tree_take
-        writer = self._writer
+        storage = self._storage
         report = self.report
-        assert writer is not None and self._upload is not None
+        assert storage is not None
         report.without_shadow = list(tree_take.without_shadow)
         report.criu = tree_take.plugin_stats
         self._context.stage("pages")
-        if self._context.repeats:
-            self._context.repeats.job_runs = not self._request.stop
         started_at = runtime.monotonic()
         reported_note_count = len(tree_take.notes)
-        group = self._context.group
-        if group:
-            group.wait_until_connected()
-        manifest = self._upload.finish()
-        if group and group.trouble:
-            tree_take.notes.append(_group_trouble_finding(group.trouble))
+        manifest = storage.finish()
+        tree_take.notes += storage.findings()
         report.findings += tree_take.notes
-        report.stats = writer.stats
+        report.stats = storage.writer.stats
         report.extra_memory_bytes = tree_take.extra_memory_bytes
         self._note_time()
 
         findings = self._connections.unmatched_findings() + tree_take.notes[reported_note_count:]
-        result: PagesResult = {
-            "manifest": manifest.digest,
-            "size": manifest.size,
-            "index": manifest.index,
-            "locations": manifest.locations,
-            "metadata": manifest.metadata,
-            "findings": [finding.to_json() for finding in findings],
-            "outside_ends": outside_ends(findings),
-            "stats": cast(WriteStatsJson, asdict(report.stats)),
-            "extra_memory_bytes": report.extra_memory_bytes,
-            "seconds": round(runtime.monotonic() - started_at, 3),
-        }
-        if manifest.folders is not None and self._repository_is_upgraded:
-            result["upgraded_folders"] = sorted(manifest.folders)
-        elif manifest.folders is not None:
-            result["folders"] = sorted(manifest.folders)
+        result = storage.result(manifest, report.extra_memory_bytes, runtime.monotonic() - started_at)
+        result["findings"] = [finding.to_json() for finding in findings]
+        result["outside_ends"] = outside_ends(findings)
         if self._sends_outline:
-            result["outline"] = self._connections.outline(as_tree_metadata(self._upload.metadata))
-        if group:
-            result["sample"] = group.sample.hex()
-
-        if self._context.behind is None:  # without a cache, all is uploaded by now
-            result["unmarked_after"] = writer.unmarked_after()
-            result["packs_exist"] = writer.packs_exist()
-            return result
-        cache_backend = self._context.behind()
-        # A tree's share names all the objects that its restore needs. We know the packs that it reuses from
-        # earlier takes only if we have looked them up ourselves, and not the coordinator (see `_broker`).
-        if self._request.previous is not None:
-            result["share"] = cache_backend.share(manifest, writer.needed_packs)
-        return {"uncached": cache_backend.troubles[0], **result} if cache_backend.troubles else result
+            result["outline"] = self._connections.outline(as_tree_metadata(storage.upload.metadata))
+        return result
 
     def _drain_cache(self) -> take_messages.PacksChecked:
-        assert self._context.behind is not None and self._writer is not None
-        self._context.behind().drain(self._context.progress)
-        return {"unmarked_after": self._writer.unmarked_after(), "packs_exist": self._writer.packs_exist()}
+        assert self._storage is not None
+        return self._storage.drain_cache()
 
     def _note_time(self) -> None:
         now = runtime.monotonic()
@@ -544,7 +454,7 @@ class TakeParticipant(Participant):
         else:
             _log.info("the tree runs on despite --stop: its snapshot is not durable, or not restorable")
             tree_take.abort()
-        self._close_writer()
+        self._close_storage()
 
     def _kill_saved_tree(self, tree_take: TreeTake) -> None:
         _log.info("killing the tree for --stop: its snapshot is durable")
@@ -566,16 +476,11 @@ class TakeParticipant(Participant):
                 self._context.keep_log(self._tree_operation.log, error)
                 self._tree_operation.abort()
         finally:
-            self._close_writer()
+            self._close_storage()
 
-    def _close_writer(self) -> None:
-        if self._upload is not None:
-            self._upload.close()
-        if self._writer is not None:
-            self._writer.close()
-            self._writer = None
-            if self._context.behind:
-                self._context.behind().close()
+    def _close_storage(self) -> None:
+        if self._storage is not None:
+            self._storage.close()
 
     # -- after a failure ----------------------------------------------------------------
 
@@ -611,17 +516,21 @@ class TakeParticipant(Participant):
                 return error
             return JobEndedError(cause=error.message, evidence=error.evidence)
 
-        # An error stays as it is if its exit code already tells the truth about the job.
         resumed = self.report.pause_seconds is not None
-        if error.exit_code is ExitCode.HARMED:
-            return error
-        if not resumed:
-            if error.exit_code is ExitCode.REFUSED:
-                return error
-            if error.exit_code is ExitCode.ABORTED and not self._request.stop:
-                return error
-        error_class = SnapshotLostError if resumed else TakeAbortedError
-        return error_class(cause=error.message, evidence=error.evidence, fix=error.fix or "take again.")
+        return _error_for_running_job(error, resumed=resumed, stop=self._request.stop)
 
     def _job_ended(self) -> bool:
         return not procfs.is_running(self._root, self._root_start)
+
+
+def _error_for_running_job(error: CwError, *, resumed: bool, stop: bool) -> CwError:
+    """Return `error` if its exit code tells the truth about a job that still runs, or else wrap it."""
+    if error.exit_code is ExitCode.HARMED:
+        return error
+    if not resumed:
+        if error.exit_code is ExitCode.REFUSED:
+            return error
+        if error.exit_code is ExitCode.ABORTED and not stop:
+            return error
+    error_class = SnapshotLostError if resumed else TakeAbortedError
+    return error_class(cause=error.message, evidence=error.evidence, fix=error.fix or "take again.")

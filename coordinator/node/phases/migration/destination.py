@@ -74,9 +74,8 @@ class DestinationParticipant(MigrationParticipant):
         }
 
     def _hand_over(self) -> None:
-        self._footprint_file.unlink(
-            missing_ok=True
-        )  # the prepared record now lists what the rebuild has created
+        # The prepared record now lists what the rebuild has created.
+        self._footprint_file.unlink(missing_ok=True)
         self._prepared.release_gpus = self._target.gpus.release
         if self._arrival:
             self._arrival.require_waiting()
@@ -96,7 +95,7 @@ class DestinationParticipant(MigrationParticipant):
         new_addresses = self._request.addresses
         assert new_addresses is not None
         addresses = AddressMap(new_addresses.own, new_addresses.peers, new_addresses.endpoints)
-        self._check(addresses)
+        self._find_place_and_check(addresses)
         refused_findings = refusals(self._findings)
         if refused_findings:
             raise MigrationRefusedError(refused_findings)
@@ -105,7 +104,7 @@ class DestinationParticipant(MigrationParticipant):
             self._stream = PageStreamReceiver(request.link_host, lambda _: None, lambda _: None)
         else:
             self._tree = self._new_target(addresses)
-            self._part = self._tree  # from now on, the base class aborts or ends that tree
+            self._guarded_tree = self._tree  # from now on, the base class aborts or ends that tree
             self._stream = PageStreamReceiver(request.link_host, self._tree.receive, self._tree.fail)
 
         port = self._source["port"]
@@ -131,7 +130,7 @@ class DestinationParticipant(MigrationParticipant):
             if source_host in ports
         ]
 
-    def _check(self, addresses: AddressMap) -> None:
+    def _find_place_and_check(self, addresses: AddressMap) -> None:
         """Add findings about whether the tree fits here. For a tree in a container, also set `_arrival`."""
         request = self._request
         required = cast("TreeRequirements", self._source["outline"])

@@ -95,7 +95,7 @@ class MigrationParticipant(Participant):
     finishes or undoes the migration.
     """
 
-    _part: MigratingTree | None = None
+    _guarded_tree: MigratingTree | None = None
     """The tree to abort or end. A subclass sets it when it first touches the tree, so a dry run has none."""
     _routes: TreeRoutes | None = None
     _source: PreCopyInput
@@ -250,7 +250,7 @@ class MigrationParticipant(Participant):
     def _stop_renewing(self) -> None:
         """Call this before the threads of ranks are held or stopped."""
         self._nccl.stop_renewing()
-        self._nccl.check_down()
+        self._nccl.renew_while_down()
 
     def _gpu_record(self) -> GpuRecord | None:
         request = self._request
@@ -288,7 +288,7 @@ class MigrationParticipant(Participant):
     def _prepare(self) -> None:
         """Write down all that a commit or an abort needs, and take the paused tree over from its guard."""
         request = self._request
-        migrating_tree = self._part
+        migrating_tree = self._guarded_tree
         pid = os.getpid()
         assert migrating_tree is not None and self.stopped_since is not None
         worker = {"pid": pid, "starttime": procfs.read_stat(pid).starttime}
@@ -337,8 +337,8 @@ class MigrationParticipant(Participant):
         if self._pause_timer is not None:
             self._pause_timer.cancel()
         self.interrupt("it is over")
-        if self._part is not None:
-            self._part.end()
+        if self._guarded_tree is not None:
+            self._guarded_tree.end()
 
     def finish(self, *, durable: bool) -> None:
         """Do nothing: the migration's last phase, COMPLETE, has already cleaned up."""
@@ -354,8 +354,8 @@ class MigrationParticipant(Participant):
                 self._routes.cancel()
         finally:
             try:
-                if self._part is not None and not self._guard_dismissed:
-                    self._part.abort()
+                if self._guarded_tree is not None and not self._guard_dismissed:
+                    self._guarded_tree.abort()
             finally:
                 if self._state is not None:
                     self._state.apply(MigrationOutcome.ENDED)

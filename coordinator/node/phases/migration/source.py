@@ -7,7 +7,7 @@
     SKELETON    dumps the tree, and sends the images
     REBUILD     sends the last pages
 
-The base class (`participant.py`) runs the later phases. Once `_part` is set, it also aborts or ends the tree.
+The base class (`participant.py`) runs the later phases.
 """
 
 from __future__ import annotations
@@ -139,14 +139,14 @@ class SourceParticipant(MigrationParticipant):
             # With GPUs or in a container, all private memory counts as changing.
             changing_bytes = private_bytes = self._tree.whole_bytes(self._size)
             if not self._request.plan_only:
-                self._part = self._tree
+                self._guarded_tree = self._tree
                 self._tree.pre_copy(self._stream)
                 if gpus:
                     gpus.prepare()
         elif self._request.plan_only:
             changing_bytes = self._tree.sample_changes(_SAMPLE_TIME)
         else:
-            self._part = self._tree
+            self._guarded_tree = self._tree
             self._tree.pre_copy(self._stream, self._context.progress)
             changing_bytes = self._tree.changed_bytes()
         # No shadow tells what has changed in shared memory and carried files, so they count in full.

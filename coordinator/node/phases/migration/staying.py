@@ -1,7 +1,7 @@
 """The part of a tree that stays on its node while other trees of the job are migrated.
 
-The base class (`participant.py`) runs the phases from the commit on, with the `_part` and `_routes` that are
-set here. See docs/internals/migration.md.
+The base class (`participant.py`) runs the phases from the commit on, with the `_guarded_tree` and `_routes`
+that are set here. See docs/internals/migration.md.
 
 A job's *former* addresses are those that its trees had before earlier restores or migrations. The coordinator
 may send a digest of their table, and later only the changes, unless we answer that our table differs.
@@ -65,7 +65,7 @@ class StayingParticipant(MigrationParticipant):
     def _open(self) -> None:
         if self._request.plan_only:
             return
-        self._part = self._tree
+        self._guarded_tree = self._tree
         self._tree.open()
         self._routes = self._own_routes
         self._routes.prepare()

@@ -25,9 +25,8 @@ def test_a_missing_chunk_fails_the_plan(
     tree.plan.return_value = [], []
     monkeypatch.setattr(restore, "open_tree", lambda *_: reader)
     monkeypatch.setattr(restore.RestoreParticipant, "_tree_restore", lambda *_: tree)
-    for name in ("recover_dead_operations", "ParallelRestore", "prefetch_threads", "start_checks", "uids_of"):
+    for name in ("recover_dead_operations", "RestoreStreams", "start_checks", "uids_of"):
         monkeypatch.setattr(restore, name, Mock())
-    monkeypatch.setattr(restore.cgroups, "memory_of", lambda _: [Mock(headroom=1 << 30)])
 
     def plan(incarnation: int) -> object:
         request = NodeRestoreRequest(

@@ -1,0 +1,64 @@
+"""The *later entries* of a restore: the files and folders that the job has made after the snapshot.
+
+PLAN reports them. If the coordinator then says so, the job's own checkpoints among them are *set aside*:
+moved out of the job's sight.
+"""
+
+from __future__ import annotations
+
+from cw_snapshot.coordinator.node.jobs.set_aside import working_folder
+from cw_snapshot.coordinator.protocol.messages.restore import (
+    PostSnapshotEntries,
+)
+from cw_snapshot.coordinator.protocol.node_requests import NodeRestoreRequest
+from cw_snapshot.snapshot.files.later.folders import JobFolders
+from cw_snapshot.snapshot.files.later.restore import PostSnapshotFiles
+from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
+
+_MOST_REPORTED = 64
+
+
+class LaterEntries:
+    """The later entries of one tree's restore. It ends with :meth:`commit` or :meth:`undo`."""
+
+    def __init__(self, request: NodeRestoreRequest) -> None:
+        self._request = request
+        self._files: PostSnapshotFiles | None = None
+        self._notes: list[str] = []
+
+    def put_back_and_find(self, tree_restore: TreeRestore, our_paths: list[str]) -> PostSnapshotEntries:
+        """Find what the job has made after the snapshot, outside `our_paths`. First put back what earlier
+        restores have set aside and this snapshot needs.
+        """
+        request = self._request
+        # The period whose work this restore discards.
+        lost_period = request.record.get("lost")
+        if lost_period is None:  # an older coordinator
+            return {"checkpoints": [], "others": [], "unfinished": []}
+        job_folder = working_folder(request.into.pid) if request.into else request.record.get("folder", "")
+        later = tree_restore.later_files(
+            request.job, job_folder, request.record.get("command", ()), lost_period["since"]
+        )
+        self._files = later
+        if not request.plan_only:
+            tree_restore.notes += later.put_back()
+        later.search(lost_period["until"], our_paths, only_local=request.tree > 0)
+        return {
+            "checkpoints": [entry.path for entry in later.entries if entry.is_checkpoint][:_MOST_REPORTED],
+            "others": [entry.path for entry in later.entries if not entry.is_checkpoint][:_MOST_REPORTED],
+            "unfinished": later.unfinished[:_MOST_REPORTED],
+        }
+
+    def set_aside(self, other_jobs: dict[str, JobFolders]) -> None:
+        if self._files:
+            self._notes = self._files.set_aside(other_jobs)
+
+    def commit(self) -> list[str]:
+        """Keep the moves, since the job runs. Return the notes on what was set aside."""
+        if self._files:
+            self._files.moves.finish(job_runs=True)
+        return self._notes
+
+    def undo(self) -> None:
+        if self._files:
+            self._files.moves.finish(job_runs=False)
