@@ -2,11 +2,6 @@
 
 It answers short calls itself, and starts a worker process for each take, restore or migration.
 
-Commands on a job carry an *epoch*, a number that grows from one command to the next. A job's *fence* is the
-epoch of the newest command that has taken the job over. A slow command with a lower epoch is refused.
-The agent also keeps the epoch of the newest operation on each tree, which orders those that move no fence,
-such as takes.
-
 In names that come from the protocol, a `move` is a migration. A *plan* is a dry run (`--plan`).
 """
 
@@ -33,13 +28,13 @@ from cw_snapshot._certificates import COORDINATOR
 from cw_snapshot._system.launcher import python_module
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import caller_context, runtime
-from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.logs.operation_id import set_thread_operation
 from cw_snapshot.coordinator.host.resource_limits import callers_limits
 from cw_snapshot.coordinator.node import topics
 from cw_snapshot.coordinator.node.jobs.inventory import running_jobs
 from cw_snapshot.coordinator.node.jobs.logs import read_log
-from cw_snapshot.coordinator.node.jobs.stale_redirects import RedirectSweeper
+from cw_snapshot.coordinator.node.jobs.stale_redirects import RedirectTables
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, TreePosition, start_tree
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.node.lease_witness import witness_of
@@ -48,6 +43,9 @@ from cw_snapshot.coordinator.node.monitoring import nic_maintenance, nic_usage
 from cw_snapshot.coordinator.node.phases.migration.watchdog import MigrationWatchdog
 from cw_snapshot.coordinator.node.quotas.calls import CallLimiter
 from cw_snapshot.coordinator.node.quotas.running_jobs import check_job_limit
+from cw_snapshot.coordinator.node.serving.datagrams import DatagramServer
+from cw_snapshot.coordinator.node.serving.epoch_gate import EpochGate, OldEpochError
+from cw_snapshot.coordinator.node.serving.worker_stream import WorkerDiedError, WorkerStream, drain
 from cw_snapshot.coordinator.node.spawner import WorkerLauncher
 from cw_snapshot.coordinator.node.wire_checks import check_begin, check_folder
 from cw_snapshot.coordinator.protocol.barrier import Phase
@@ -60,14 +58,12 @@ from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.directory import NotPermittedError
-from cw_snapshot.coordinator.records.epochs import Epochs
 from cw_snapshot.coordinator.records.jobs import running_findings
 from cw_snapshot.coordinator.records.jobs.local import (
     JobNotFoundError,
     JobState,
     JobStore,
     JobView,
-    check_name,
     tree_stores,
 )
 from cw_snapshot.coordinator.records.jobs.rollback_marks import mark_job_stopped
@@ -76,11 +72,9 @@ from cw_snapshot.coordinator.records.jobs.termination import stop
 from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
 from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.network import netns
-from cw_snapshot.snapshot.network.translation import old_addresses, remembered
 from cw_snapshot.snapshot.process.attributes.inherited import InheritedSettings
 from cw_snapshot.storage.backends.urls import backend_modules
 
@@ -89,10 +83,7 @@ _WORKER = python_module("cw_snapshot.coordinator.node.worker")
 _INHERITED_SETTINGS = re.compile(
     "SNAPSHOT_(AUDIT_|IGNORE_CPU_FLAGS|LOG_LEVEL|STRICT_START|TRUSTED_OWNERS|UPLOADS)"
 )
-"""Matches the names of the environment variables through which an agent passes some of its own settings on to
-its workers: those of the audit trail, `ignore_cpu_flags`, `log_level`, `strict_start`, `trusted_owners` and
-`uploads`.
-"""
+"""Matches the environment variables of the settings that an agent passes on to its workers."""
 _FIRST_SPAWNER = timedelta(seconds=5)
 """How long a new agent waits before it starts the process that forks its workers. A lab starts many agents
 together, and may never use some.
@@ -129,29 +120,6 @@ class NotCoordinatorError(CwError):
     exit_code = ExitCode.NOT_PERMITTED
 
 
-class OldEpochError(CwError):
-    """This operation on job {job} was refused, because a newer operation has already begun on this node. This
-    operation has number {epoch}, and the newer operation has number {seen}.
-
-    Fix: run the command again.
-    """
-
-    code = "old-epoch"
-    exit_code = ExitCode.REFUSED
-    retry = Retry.LATER
-    blames = Blame.JOB
-
-
-class WorkerDiedError(CwError):
-    """The process that ran the operation on this node died ({how}). Its guard process cleans up the node.
-
-    Fix: see {log} and the guard.log beside it.
-    """
-
-    code = "worker-died"
-    exit_code = ExitCode.ABORTED
-
-
 class Agent:
     """A node's agent: it implements the gRPC methods of `agent.proto`, which coordinators call.
 
@@ -161,10 +129,7 @@ class Agent:
     def __init__(self, node: str, settings: Settings) -> None:
         self._node = node
         self._settings = settings
-        self._epochs = Epochs(settings.state_dir / "epochs.json")
-        self._epochs.trim()
-        self._fences = Epochs(settings.state_dir / "fences.json")
-        """The fence of each job. `_epochs` has the newest epoch of each tree, under JOB/TREE."""
+        self._gate = EpochGate(settings.state_dir)
         environment = {**os.environ, "CW_SNAPSHOT_STATE_DIR": str(settings.state_dir)}
         environment |= {
             name: value
@@ -177,17 +142,17 @@ class Agent:
         """The coordinator's first message (`Begin`) of each operation that is running on this node."""
         self._standbys = StandbyRegistry(settings.state_dir)
         self._host = ""
-        self._port: int | None = None
-        self._sweeper = RedirectSweeper(settings.state_dir, self._sweep_addresses)
-        self._tables_lock = runtime.new_lock()
-        self.moves = MigrationWatchdog(settings.state_dir, witness_of(node, settings.state_dir).renew)
+        self._redirects = RedirectTables(settings.state_dir, self._has_operation)
+        self._datagrams = DatagramServer(settings.state_dir, witness_of(node, settings.state_dir).renew)
+        self.moves = MigrationWatchdog(settings.state_dir)
 
     def start_services(self, address: str) -> None:
         """Start the services that share the agent's HOST:PORT: migration outcomes and leases over UDP, and
         the cache.
         """
-        self.moves.start(address)
-        self._sweeper.start()
+        self.moves.start()
+        self._datagrams.start(address)
+        self._redirects.sweeper.start()
         nic_maintenance.keep_copying(self._settings.state_dir)
         if (self._settings.state_dir / ALWAYS_ON_FILE).exists():
             from cw_snapshot.coordinator.node.probing.answers import resume_always_on
@@ -199,8 +164,8 @@ class Agent:
             keep_tending(self._settings.state_dir)
         host, _, port = address.rpartition(":")
         self._host = host.strip("[]")
-        self._port = int(port)
-        self._exempt_agent_port()
+        self._redirects.agent_port = int(port)
+        self._redirects.exempt_agent_port()
         if self._settings.cache_size:
             from cw_snapshot.coordinator.node import cache_service
 
@@ -212,16 +177,6 @@ class Agent:
         self.workers.keep_ready(
             needs, lambda: bool(self._under_way), after=_FIRST_SPAWNER, every=_SPAWNER_CHECK
         )
-
-    def _exempt_agent_port(self) -> None:
-        """Exempt the agents' port from the nftables rules that redirect a restored job's old addresses to its
-        new nodes.
-
-        A command on this node must reach the agents of nodes that a job has left, or they could never be
-        spares again. Those agents most likely listen on the same port as this one.
-        """
-        if self._port:
-            old_addresses.exempt_port(self._port)
 
     def authenticate(self, call: str, context: grpc.ServicerContext) -> dict[str, Any]:
         """Check the caller's certificate. Return who calls, from where, and for whom.
@@ -244,15 +199,15 @@ class Agent:
 
     def describe(self, request: wire.DescribeRequest) -> wire.NodeFacts:
         """Return this node's name, version, addresses and running jobs, and which trees of `request.job` run
-        here.
+        here. If the request has an epoch, first move the job's fence up to that.
 
         Whether that job runs is read from its own records, not from the state directory's index of running
         jobs. If a record is damaged the call fails, since a wrong "no" could start the job twice.
         """
         state_dir = self._settings.state_dir
         job = request.job
-        self._advance_fence(job, request.epoch)
-        fence = self._fences.newest(job)
+        self._gate.advance_fence(job, request.epoch)
+        fence = self._gate.fence(job)
         # The key None stands for the store of jobs that have no tree numbers, such as those of one container.
         stores = [(None, JobStore(state_dir)), *tree_stores(state_dir).items()] if job else []
         trees_here = [tree for tree, store in stores if store.knows(job) and store.find(job).runs]
@@ -266,7 +221,7 @@ class Agent:
                 wire.Interface(name=name, addresses=addresses)
                 for name, addresses in netns.addresses().items()
             ],
-            newest_epoch=self._epochs.newest_of_trees(request.job),
+            newest_epoch=self._gate.newest_epoch(request.job),
             fence=fence,
             running_trees=[tree for tree in trees_here if tree is not None],
             restores=self._restores(request.job),
@@ -274,28 +229,9 @@ class Agent:
             standbys=[json.dumps(asdict(standby)) for standby in self._standbys.waiting(request.job)],
         )
 
-    def _advance_fence(self, job: str, epoch: int) -> None:
-        """Move a job's fence up to `epoch`, unless that is 0."""
-        if epoch:
-            with dropping(OSError):  # a full disk must not keep a job from being stopped
-                self._fences.begin(check_name("job id", job), epoch)
-
-    def _refuse_if_fenced(self, job: str, epoch: int, *, moves_fence: bool = True) -> None:
-        """Raise OldEpochError if a newer command has taken the job over. Epoch 0 always passes.
-
-        :param moves_fence: also move the job's fence up to `epoch`.
-        """
-        if not epoch:
-            return
-        if moves_fence:
-            self._advance_fence(job, epoch)
-        fence = self._fences.newest(job)
-        if fence > epoch:
-            raise OldEpochError(epoch=epoch, job=job, seen=fence)
-
     def start(self, request: wire.StartRequest) -> wire.JobFacts:
         check_folder(request.folder)
-        self._refuse_if_fenced(request.job, request.epoch)
+        self._gate.take_over(request.job, request.epoch)
         with callers_limits():
             inherited = InheritedSettings.from_wire(request.inherited).with_network_limits()
         start_request = StartRequest(
@@ -308,13 +244,13 @@ class Agent:
             folder=Path(request.folder),
             inherited=inherited,
         )
-        self.forget_old_addresses()
+        self._redirects.remove_unused()
         position = TreePosition(request.node_rank, request.nnodes, request.incarnation)
         store = self._store(request.node_rank)
         record = start_tree(store, start_request, request.environment, position)
         # Check again: during the start, a newer command may have been told that no tree runs here.
         try:
-            self._refuse_if_fenced(request.job, request.epoch, moves_fence=False)
+            self._gate.refuse_if_fenced(request.job, request.epoch)
         except OldEpochError:
             stop(store, request.job, timedelta())
             raise
@@ -379,13 +315,13 @@ class Agent:
         if names_incarnation and facts.incarnation != request.incarnation:
             return facts
 
-        self._refuse_if_fenced(request.job, request.epoch)
+        self._gate.take_over(request.job, request.epoch)
         with audit.action(self._settings, "stop", job=request.job, nodes=[self._node], who=CALLER.get({})):
             if request.stops_job:
                 with dropping(OSError):  # a full disk must not keep a job from being stopped
                     mark_job_stopped(store.find(request.job).record)
             facts = _job_facts(stop(store, request.job, grace))
-        self.forget_old_addresses()
+        self._redirects.remove_unused()
         return facts
 
     def settle(self, request: wire.SettleRequest) -> wire.SettleFacts:
@@ -419,36 +355,13 @@ class Agent:
         answer = topics.answer(request.topic, self._node, self._settings, question, CALLER.get({}))
         return wire.Reply(json=json.dumps(answer))
 
-    def forget_old_addresses(self) -> None:
-        """Delete the nftables tables that redirect the old addresses of restored jobs that have ended here,
-        because they affect the whole node's traffic.
-        """
-        with self._tables_lock:  # a restore begins here too, so its table can't appear after our check
-            for job in old_addresses.jobs_with_tables():
-                # A job that is just being restored has a table before it has a record.
-                has_operation = any(begin.job == job for begin in self._under_way)
-                if not has_operation and not self._running_trees(job):
-                    old_addresses.remove(old_addresses.table_name(job))
-
-    def _sweep_addresses(self) -> None:
-        self.forget_old_addresses()
-        remembered.remove_ended()
-
-    def _running_trees(self, job: str) -> list[int]:
-        stores = tree_stores(self._settings.state_dir)
-        return [tree for tree, store in stores.items() if self._runs(store, job)]
+    def _has_operation(self, job: str) -> bool:
+        return any(begin.job == job for begin in self._under_way)
 
     def _restores(self, job: str) -> set[str]:
         """Return the ids of the operations that are restoring `job` on this node. Plans don't count."""
         restores = (begin for begin in self._under_way if begin.job == job and begin.HasField("restore"))
         return {begin.operation for begin in restores if not begin.restore.plan_only}
-
-    def _runs(self, store: JobStore, job: str) -> bool:
-        try:
-            return store.find(job).runs
-        except CwError as error:
-            log_dropped(error)
-            return False
 
     def _store(self, tree: int) -> JobStore:
         return user_tree_store(self._settings.state_dir, tree, _user())
@@ -484,16 +397,10 @@ class Agent:
             uid = caller_context.ordinary_uid(caller)
             if uid is not None:
                 check_job_limit(self._settings, of_uid(uid), begin.job)
-        self.forget_old_addresses()
+        self._redirects.remove_unused()
 
-        if service.is_plan(begin):  # it changes nothing, so its order does not matter
-            return
-        self._refuse_if_fenced(begin.job, begin.epoch, moves_fence=not begin.HasField("take"))
-        epoch_key = f"{begin.job}/{begin.tree}"
-        was_accepted = self._epochs.begin(epoch_key, begin.epoch)
-        if not was_accepted:
-            newest_epoch = self._epochs.newest(epoch_key)
-            raise OldEpochError(epoch=begin.epoch, job=begin.job, seen=newest_epoch)
+        if not service.is_plan(begin):  # a plan changes nothing, so its order does not matter
+            self._gate.admit(begin)
 
     def _operate(
         self, messages: Iterator[wire.ToNode], context: grpc.ServicerContext, call_scope: ExitStack
@@ -515,14 +422,25 @@ class Agent:
             _log.info("refused tree %d of job %s: %s", begin.tree, begin.job, error)
             why = remote_errors.to_text(error)
             yield wire.FromNode(vote=wire.Vote(epoch=begin.epoch, phase=Phase.ABORT, yes=False, json=why))
-            _drain(messages)
+            drain(messages)
             return
 
+        yield from self._run_worker(first_message, messages, caller, context)
+
+    def _run_worker(
+        self,
+        first_message: wire.ToNode,
+        messages: Iterator[wire.ToNode],
+        caller: dict[str, Any],
+        context: grpc.ServicerContext,
+    ) -> Iterator[wire.FromNode]:
+        begin = first_message.begin
         # In a take, groups of trees agree on who stores which chunk. The first tree of a group listens for
         # the others.
         leads_group = begin.take.group.trees[:1] == [begin.tree]
         if leads_group:
             begin.take.group.host = self._host  # the name that others dial may mean another address here
+
         self._under_way.append(begin)
         operation_folder = self._settings.state_dir / "operations" / f"{begin.operation}.{begin.tree}"
         agent_end, worker_end = socket.socketpair()
@@ -531,37 +449,21 @@ class Agent:
             worker = self.workers.start(worker_end, backend_modules(begin.repository))
         frames.send(wire.ToNode(reply=json.dumps(caller)))
         frames.send(first_message)
-        forwarding = runtime.start_thread(_forward, messages, frames, name="forward")
-
-        # The worker ends each phase with a vote. A yes in the phase YIELD agrees to commit a migration.
-        voted_no = False
-        voted_for_commit = False
+        stream = WorkerStream(worker, frames, messages)
         try:
-            while True:
-                message = frames.receive(wire.FromNode())
-                if message is None:
-                    break
-                voted_no |= message.HasField("vote") and not message.vote.yes
-                voted_for_commit |= message.vote.yes and message.vote.phase == Phase.YIELD
-                yield message
-            frames.end()
-            status = worker.wait()
-            if status:
-                raise WorkerDiedError(how=_exit_text(status), log=operation_folder)
+            yield from stream.answers(log=operation_folder)
         except WorkerDiedError as error:
             _fail_call(context, error)
         finally:
-            frames.end()
-            worker.wait()
-            frames.close()
-            self._finish_operation(begin, voted_for_commit=voted_for_commit)
-        if voted_no:
-            forwarding.join()  # keeps the call open; `operate` says why
+            stream.close()
+            self._finish_operation(begin, voted_for_commit=stream.voted_for_commit)
+        if stream.voted_no:
+            stream.wait_for_coordinator()  # keeps the call open; `operate` says why
 
     def _finish_operation(self, begin: wire.Begin, *, voted_for_commit: bool) -> None:
         """Clean up after an operation whose worker has exited."""
         self._under_way.remove(begin)
-        self._sweeper.note(begin.job)
+        self._redirects.sweeper.note(begin.job)
         is_migration = begin.HasField("move") and not service.is_plan(begin)
         if is_migration and not voted_for_commit:
             # A commit needs every node's vote, so the migration is aborted (ENDED). Record that here, so
@@ -570,17 +472,12 @@ class Agent:
                 self.moves.settle(begin.operation, MigrationOutcome.ENDED)
         self.moves.wake()
         if not begin.HasField("take"):  # a restore or migration may have recreated an nftables table
-            self._exempt_agent_port()
+            self._redirects.exempt_agent_port()
 
 
 def _user() -> int | None:
     """Return the uid of the ordinary user for whom this thread's call is made; None for root."""
     return caller_context.ordinary_uid(CALLER.get({}))
-
-
-def _exit_text(status: int) -> str:
-    """Describe a subprocess return code."""
-    return signal.Signals(-status).name if status < 0 else f"exit status {status}"
 
 
 def _job_facts(view: JobView) -> wire.JobFacts:
@@ -593,21 +490,6 @@ def _job_facts(view: JobView) -> wire.JobFacts:
         log=view.record.log,
         findings=running_findings.to_wire(view),
     )
-
-
-def _forward(messages: Iterator[wire.ToNode], frames: FramedSocket) -> None:
-    """Relay messages from the coordinator to the worker. Return when the coordinator has stopped sending."""
-    with dropping(grpc.RpcError, OSError, Exception):
-        for message in messages:
-            frames.send(message)
-    frames.end()
-    _drain(messages)
-
-
-def _drain(messages: Iterator[wire.ToNode]) -> None:
-    with dropping(grpc.RpcError):
-        for _ in messages:
-            pass
 
 
 def _check_caller(context: grpc.ServicerContext) -> None:

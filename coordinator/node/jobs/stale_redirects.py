@@ -9,13 +9,61 @@ from collections.abc import Callable
 from pathlib import Path
 
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import log_dropped
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.node.jobs.inventory import running_jobs
+from cw_snapshot.coordinator.records.jobs.local import JobStore, tree_stores
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.network.translation import old_addresses, remembered
 
 _ROUND_SECONDS = 2.0
 GRACE_SECONDS = 6.0
 """How long a table outlives its job, whose closed sockets still need it to deliver their last bytes."""
 _log = logging.getLogger(__name__)
+
+
+class RedirectTables:
+    """An agent's upkeep of the nftables tables that redirect restored jobs' old addresses.
+
+    :param has_operation: whether an operation on a job is under way on this node.
+    """
+
+    def __init__(self, state_dir: Path, has_operation: Callable[[str], bool]) -> None:
+        self._state_dir = state_dir
+        self._has_operation = has_operation
+        self.sweeper = RedirectSweeper(state_dir, self._sweep)
+        self._lock = runtime.new_lock()
+        self.agent_port = 0
+
+    def exempt_agent_port(self) -> None:
+        """Exempt the agents' port from all tables.
+
+        A command on this node must reach the agents of nodes that a job has left, or they could never be
+        spares again. Those agents most likely listen on the same port as this one.
+        """
+        if self.agent_port:
+            old_addresses.exempt_port(self.agent_port)
+
+    def remove_unused(self) -> None:
+        """Delete the tables of the jobs that have ended here."""
+        with self._lock:  # a restore begins here too, so its table can't appear after our check
+            for job in old_addresses.jobs_with_tables():
+                if self._has_operation(job):  # a job that is being restored has a table before its record
+                    continue
+                if not any(_runs(store, job) for store in tree_stores(self._state_dir).values()):
+                    old_addresses.remove(old_addresses.table_name(job))
+
+    def _sweep(self) -> None:
+        self.remove_unused()
+        remembered.remove_ended()
+
+
+def _runs(store: JobStore, job: str) -> bool:
+    try:
+        return store.find(job).runs
+    except CwError as error:
+        log_dropped(error)
+        return False
 
 
 class RedirectSweeper:

@@ -1,5 +1,4 @@
-"""The agent's duties in migrations: tell other nodes whether one was committed or aborted, and finish those
-whose worker has died.
+"""The agent finishes the migrations whose worker has died.
 
 An unfinished migration shows by a file in the job's folder (docs/internals/migration.md):
 
@@ -14,9 +13,7 @@ import json
 import logging
 import os
 import signal
-import socket
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -24,7 +21,7 @@ from typing import Any
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
-from cw_snapshot.coordinator.protocol import deadlines, lease_renewals, migration_outcome, port_probe
+from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.records.directory import BusyError, job_lock, read_json, read_record
 from cw_snapshot.coordinator.records.jobs.decision_log import DecisionLog
@@ -35,53 +32,21 @@ from cw_snapshot.snapshot.kernel.procfs import boot_id
 from cw_snapshot.snapshot.network import routes
 
 _ROUND_SECONDS = 2.0
-_MOST_DATAGRAMS = 4096
-"""How many waiting datagrams are answered together."""
-_RECEIVE_BUFFER = 4 << 20
-"""Bytes of the UDP socket's buffer, in which the requests of thousands of lease guards wait while the witness
-writes its file. The default holds about 200.
-"""
-_SO_RCVBUFFORCE = 33
 _log = logging.getLogger(__name__)
 
 
 class MigrationWatchdog:
-    """Runs two threads for as long as the agent lives: one tells other nodes by UDP whether a migration was
-    committed, the other finishes migrations whose worker has died.
+    """Looks for unfinished migrations in a thread, for as long as the agent lives."""
 
-    :param renew: answers lease guards' requests for renewal, which use the same UDP port.
-    """
-
-    def __init__(
-        self,
-        state_dir: Path,
-        renew: Callable[[Sequence[bytes]], Sequence[bytes | None]] = lambda requests: [None] * len(requests),
-    ) -> None:
-        self._renew = renew
+    def __init__(self, state_dir: Path) -> None:
         self._state_dir = state_dir
         self._decisions = DecisionLog(state_dir)
         self._wake = runtime.new_event()
         self._logged_warnings: set[str] = set()
         self._applying_in_threads: set[Path] = set()
 
-    def start(self, address: str) -> None:
-        """Start the thread that answers UDP questions, and the one that finishes migrations whose worker has
-        died.
-
-        :param address: HOST:PORT of the agent.
-        """
+    def start(self) -> None:
         runtime.start_thread(self._watch, name="migrations")
-        try:
-            link, resolved = migration_outcome.datagram_socket(address)
-            link.bind(resolved)
-            with dropping(OSError):  # only root may exceed net.core.rmem_max
-                link.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER)
-        except OSError as error:
-            self._warn_once(
-                f"warning: can't answer questions about migrations and leases on UDP {address}: {error}"
-            )
-        else:
-            runtime.start_thread(self._answer, link, name="datagrams")
 
     def wake(self) -> None:
         """Have the watchdog's thread look at once for migrations whose worker has died, instead of at its
@@ -108,58 +73,13 @@ class MigrationWatchdog:
         )
 
     def _files(self, *names: str) -> list[Path]:
-        """Return the existing files with these names in all jobs' folders of the state directory. The names
-        are those of an unfinished migration's files; every job that has one is in the directory's index of
-        jobs, so only those are searched.
+        """Return the files with these names in the folders of all indexed jobs. A job with an unfinished
+        migration is always in the index.
         """
         stores = tree_stores(self._state_dir).values()
         folders = [store.folder(job) for store in stores for job in store.index.jobs()]
         paths = (folder / name for name in names for folder in folders)
         return [path for path in paths if path.exists()]
-
-    def _answer(self, link: socket.socket) -> None:
-        while True:
-            with self._warning_of_errors():
-                self.answer_waiting(link)
-
-    def answer_waiting(self, link: socket.socket) -> None:
-        """Wait for a datagram, and answer it together with all others that have arrived."""
-        renewals: list[tuple[bytes, Any]] = []
-        with dropping(BlockingIOError):
-            for count in range(_MOST_DATAGRAMS):
-                flags = socket.MSG_DONTWAIT if count else 0  # wait only for the first
-                question, asker = link.recvfrom(lease_renewals.MAX_BYTES, flags)
-                if question.startswith(lease_renewals.ASK):
-                    renewals.append((question, asker))
-                    continue
-                with self._warning_of_errors():
-                    reply = self._reply_to(question)
-                    if reply:
-                        link.sendto(reply, asker)
-
-        grants = self._renew([question for question, _ in renewals])
-        for grant, (_, asker) in zip(grants, renewals, strict=True):
-            if grant:
-                with self._warning_of_errors():
-                    link.sendto(grant, asker)
-
-    def _reply_to(self, question: bytes) -> bytes | None:
-        """Answer a ping, or a question about a migration. Asking aborts one that is not yet committed."""
-        if question == port_probe.PING:
-            return port_probe.PONG
-        return migration_outcome.answer_datagram(
-            question[: migration_outcome.MAX_BYTES],
-            self._decisions.key,
-            lambda operation: self._decisions.write(operation, MigrationOutcome.ENDED),
-        )
-
-    @contextmanager
-    def _warning_of_errors(self) -> Iterator[None]:
-        try:
-            yield
-        except Exception as error:
-            log_unexpected(error)
-            self._warn_once(f"warning: a question about a migration or a lease went unanswered: {error}")
 
     def _watch(self) -> None:
         while True:
@@ -211,9 +131,8 @@ class MigrationWatchdog:
                 os.kill(document["worker"]["pid"], signal.SIGKILL)  # it may hang; we can do the rest
         elif not document.get("gpu"):
             self._apply(path, document["job"])
-        elif (
-            path not in self._applying_in_threads
-        ):  # GPUs may need minutes, for which no other tree must wait
+        elif path not in self._applying_in_threads:
+            # GPUs may need minutes, for which no other tree must wait.
             self._applying_in_threads.add(path)
             runtime.start_thread(self._apply_in_thread, path, document["job"], name="apply apart")
 

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.node import lease_witness
 from cw_snapshot.coordinator.node.lease_witness import LeaseWitness
-from cw_snapshot.coordinator.node.phases.migration.watchdog import MigrationWatchdog
+from cw_snapshot.coordinator.node.serving.datagrams import DatagramServer
 from cw_snapshot.coordinator.protocol import lease_renewals
 from cw_snapshot.coordinator.records.directory import StateDamagedError, write_json
 
@@ -49,14 +49,14 @@ def new_guards(count: int) -> list[bytes]:
 
 
 def test_guards_that_wait_together_share_one_write(book: Path, tmp_path: Path) -> None:
-    watchdog = MigrationWatchdog(tmp_path, LeaseWitness("a", tmp_path).renew)
+    datagrams = DatagramServer(tmp_path, LeaseWitness("a", tmp_path).renew)
     with socket.socket(type=socket.SOCK_DGRAM) as link, socket.socket(type=socket.SOCK_DGRAM) as guards:
         link.bind(("127.0.0.1", 0))
         guards.settimeout(60)
         for request in new_guards(50):
             guards.sendto(request, link.getsockname())
         with patch.object(lease_witness, "write_json", wraps=write_json) as write:
-            watchdog.answer_waiting(link)
+            datagrams.answer_waiting(link)
         assert write.call_count == 1
         assert all(guards.recv(999).startswith(lease_renewals.GRANT) for _ in range(50))
     assert {f"new{n}" for n in range(50)} <= json.loads(book.read_text())["holders"].keys()

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.node.phases.migration.watchdog import MigrationWatchdog
+from cw_snapshot.coordinator.node.serving.datagrams import DatagramServer
 from cw_snapshot.coordinator.protocol import migration_outcome
 from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode, MigrationOutcome
 from cw_snapshot.coordinator.records.jobs.decision_log import DecisionLog
@@ -24,7 +24,11 @@ def decider(tmp_path):
     DecisionLog(tmp_path).open("op", KEY)
     link = socket.socket(type=socket.SOCK_DGRAM)
     link.bind(("127.0.0.1", 0))
-    threading.Thread(target=MigrationWatchdog(tmp_path)._answer, args=(link,), daemon=True).start()
+    threading.Thread(
+        target=DatagramServer(tmp_path, lambda requests: [None] * len(requests))._answer,
+        args=(link,),
+        daemon=True,
+    ).start()
     return DecidingNode("n3", f"127.0.0.1:{link.getsockname()[1]}", KEY)
 
 
