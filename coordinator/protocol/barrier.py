@@ -48,7 +48,7 @@ from enum import StrEnum
 
 
 class Phase(StrEnum):
-    """A step that all participants of an operation do together. docs/internals/agents.md describes each."""
+    """A step that all participants of an operation do together."""
 
     OPEN = "open"
     """Get ready for the pause: run the preflight checks, and start criu."""

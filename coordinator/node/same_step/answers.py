@@ -29,7 +29,7 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel import tree as trees
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.node.same_step.files import ReplayProgressLine
+    from cw_snapshot.same_step.answers import ReplayProgressLine
 
 _UNDER_WAY = ("skipping", "proving")
 

@@ -20,7 +20,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, TypedDict
+from typing import IO, TYPE_CHECKING
 
 from cw_snapshot.coordinator.node.mirror.folders import drop_taken
 from cw_snapshot.coordinator.protocol.messages.same_step import StoredReplayPlan
@@ -37,6 +37,7 @@ from cw_snapshot.snapshot.preflight.job.headroom import free_bytes
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.protocol.messages.same_step import RescueCosts
+    from cw_snapshot.same_step.answers import ReplayProgressLine
 
 _NAME = re.compile(r"(journal|mirror|tensors)-\d+")
 _MOST_PROGRESS_BYTES = 1 << 16
@@ -55,15 +56,6 @@ class NoRoomForRescueError(CwError):
 
     code = "rescue-room"
     exit_code = ExitCode.REFUSED
-
-
-class ReplayProgressLine(TypedDict, total=False):
-    """How far a rank's replay has come."""
-
-    phase: str
-    why: str
-    first_skipped: int
-    tolerant: bool
 
 
 class RescueFolder:
@@ -205,9 +197,12 @@ class RescueFolder:
                 path.open("rb") as file,
             ):
                 last_line = json.loads(file.read(_MOST_PROGRESS_BYTES).splitlines()[-1])
-                lines[path] = {"phase": str(last_line["phase"]), "why": str(last_line["why"])}
-                lines[path]["first_skipped"] = int(last_line["first_skipped"])
-                lines[path]["tolerant"] = bool(last_line.get("tolerant"))
+                lines[path] = {
+                    "phase": str(last_line["phase"]),
+                    "why": str(last_line["why"]),
+                    "first_skipped": int(last_line["first_skipped"]),
+                    "tolerant": bool(last_line.get("tolerant")),
+                }
         return lines
 
     def forget_progress(self) -> None:
