@@ -14,10 +14,10 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
@@ -25,6 +25,7 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol import lease_renewals
 from cw_snapshot.coordinator.protocol.lease_renewals import Renewal
 from cw_snapshot.coordinator.protocol.lease_rules import LONGEST_TERM, Lease, LeaseHolder, LeaseState
+from cw_snapshot.coordinator.protocol.messages.records import lease_json
 from cw_snapshot.coordinator.protocol.messages.topics import (
     ANY_LEASE,
     LeaseAnswer,
@@ -41,6 +42,9 @@ from cw_snapshot.coordinator.records.directory import (
 )
 from cw_snapshot.coordinator.records.jobs.local import check_name
 from cw_snapshot.errors import CwError
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.messages.records import LeaseStateJson
 
 _log = logging.getLogger(__name__)
 _SCHEMA = "cw-snapshot/lease-book/1"
@@ -167,7 +171,7 @@ class LeaseWitness:
             ages = [
                 lease_renewals.now() - job.admitted.get(lease.serial, job.since) for lease in state.leases
             ]
-            return {"book": asdict(state), "silence": job.silence, "ages": ages}
+            return {"book": _state_json(state), "silence": job.silence, "ages": ages}
 
     def renewals(self, names: Sequence[str]) -> dict[str, RenewalsJson]:
         """Return the newest lease of each of these jobs that has one here, and when it was renewed."""
@@ -212,7 +216,7 @@ class LeaseWitness:
     def _save(self, name: str, job: _WitnessedJob, state: LeaseState) -> None:
         if state != job.state:
             make_private_dir(self._folder)
-            write_json(self._path(name), {"schema": _SCHEMA, **asdict(state)})
+            write_json(self._path(name), {"schema": _SCHEMA, **_state_json(state)})
             job.state = state
             self._jobs[name] = job
 
@@ -248,7 +252,19 @@ def renewals_json(state: LeaseState, renewed: Mapping[str, float]) -> RenewalsJs
     )
 
 
-def lease_state_of(document: Mapping[str, Any]) -> LeaseState:
+def _state_json(state: LeaseState) -> LeaseStateJson:
+    return {
+        "leases": list(map(lease_json, state.leases)),
+        "holders": {
+            guard: {"serial": holder.serial, "tree": holder.tree, "node": holder.node, "term": holder.term}
+            for guard, holder in state.holders.items()
+        },
+        "fenced": state.fenced,
+        "void": state.void,
+    }
+
+
+def lease_state_of(document: LeaseStateJson) -> LeaseState:
     return LeaseState(
         tuple(Lease(**lease) for lease in document["leases"]),
         {guard: LeaseHolder(**holder) for guard, holder in document["holders"].items()},

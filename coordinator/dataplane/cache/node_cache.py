@@ -31,6 +31,7 @@ from cw_snapshot.coordinator.records.directory import flocked, make_private_dir,
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.messages.caches import CachePinJson
     from cw_snapshot.storage.pages import Bytes
 
 PIN = "pin.json"
@@ -244,7 +245,7 @@ class CacheEntry:
     def pinned(self) -> bool:
         return (self.folder / PIN).exists()
 
-    def pin(self, document: dict[str, Any]) -> None:
+    def pin(self, document: CachePinJson) -> None:
         """Write the pin file, which describes the cached snapshot, marks it complete on this node and
         protects it from eviction. Call it within :meth:`in_use`.
         """

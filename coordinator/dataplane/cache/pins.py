@@ -14,13 +14,16 @@ import json
 from base64 import b64decode, b64encode
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import Backend
 from cw_snapshot.storage.documents import parse_object
 from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef, decode_commit
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.messages.caches import CachePinJson
 
 _BY_INDEX = "cw-snapshot/cache-pin/1"
 _BY_SHARES = "cw-snapshot/cache-pin/2"
@@ -65,7 +68,7 @@ class CachePin:
         """
         return decode_commit(b64decode(self.small[self.ref.name]), self.ref, cipher)
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> CachePinJson:
         body = {part.name: getattr(self, part.name) for part in fields(self)}
         if not self.trees:  # as older releases read it
             del body["shares"], body["trees"]

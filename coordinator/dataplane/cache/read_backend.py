@@ -13,8 +13,8 @@ from base64 import b64decode
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
-from dataclasses import dataclass, field, fields, replace
-from typing import Any
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -27,6 +27,9 @@ from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import WHOLE_PACK, Backend, StoredObject
 from cw_snapshot.storage.errors import ObjectMissingError
 from cw_snapshot.storage.pages import Bytes
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.messages.caches import CacheLocationsJson
 
 _STORE = ""
 """The name that stands for the store in a list of the nodes from which an object can be read."""
@@ -74,12 +77,18 @@ class CacheLocations:
             needed_peers |= {node: peers[node] for node in share.nodes}
         return replace(self, peers=needed_peers, objects=objects, listings=list(listings))
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> CacheLocationsJson:
         """Return the arguments of the constructor. Older agents know all but `listings`."""
         # Not `asdict`, whose deep copy would cost a millisecond for each node.
-        arguments = {part.name: getattr(self, part.name) for part in fields(self)}
-        if not self.listings:
-            del arguments["listings"]
+        arguments: CacheLocationsJson = {
+            "job": self.job,
+            "peers": self.peers,
+            "objects": self.objects,
+            "small": self.small,
+            "whole": self.whole,
+        }
+        if self.listings:
+            arguments["listings"] = self.listings
         return arguments
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.host.dropped_errors import log_dropped
@@ -35,6 +35,9 @@ from cw_snapshot.snapshot.kernel import rseq
 from cw_snapshot.snapshot.native import program
 from cw_snapshot.snapshot.process.attributes.inherited import InheritedSettings
 from cw_snapshot.snapshot.process.launch import JobUser, find_user, kill_tree, launch_job
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.messages.records import FindingJson
 
 _log = logging.getLogger(__name__)
 _FIRST_PORT = 20000
@@ -173,7 +176,7 @@ def start_tree(
     request: StartRequest,
     environment: Mapping[str, str],
     place: TreePosition,
-    findings: Sequence[dict[str, Any]] = (),
+    findings: Sequence[FindingJson] = (),
 ) -> JobRecord:
     """Start a job's tree on this node.
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import caller_context
@@ -14,6 +14,7 @@ from cw_snapshot.snapshot.preflight.start.facts import StartFacts
 from cw_snapshot.snapshot.runtimes import lookup
 
 if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.messages.records import FindingJson
     from cw_snapshot.coordinator.protocol.messages.topics import StartAnswer, StartQuestion
     from cw_snapshot.coordinator.protocol.node_requests import NodeRestoreRequest
     from cw_snapshot.snapshot.tree_metadata import TreeMetadata
@@ -45,7 +46,7 @@ def of_restore(
     metadata: TreeMetadata,
     settings: Settings,
     planned: Sequence[Finding] = (),
-) -> list[dict[str, Any]]:
+) -> list[FindingJson]:
     """Return findings about what would make later takes of a restored tree fail, as JSON for the tree's
     record. They come from this node's checks and from the coordinator's request.
 

@@ -33,6 +33,7 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages import restore as restore_messages
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject, PhaseHandler
+from cw_snapshot.coordinator.protocol.messages.records import FindingJson
 from cw_snapshot.coordinator.protocol.messages.restore import (
     FetchInput,
     PostSnapshotInput,
@@ -129,7 +130,7 @@ class RestoreParticipant(Participant):
         self._streams: RestoreStreams | None = None
         self._incarnation_folder: Path | None = None
         self._log = Path()
-        self._start_findings: list[dict[str, Any]] = []
+        self._start_findings: list[FindingJson] = []
 
         # Set in SKELETON.
         self._lease_guard: LeaseGuardProcess | None = None

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any, TypedDict
+from typing import TypedDict
 
+from cw_snapshot.coordinator.protocol.messages.records import FindingJson
 from cw_snapshot.coordinator.protocol.messages.topics import Topic
 
 
@@ -65,8 +66,8 @@ class MachineChecksQuestion(TypedDict):
 
 
 class MachineChecksAnswer(TypedDict):
-    findings: list[dict[str, Any]]
-    """The findings of `doctor`'s checks of the machine, as `Finding.to_json` writes them."""
+    findings: list[FindingJson]
+    """The findings of `doctor`'s checks of the machine."""
 
 
 class LogsQuestion(TypedDict):

@@ -68,6 +68,20 @@ def lease_json(lease: Lease) -> LeaseJson:
     return cast(LeaseJson, asdict(lease))
 
 
+class LeaseHolderJson(TypedDict):
+    serial: int
+    tree: int
+    node: str
+    term: float
+
+
+class LeaseStateJson(TypedDict):
+    leases: list[LeaseJson]
+    holders: dict[str, LeaseHolderJson]
+    fenced: int
+    void: bool
+
+
 class WriteStatsJson(TypedDict, total=False):
     """A `WriteStats` as JSON: how many bytes and chunks a take read, found to be zero or duplicate, and
     stored; for one tree, or summed over a job.

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NotRequired, TypedDict, final
 
 from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.messages.caches import CacheLocationsJson
 from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseKey
 from cw_snapshot.coordinator.protocol.messages.records import FindingJson, JobRecordJson, LeaseJson
 from cw_snapshot.coordinator.protocol.messages.topics import Topic, TreeQuestion
@@ -171,8 +172,7 @@ class StoredFilesQuestion(FileCheckTerms):
     url: str
     key: str
     """The repository's master key in hexadecimal; empty if it is not encrypted."""
-    caches: dict[str, Any] | None
-    """`CacheLocations` as JSON."""
+    caches: CacheLocationsJson | None
     manifest: str
     """With the next two fields, the tree's `ManifestRef`."""
     size: int

@@ -12,8 +12,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Generic, Literal, NotRequired, TypedDict, TypeVar
 
+from cw_snapshot.coordinator.protocol.messages.caches import CacheLocationsJson, CachePinJson
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
-from cw_snapshot.coordinator.protocol.messages.records import FindingJson, LeaseJson
+from cw_snapshot.coordinator.protocol.messages.records import FindingJson, LeaseJson, LeaseStateJson
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.config.settings import Settings
@@ -259,10 +260,8 @@ class LeaseQuestion(JobQuestion, LeaseChange):
 
 
 class LeaseAnswer(TypedDict):
-    book: dict[str, Any]
-    """What the witness knows of the job's leases, after any requested change: a `LeaseState` as JSON, which
-    `lease_state_of` reads.
-    """
+    book: LeaseStateJson
+    """What the witness knows of the job's leases, after any requested change."""
     silence: dict[str, float]
     """For each lease guard, the seconds since this witness last renewed its lease, or since the witness
     started if that is shorter.
@@ -328,18 +327,13 @@ class CachePut(CacheEntryQuestion):
 class CacheFill(CacheEntryQuestion):
     step: Literal["fill"]
     store: str
-    where: dict[str, Any]
-    """The repository objects to fetch into the node's cache, and which nodes have them: a `CacheLocations` as
-    JSON.
-    """
+    where: CacheLocationsJson
+    """The repository objects to fetch into the node's cache, and which nodes have them."""
 
 
 class CachePinning(CacheEntryQuestion):
     step: Literal["pin"]
-    pin: dict[str, Any]
-    """The description of the cached snapshot (`CachePin.to_json`). Storing it marks the cache entry as
-    complete, and protects it from eviction.
-    """
+    pin: CachePinJson
     names: list[str]
     """The repository objects that the cache entry must hold before it is protected from eviction, besides the
     pin's shares.

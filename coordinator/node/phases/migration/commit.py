@@ -21,17 +21,16 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict
 from pathlib import Path
-from typing import Any, cast
+from typing import cast
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.jobs.migrating_containers import MIGRATED_RECORD
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.node.phases.migration import gpu_resume
-from cw_snapshot.coordinator.node.phases.migration.gpu_resume import GpuRecord
+from cw_snapshot.coordinator.node.phases.migration.prepared_record import PreparedRecord as PreparedRecord
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.messages.containers import ContainerMigrationInfo
 from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode, MigrationOutcome
 from cw_snapshot.coordinator.protocol.node_requests import MigrationRole
 from cw_snapshot.coordinator.records.directory import write_json
@@ -56,29 +55,6 @@ class MigrationCancelledError(CwError):
     code = "move-called-off"
     exit_code = ExitCode.ABORTED
     blames = Blame.OTHER_NODE
-
-
-@dataclass(frozen=True, slots=True)
-class PreparedRecord:
-    """All that is needed to commit or abort the migration of a paused tree, even after its worker has died.
-    It is kept in promise.json.
-    """
-
-    operation: str
-    job: str
-    tree: int
-    role: str
-    parked: dict[str, Any]
-    """The `PausedTree`, as JSON."""
-    routes: dict[str, Any]
-    """The tree's `RouteChanges`. A source has only `resets`: its connections that lead out of the job."""
-    decider: dict[str, str]
-    worker: dict[str, Any]
-    """The pid, start time, boot and pid namespace of the worker, to check whether it still lives."""
-    due: float
-    """The time (CLOCK_MONOTONIC) at which the migration's pause reaches `--max-pause`."""
-    gpu: GpuRecord | None = None
-    container: ContainerMigrationInfo = field(default_factory=ContainerMigrationInfo)
 
 
 class PreparedState:

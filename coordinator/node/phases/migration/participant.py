@@ -291,7 +291,6 @@ class MigrationParticipant(Participant):
         migrating_tree = self._guarded_tree
         pid = os.getpid()
         assert migrating_tree is not None and self.stopped_since is not None
-        worker = {"pid": pid, "starttime": procfs.read_stat(pid).starttime}
         record = PreparedRecord(
             operation=request.operation,
             job=request.job,
@@ -300,7 +299,12 @@ class MigrationParticipant(Participant):
             parked=migrating_tree.paused_tree().to_json(),
             routes={**self._rerouting["routes"]} if self._rerouting else {"resets": self._resets},
             decider=asdict(request.decider),
-            worker=worker | {"boot": procfs.boot_id(), "space": procfs.own_pid_namespace()},
+            worker={
+                "pid": pid,
+                "starttime": procfs.read_stat(pid).starttime,
+                "boot": procfs.boot_id(),
+                "space": procfs.own_pid_namespace(),
+            },
             due=self.stopped_since + self.pause_limit,
             gpu=self._gpu_record(),
             container=self._container,

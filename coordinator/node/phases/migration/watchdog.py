@@ -16,14 +16,20 @@ import signal
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
+from cw_snapshot.coordinator.node.phases.migration.prepared_record import PreparedRecord
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
-from cw_snapshot.coordinator.records.directory import BusyError, job_lock, read_json, read_record
+from cw_snapshot.coordinator.records.directory import (
+    BusyError,
+    job_lock,
+    parse_record,
+    read_json,
+    read_record,
+)
 from cw_snapshot.coordinator.records.jobs.decision_log import DecisionLog
 from cw_snapshot.coordinator.records.jobs.local import JobState, JobStore, read_records, tree_stores
 from cw_snapshot.coordinator.records.jobs.migration_files import FOOTPRINT_FILE, PREPARED_FILE
@@ -117,33 +123,32 @@ class MigrationWatchdog:
     def _resolve(self, path: Path) -> None:
         """Finish the migration of a `PreparedRecord`'s file if its worker is dead. Kill an overdue worker."""
         try:
-            document = json.loads(path.read_text())
+            record = parse_record(json.loads(path.read_text()), PreparedRecord, path)
         except FileNotFoundError:
             return
         except ValueError as error:  # only a crash of the node leaves it half written
             log_dropped(error)
-            document = None
-        if document is None or document["worker"]["boot"] != boot_id():
+            record = None
+        if record is None or record.worker["boot"] != boot_id():
             path.unlink()  # the node has rebooted, so the tree is gone
             return
-        if process_alive(**document["worker"]):
-            if self._is_worker_overdue(document):
-                os.kill(document["worker"]["pid"], signal.SIGKILL)  # it may hang; we can do the rest
-        elif not document.get("gpu"):
-            self._apply(path, document["job"])
+        if process_alive(**record.worker):
+            if self._is_worker_overdue(record):
+                os.kill(record.worker["pid"], signal.SIGKILL)  # it may hang; we can do the rest
+        elif not record.gpu:
+            self._apply(path, record.job)
         elif path not in self._applying_in_threads:
             # GPUs may need minutes, for which no other tree must wait.
             self._applying_in_threads.add(path)
-            runtime.start_thread(self._apply_in_thread, path, document["job"], name="apply apart")
+            runtime.start_thread(self._apply_in_thread, path, record.job, name="apply apart")
 
-    def _is_worker_overdue(self, document: dict[str, Any]) -> bool:
-        """Return whether the worker that wrote this `PreparedRecord` should have finished by now."""
-        outcome = self._decisions.outcome(document["operation"])
+    def _is_worker_overdue(self, record: PreparedRecord) -> bool:
+        """Return whether the worker that wrote this record should have finished by now."""
+        outcome = self._decisions.outcome(record.operation)
         # Applying an outcome takes time: a source discards its tree, and GPUs get their memory back.
-        patience = deadlines.DISCARD if outcome and document["role"] == "source" else deadlines.NETWORK
-        gpu_seconds: float = document["gpu"]["seconds"] if outcome and document.get("gpu") else 0
-        max_pause_at: float = document["due"]
-        return runtime.monotonic() > max_pause_at + patience.total_seconds() + gpu_seconds
+        patience = deadlines.DISCARD if outcome and record.role == "source" else deadlines.NETWORK
+        gpu_seconds: float = record.gpu["seconds"] if outcome and record.gpu else 0
+        return runtime.monotonic() > record.due + patience.total_seconds() + gpu_seconds
 
     def _apply_in_thread(self, path: Path, job: str) -> None:
         try:
@@ -155,10 +160,8 @@ class MigrationWatchdog:
             self._applying_in_threads.remove(path)
 
     def _apply(self, path: Path, job: str) -> None:
-        from cw_snapshot.coordinator.node.phases.migration.commit import (  # most agents never need it
-            PreparedRecord,
-            PreparedState,
-        )
+        # Late, because most agents never need them.
+        from cw_snapshot.coordinator.node.phases.migration.commit import PreparedState
         from cw_snapshot.coordinator.node.phases.migration.gpu_resume import kill_if_lost
 
         resolved = False

@@ -1,0 +1,21 @@
+"""The JSON forms of `CacheLocations` and `CachePin`, which explain the fields."""
+
+from __future__ import annotations
+
+from typing import NotRequired, TypedDict
+
+
+class CacheLocationsJson(TypedDict):
+    job: str
+    peers: dict[str, tuple[str, int, str]]
+    objects: dict[str, tuple[int, list[str]]]
+    small: NotRequired[dict[str, str]]
+    whole: NotRequired[bool]
+    listings: NotRequired[list[str]]
+
+
+class CachePinJson(TypedDict):
+    schema: str
+    pin: dict[str, object]
+    """The fields of a `CachePin`, which depend on `schema`."""
+    checksum: str
