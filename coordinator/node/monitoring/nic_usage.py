@@ -56,7 +56,9 @@ def stats_of(pid: int) -> NetStatsOrSilence | None:
     """Return one process's statistics, or under `silent` why there are none; None without the plugin."""
     try:
         answer = net_control.request(pid, "stats")
-        return None if answer is None else {**trimmed_reply(answer, NetStats)}
+        if answer is None:
+            return None
+        return {**trimmed_reply(answer, NetStats)}
     except (net_control.PluginSilentError, net_control.PluginRefusedError) as error:
         return _silent(error.message)
     except ValueError:
