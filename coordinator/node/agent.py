@@ -28,6 +28,7 @@ from cw_snapshot._certificates import COORDINATOR
 from cw_snapshot._system.launcher import python_module
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import caller_context, runtime
+from cw_snapshot.coordinator.host.caller_context import RequesterJson
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.logs.operation_id import set_thread_operation
 from cw_snapshot.coordinator.host.resource_limits import callers_limits
@@ -90,7 +91,7 @@ together, and may never use some.
 """
 _SPAWNER_CHECK = timedelta(seconds=30)
 """How often an idle agent checks that process. A check reads the status of about 700 files."""
-CALLER: ContextVar[dict[str, Any]] = ContextVar("caller")
+CALLER: ContextVar[RequesterJson] = ContextVar("caller")
 """Who made the gRPC call that this thread is answering: the client's address, and the user for whom
 it acts.
 """
@@ -178,13 +179,13 @@ class Agent:
             needs, lambda: bool(self._under_way), after=_FIRST_SPAWNER, every=_SPAWNER_CHECK
         )
 
-    def authenticate(self, call: str, context: grpc.ServicerContext) -> dict[str, Any]:
+    def authenticate(self, call: str, context: grpc.ServicerContext) -> RequesterJson:
         """Check the caller's certificate. Return who calls, from where, and for whom.
 
         :raises NotCoordinatorError: the certificate is not a coordinator's.
         """
         set_thread_operation("")  # this thread has answered other calls before
-        caller = {"via": "agent", "address": context.peer()}
+        caller: RequesterJson = {"via": "agent", "address": context.peer()}
         try:
             _check_caller(context)
         except NotCoordinatorError as error:
@@ -193,7 +194,7 @@ class Agent:
         metadata = dict(context.invocation_metadata())
         set_thread_operation(str(metadata.get(service.OPERATION, "")))
         _log.debug("call %s from %s", call, caller["address"])
-        requester = json.loads(metadata.get(service.WHO, "{}"))
+        requester: RequesterJson = json.loads(metadata.get(service.WHO, "{}"))
         # The address comes last, so that the caller's metadata can't replace it.
         return {**caller, **requester, "address": caller["address"]}
 
@@ -316,7 +317,9 @@ class Agent:
             return facts
 
         self._gate.take_over(request.job, request.epoch)
-        with audit.action(self._settings, "stop", job=request.job, nodes=[self._node], who=CALLER.get({})):
+        with audit.action(
+            self._settings, "stop", job=request.job, nodes=[self._node], who=CALLER.get(RequesterJson())
+        ):
             if request.stops_job:
                 with dropping(OSError):  # a full disk must not keep a job from being stopped
                     mark_job_stopped(store.find(request.job).record)
@@ -352,7 +355,9 @@ class Agent:
             raise NotPermittedError()
         _log.debug("question about %s", request.topic)
         question = json.loads(request.json)
-        answer = topics.answer(request.topic, self._node, self._settings, question, CALLER.get({}))
+        answer = topics.answer(
+            request.topic, self._node, self._settings, question, CALLER.get(RequesterJson())
+        )
         return wire.Reply(json=json.dumps(answer))
 
     def _has_operation(self, job: str) -> bool:
@@ -379,7 +384,7 @@ class Agent:
         with ExitStack() as call_scope:
             yield from self._operate(messages, context, call_scope)
 
-    def _admit(self, begin: wire.Begin, caller: dict[str, Any], call_scope: ExitStack) -> None:
+    def _admit(self, begin: wire.Begin, caller: RequesterJson, call_scope: ExitStack) -> None:
         """Count the operation against its caller's limits and record its epoch, or raise `CwError`.
 
         :param call_scope: the operation counts against those limits until this is closed.
@@ -431,7 +436,7 @@ class Agent:
         self,
         first_message: wire.ToNode,
         messages: Iterator[wire.ToNode],
-        caller: dict[str, Any],
+        caller: RequesterJson,
         context: grpc.ServicerContext,
     ) -> Iterator[wire.FromNode]:
         begin = first_message.begin
@@ -477,7 +482,7 @@ class Agent:
 
 def _user() -> int | None:
     """Return the uid of the ordinary user for whom this thread's call is made; None for root."""
-    return caller_context.ordinary_uid(CALLER.get({}))
+    return caller_context.ordinary_uid(CALLER.get(RequesterJson()))
 
 
 def _job_facts(view: JobView) -> wire.JobFacts:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
 
 from cw_snapshot.coordinator.host import caller_context, runtime
+from cw_snapshot.coordinator.host.caller_context import RequesterJson
 from cw_snapshot.coordinator.node.quotas.slots import SlotCounter, SlotLimit
 from cw_snapshot.coordinator.records.owners import ROOT, of_uid
 
@@ -29,7 +29,7 @@ class CallLimiter:
         self._lock = runtime.new_lock()
 
     @contextmanager
-    def counting(self, call: str, caller: Mapping[str, Any]) -> Iterator[None]:
+    def counting(self, call: str, caller: RequesterJson) -> Iterator[None]:
         """A context that counts a call to the agent against its owner's limit on concurrent calls. Root's
         calls are not counted.
 

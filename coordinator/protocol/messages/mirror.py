@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any, NotRequired, TypedDict
+from typing import NotRequired, TypedDict
 
 from cw_snapshot.coordinator.config.settings import parse_size
+from cw_snapshot.coordinator.host.caller_context import RequesterJson
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, NoAnswer, Topic, TreeQuestion
 from cw_snapshot.errors import UsageError
 
@@ -85,7 +86,7 @@ class CloseMirrorQuestion(JobQuestion):
 
 
 class MirrorStateQuestion(TreeQuestion):
-    who: NotRequired[Mapping[str, Any]]
+    who: NotRequired[RequesterJson]
     """The caller. The agent sets this."""
 
 

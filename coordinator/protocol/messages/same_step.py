@@ -23,6 +23,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NotRequired, TypedDict
 
+from cw_snapshot.coordinator.host.caller_context import RequesterJson
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, NoAnswer, Topic, TreeQuestion
 from cw_snapshot.same_step.plan import ReplayPlan, RescueReport
 
@@ -46,7 +47,7 @@ class FingerprintsWanted(TypedDict):
 
 class HookQuestion(TreeQuestion):
     fingerprints: NotRequired[FingerprintsWanted]
-    who: NotRequired[Mapping[str, Any]]
+    who: NotRequired[RequesterJson]
     """The caller. The agent sets this."""
 
 

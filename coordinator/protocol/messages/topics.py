@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Generic, Literal, NotRequired, TypedDict, TypeVar
 
+from cw_snapshot.coordinator.host.caller_context import RequesterJson
 from cw_snapshot.coordinator.protocol.messages.caches import CacheLocationsJson, CachePinJson
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.messages.records import FindingJson, LeaseJson, LeaseStateJson
@@ -57,7 +58,7 @@ class RanksQuestion(TreeQuestion):
     """How many processes with NCCL communicators the tree should have."""
     alone: bool
     """The job has one container, so its record is among the node's own."""
-    who: NotRequired[Mapping[str, Any]]
+    who: NotRequired[RequesterJson]
     """The caller. The agent sets this."""
 
 
@@ -175,7 +176,7 @@ class RollbackQuestion(JobQuestion):
 
 
 class RemoveQuestion(JobQuestion):
-    who: NotRequired[dict[str, Any]]
+    who: NotRequired[RequesterJson]
     """The user and address of the caller that asks to remove the job's records. The agent sets this from the
     authenticated call, overwriting any value sent.
     """
@@ -503,7 +504,7 @@ class NicUseQuestion(TypedDict):
     nic: str
     disable: bool | None
     """False enables the NIC, and None changes nothing."""
-    who: NotRequired[Mapping[str, Any]]
+    who: NotRequired[RequesterJson]
     """The caller. The agent sets this."""
 
 
