@@ -39,6 +39,7 @@ from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError, ExitCode
 
 if TYPE_CHECKING:
+    from cw_snapshot.coordinator.node.monitoring.plugin_replies import ProcessNetStats
     from cw_snapshot.coordinator.protocol.relay.groups import RelayRoutes
     from cw_snapshot.coordinator.protocol.relay.link import RelayedStream, RelayLink
 
@@ -338,7 +339,7 @@ class AgentClient:
         block: wire.LogBlock = AgentCall(self, "Log", request, CALL_TIMEOUT)()
         return LogBlock(block.data, block.offset, block.ended, block.path)
 
-    def links_call(self, job: str, tree: int) -> AgentCall[list[dict[str, Any]]]:
+    def links_call(self, job: str, tree: int) -> AgentCall[list[ProcessNetStats]]:
         """Ask for the traffic statistics that our NCCL net plugin keeps in each process of a tree
         (coordinator/node/monitoring/nic_usage.py).
         """

@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache, cached_property, partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.cluster import gpu_nodes, jobs, mirrors, wait
 from cw_snapshot.coordinator.cluster.agents import Cluster
@@ -47,6 +47,7 @@ from cw_snapshot.errors import CwError, ExitCode, UsageError
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.links.straggler_rules import Straggler
     from cw_snapshot.coordinator.node.jobs.logs import LogBlock, ReadLog
+    from cw_snapshot.coordinator.node.monitoring.plugin_replies import ProcessNetStats
     from cw_snapshot.coordinator.operations.jobs.handle import StartedJobJson
 
 
@@ -305,13 +306,13 @@ class ClusterJobHandle(JobHandle):
 
             yield {names[tree]: partial(read, tree) for tree in wanted_trees}
 
-    def link_counters(self) -> tuple[dict[str, list[dict[str, Any]]], list[str]]:
+    def link_counters(self) -> tuple[dict[str, list[ProcessNetStats]], list[str]]:
         nodes = self.current_nodes()
         with self._cluster.connect(nodes) as clients:
             answers = ask_all(
                 {tree: clients[node].links_call(self.id, tree) for tree, node in enumerate(nodes)}
             )
-        processes: dict[str, list[dict[str, Any]]] = {}
+        processes: dict[str, list[ProcessNetStats]] = {}
         errors = []
         for tree, answer in answers.items():
             if isinstance(answer, CwError):

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.links.straggler_rules import Straggler
     from cw_snapshot.coordinator.node.jobs.logs import ReadLog
     from cw_snapshot.coordinator.node.jobs.start import StartRequest
+    from cw_snapshot.coordinator.node.monitoring.plugin_replies import ProcessNetStats
     from cw_snapshot.coordinator.protocol.messages.gpu import NodeVerdicts
     from cw_snapshot.coordinator.protocol.messages.records import FindingJson
     from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
@@ -146,7 +147,7 @@ class JobHandle(ABC):
         """
 
     @abstractmethod
-    def link_counters(self) -> tuple[dict[str, list[dict[str, Any]]], list[str]]:
+    def link_counters(self) -> tuple[dict[str, list[ProcessNetStats]], list[str]]:
         """Return the traffic counters of our NCCL net plugin in each process, by node, and a message for each
         node that does not answer.
         """

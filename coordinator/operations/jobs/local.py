@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.operations.jobs.handle import LOCAL_NODE, JobExit, JobHandle, JobReport
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.links.straggler_rules import Straggler
     from cw_snapshot.coordinator.node.jobs.logs import ReadLog
     from cw_snapshot.coordinator.node.jobs.start import StartRequest
+    from cw_snapshot.coordinator.node.monitoring.plugin_replies import ProcessNetStats
     from cw_snapshot.coordinator.operations.jobs.handle import StartedJobJson
 
 
@@ -134,7 +135,7 @@ class LocalJobHandle(JobHandle):
         self.environment.store.find(self.id)  # raises if there is no such job
         yield {"": partial(read_log, self.environment.store, self.id)}
 
-    def link_counters(self) -> tuple[dict[str, list[dict[str, Any]]], list[str]]:
+    def link_counters(self) -> tuple[dict[str, list[ProcessNetStats]], list[str]]:
         from cw_snapshot.coordinator.node.monitoring import nic_usage
 
         return {LOCAL_NODE: nic_usage.of_processes(self._root_pid())}, []
