@@ -161,7 +161,9 @@ def check_target(
     :param ignored_flags: processor flags that this node may lack.
     :raises RestoreRefusedError: it would not get the GPUs, the driver or the RDMA devices that it needs.
     """
-    sockets = [{**socket, "local": addresses.source_text(socket["local"])} for socket in required["sockets"]]
+    sockets: list[LiveSocketJson] = [
+        {**socket, "local": addresses.source_text(socket["local"])} for socket in required["sockets"]
+    ]
     read_records = whole_digests.attach(map(FileRecord.from_json, required.get("read", ())), required)
     return [
         *platform_info.check_compatibility(required["platform"], criu, ignored_flags),

@@ -4,24 +4,23 @@ from __future__ import annotations
 
 import errno
 import socket
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Collection, Iterator, Sequence
+from typing import TYPE_CHECKING
 
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import holders
 from cw_snapshot.snapshot.kernel.net import tcp_diag
 from cw_snapshot.snapshot.network.socket_peers import bound_to
 
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import SocketEndsJson
+
 _UNCONNECTED = ("listening", "closed")
 _FINISHED = (tcp_diag.TcpState.FIN_WAIT2, tcp_diag.TcpState.TIME_WAIT)
 
 
-def findings(sockets: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
-    """Yield a refusal for each TCP or UDP socket of the job that can't be bound in our network namespace.
-
-    :param sockets: as :func:`cw_snapshot.snapshot.images.metadata.describe.sockets` recorded them at the
-        take.
-    """
+def findings(sockets: Sequence[SocketEndsJson]) -> Iterator[Finding]:
+    """Yield a refusal for each TCP or UDP socket of the job that can't be bound in our network namespace."""
     bound = filter(_needs_free_port, sockets)
     to_bind = {(sock["kind"], sock["local"]) for sock in bound if not sock["local"].endswith(":0")}
     # criu restores a connection even if its port is in use, or if this machine lacks its IPv6 address
@@ -54,7 +53,7 @@ def findings(sockets: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
             )
 
 
-def _needs_free_port(sock: Mapping[str, Any]) -> bool:
+def _needs_free_port(sock: SocketEndsJson) -> bool:
     if sock["kind"] == "udp":
         return True
     return sock["kind"] == "tcp" and sock["state"] in _UNCONNECTED

@@ -80,7 +80,7 @@ from cw_snapshot.snapshot.restore.restored_files import RestoredFiles
 from cw_snapshot.snapshot.restore.target import restore_target
 
 if TYPE_CHECKING:
-    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
+    from cw_snapshot.snapshot.tree_metadata import SocketEndsJson, TreeMetadata
 
 _NOWHERE = Path(os.devnull)
 
@@ -242,7 +242,7 @@ class TreeRestore:
         self.notes += [
             str(finding) for finding in findings if finding.code == platform_info.IGNORED_FLAGS_CODE
         ]
-        sockets = [
+        sockets: list[SocketEndsJson] = [
             {**socket, "local": self._addresses.source_text(socket["local"])}
             for socket in self._metadata["sockets"]
         ]

@@ -53,7 +53,9 @@ def findings(needs: NodeNeeds, root: Root) -> Iterator[Finding]:
             yield refusal("no-such-interface", what, interface, f"add the interface, {_ELSEWHERE}")
     for kind_and_port in needs.dual_stack:
         kind, _, port = kind_and_port.partition(":")
-        yield from bound_ports.findings([{"kind": kind, "state": "listening", "local": f"0.0.0.0:{port}"}])
+        yield from bound_ports.findings(
+            [{"kind": kind, "state": "listening", "local": f"0.0.0.0:{port}", "remote": ""}]
+        )
     for huge_pages in needs.huge_pages:
         yield from _check_huge_pages(huge_pages["exponent"], huge_pages["bytes"])
 
