@@ -11,7 +11,7 @@ from pathlib import Path
 
 ASK = """
 import json, sys, torch
-from cw_snapshot.same_step.state.watch import is_library
+from cw_snapshot.same_step.state.objects import is_library
 print(json.dumps([torch.__file__, [path for path in sys.argv[1:] if not is_library(path)]]))
 """
 

@@ -224,8 +224,8 @@ class Trial:
             return result
 
         if "rescued-in-write" in self.habits:
-            run_operator = glue._OperatorCall.__call__
-            glue._OperatorCall.__call__ = stop_after_write
+            run_operator = glue.OperatorCall.__call__
+            glue.OperatorCall.__call__ = stop_after_write
         if "held" in self.habits and rank == self.world - 1:  # the replay reads the last donor's file
             pass_through, StepGate.pass_through = StepGate.pass_through, never_return
         patches.await_if_peer_lost = waiting.await_recovery = wait

@@ -33,7 +33,7 @@ from .hook import STEP, RankHook
 from .plan import UNWATCHED_STEPS
 from .regions import SHARDED_UPDATE
 from .state import marks
-from .state.watch import SCALARS
+from .state.objects import SCALARS
 
 _MOST_DEPTH = 5
 _NORM = "_global_grad_norm"
@@ -165,9 +165,9 @@ class DeepSpeedPatches:
 
         hook.meet_optimizer(zero_optimizer.optimizer)
         with self._patches.region(STEP):
-            # Tell later rescues not to use the weights until this step ends. `hook.update` is a lock. A
-            # rescue that has begun never releases it, so the rank waits here with its weights unchanged.
-            with hook.update:
+            # Tell later rescues not to use the weights until this step ends. A rescue that has begun never
+            # releases the lock, so the rank waits here with its weights unchanged.
+            with hook.state.lock:
                 log.unusable = "DeepSpeed updates the weights together with the other ranks"
             # The mirror may still be copying the old weights from the GPU.
             hook.state.await_copy()

@@ -3,10 +3,6 @@
 A replay runs the glue too. So the first run journals each operator that reads a tainted tensor. The replay
 takes small results from the journal, and makes hollow tensors for the others.
 
-A large tensor that outlives its step, and that the glue updates in place from the weights alone, is a moving
-average (`lerp_`, `mul_` and `add_`, `AveragedModel`). It is rescued like a parameter. The step in which the
-hook finds it is a stop. The glue may also write the weights from the weights alone, as `clamp_` does.
-
 `JournalingMode._follow` sorts each operator into the first case that fits:
 
     it reads no tainted tensor           it just runs
@@ -16,28 +12,24 @@ hook finds it is a stop. The glue may also write the weights from the weights al
     it is random, or a collective        see `_follow_random_or_collective`
     it is pure                           it is journaled, and a replay rebuilds its results
 
-"State" is what a rescue saves: weights, their averages and optimizer state. The donor's glue may already have
-written some state in the next step. That state is *ahead* when a replay installs it, and `_leave_out` omits
-those writes, so that they don't happen twice. `state/marks.py` lists the `cw_*` attributes of storages.
-
-An average has the same position in a rescue whether or not a rank calls its model. One with the size of a
-buffer, up to 64 KiB, is journaled as a buffer.
+"State" is what a rescue saves: weights, their averages and optimizer state. `operators/state_writes.py` has
+the rules for writing it. `state/marks.py` lists the `cw_*` attributes of storages.
 
 The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations
 
-import functools
-import re
-from typing import Any, Callable, NamedTuple
+from typing import Any, Callable
 
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
+from .operators.calls import PURE, OperatorCall, reads_only_shape, traits_of
+from .operators.state_writes import GlueStateWrites, derives_from_weights, is_running_value
 from .readers import collectives
-from .readers.exported_values import ExportedValues
+from .readers.exported_values import NOT_COMPUTED, ExportedValues
 from .readers.saved_files import SavedFiles
 from .reads_after_step import ReadsAfterStep
 from .state import devices, marks, results
@@ -45,60 +37,6 @@ from .state.kept import KeptTensors, note_write
 from .state.training_state import TrainingState
 from .step_log import StepLog
 from .waiting import await_if_peer_lost
-
-_OF_SHAPE = re.compile(
-    r"aten\.(new_(empty|empty_strided|zeros|ones|full)|(empty|zeros|ones|full|rand|randn|randint)_like)\."
-)
-"""Operators that read only the shape, type and device of their first argument."""
-_PURE = ""
-"""The kind of an operator whose results depend on its inputs alone."""
-
-
-class _OperatorTraits(NamedTuple):
-    name: str
-    kind: str
-    """`view`, `random`, `collective`, `opaque` if its effects are unknown, or `_PURE`."""
-    written_arguments: list[tuple[int, str]]
-    """The position and name of each argument that it writes."""
-
-
-class _OperatorCall:
-    """One call of an operator. It remembers its outcome, so that an error of the hook's never repeats it."""
-
-    def __init__(self, operator: Any, args: Any, keywords: Any) -> None:
-        self.operator = operator
-        self.args = args
-        self.keywords = keywords
-        self.error: Exception | None = None
-        self._results: list[Any] = []
-
-    def __call__(self) -> Any:
-        try:
-            self._results.append(self.operator(*self.args, **self.keywords))
-        except Exception as error:
-            self.error = error
-            raise
-        return self._results[-1]
-
-    def outcome(self) -> Any:
-        """Return the operator's result or raise its error. Call it first if it has not run yet."""
-        if self.error is None:
-            return self._results[-1] if self._results else self()
-        try:
-            raise self.error
-        finally:
-            self.error = None  # its traceback leads back here, and would keep the tensors alive
-
-    def written(self) -> list[Any]:
-        """Return the tensors that the operator writes in place."""
-        args = self.args
-        written_arguments = _traits(self.operator).written_arguments
-        return marks.tensors_in(
-            [
-                args[position] if position < len(args) else self.keywords.get(name)
-                for position, name in written_arguments
-            ]
-        )
 
 
 class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
@@ -112,6 +50,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         self._state = state
         self._late_reads = late
         self._kept = kept
+        self._state_writes = GlueStateWrites(log, state)
         self.collectives = collectives.SkippedCollectives(log)
         self.exported = ExportedValues(log, late)
         self.files = SavedFiles(log, late)
@@ -122,7 +61,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
             for tensor_class in types
         ):
             return NotImplemented  # a DTensor, or a collective's result, comes back as plain tensors
-        call = _OperatorCall(operator, args, kwargs or {})
+        call = OperatorCall(operator, args, kwargs or {})
         if self._log.ban:
             return operator(*args, **call.keywords)
         with self._log.guard:
@@ -148,16 +87,16 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
             note_write(tensor)
         self._kept.add(marks.tensors_in(result))
 
-    def _follow(self, call: _OperatorCall) -> Any:
+    def _follow(self, call: OperatorCall) -> Any:
         """Run or replay an operator, as its kind and the marks of its inputs require."""
         log = self._log
         operator = call.operator
         inputs = marks.tensors_in((call.args, call.keywords))
         self._state.note_leaves(inputs)
-        name, kind, _ = _traits(operator)
+        name, kind, _ = traits_of(operator)
         # An operator such as `zeros_like` reads no values of its first input, so ignore that input. Weights
         # are the exception: a tensor of their shape is mostly written into them later, and must stay tainted.
-        if _reads_only_shape(name) and not _derives_from_weights(inputs[:1]):
+        if reads_only_shape(name) and not derives_from_weights(inputs[:1]):
             inputs = inputs[1:]
         # True for a collective in which all ranks send, such as `all_reduce`. A replay skips only those.
         all_send = False
@@ -168,7 +107,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
             return call()
 
         # A replay skips a save as a whole, so the save's own reads need no notes.
-        is_part_of_save = self.files.saver and kind in (_PURE, "view")
+        is_part_of_save = self.files.saver and kind in (PURE, "view")
         if is_part_of_save and not _writes_tainted(kind, call):
             self.files.note_read(inputs)
             return call()
@@ -179,7 +118,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         if any(hasattr(marks.storage_of(tensor), "cw_lent") for tensor in written):
             log.cannot_skip(f"{name} writes a tensor that shares its memory with a NumPy array")
         # Only pure operators may write the weights: the others can give each replica other values.
-        changes_state = kind != _PURE and "state" in map(marks.role_of, written)
+        changes_state = kind != PURE and "state" in map(marks.role_of, written)
         has_unknown_effect = kind == "opaque" or changes_state or self.files.saver
         if has_unknown_effect or not all(map(marks.is_plain, inputs)):
             self.note_read(highest_level, name)
@@ -189,11 +128,11 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
             for tensor in marks.tensors_in(result):
                 results.taint(tensor, log.step)
             return result
-        if kind == _PURE:
+        if kind == PURE:
             return self._follow_pure(name, call, inputs, written)
         return self._follow_random_or_collective(kind, all_send, call, inputs, written)
 
-    def _follow_view(self, name: str, call: _OperatorCall, inputs: list[Any], level: int) -> Any:
+    def _follow_view(self, name: str, call: OperatorCall, inputs: list[Any], level: int) -> Any:
         """Follow an operator that mostly returns a view. Where it has copied, the copy is tainted too."""
         view = call()
         for copy in marks.tensors_in(view):
@@ -201,15 +140,15 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
                 continue
             self._late_reads.note(inputs, name)
             results.taint(copy, self._log.step)
-            marks.storage_of(copy).cw_of_weights = _derives_from_weights(inputs)
+            marks.storage_of(copy).cw_of_weights = derives_from_weights(inputs)
             marks.mark(copy, marks.HOLLOW if self._log.skipping else level)
         return view
 
-    def _follow_pure(self, name: str, call: _OperatorCall, inputs: list[Any], written: list[Any]) -> Any:
+    def _follow_pure(self, name: str, call: OperatorCall, inputs: list[Any], written: list[Any]) -> Any:
         """Follow an operator whose results depend on its inputs alone."""
         state_tensors = []
         for tensor in written:
-            is_state = self._register_write(tensor, inputs, name)
+            is_state = self._state_writes.register(tensor, inputs, name)
             if is_state:
                 state_tensors.append(tensor)
         if not state_tensors:
@@ -226,14 +165,14 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
                 result = self._journaled(name, call, inputs, written)
                 self._state.written = devices.mark_streams(state_tensors)
                 return result
-            return self._leave_out(name, call, written, returns=bool(call.operator._schema.returns))
+            return self._leave_out(name, call, written)
 
     def _follow_random_or_collective(
-        self, kind: str, all_send: bool, call: _OperatorCall, inputs: list[Any], written: list[Any]
+        self, kind: str, all_send: bool, call: OperatorCall, inputs: list[Any], written: list[Any]
     ) -> Any:
         """Follow a random operator or a collective. Their results are not the same on all replicas."""
         log = self._log
-        name = _traits(call.operator).name
+        name = traits_of(call.operator).name
         if any(is_running_value(tensor, log.step) for tensor in written):
             log.cannot_skip(f"{name} keeps a large running value of gradients or activations")
         if kind == "random":
@@ -247,7 +186,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
             marks.storage_of(tensor).cw_of_weights = False
         return result
 
-    def _follow_random(self, name: str, call: _OperatorCall, inputs: list[Any], written: list[Any]) -> Any:
+    def _follow_random(self, name: str, call: OperatorCall, inputs: list[Any], written: list[Any]) -> Any:
         """Journal a random operator, and the generators as it leaves them."""
         log = self._log
         states_before = results.read_generators()
@@ -274,9 +213,7 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         log.notes.append((key, note))
         return result
 
-    def _follow_collective(
-        self, name: str, call: _OperatorCall, inputs: list[Any], written: list[Any]
-    ) -> Any:
+    def _follow_collective(self, name: str, call: OperatorCall, inputs: list[Any], written: list[Any]) -> Any:
         """Journal a collective that all ranks skip. It may still be running, so no value is read."""
         log = self._log
         returns_work = call.operator.namespace == "c10d"
@@ -313,77 +250,19 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
     def note_read(self, level: int, reader: str) -> None:
         """Note that values of this level go where a replay can't follow them."""
         if level == marks.HOLLOW:
-            self._log.refuse(f"{reader} reads a tensor that was not computed, because its step was skipped")
+            self._log.refuse(f"{reader} {NOT_COMPUTED}")
         if level == marks.TAINTED:
             self._log.cannot_skip(f"{reader} reads weights, gradients or activations")
 
-    def _register_write(self, tensor: Any, inputs: list[Any], name: str) -> bool:
-        """Register that a tensor is about to be written, and return whether it is state.
-
-        A new moving average becomes state here. The step becomes a stop if the average is new, or if the
-        write may differ between replicas.
-        """
-        log = self._log
-        storage = marks.storage_of(tensor)
-        role = marks.role_of(tensor)
-        if is_running_value(tensor, log.step):
-            if not _is_same_on_replicas(inputs):
-                log.cannot_skip(f"{name} keeps a large running value of gradients or activations")
-                return False
-            log.cannot_skip(f"{name} begins a moving average of the weights")
-            self._state.add_average(storage)
-        elif role != "state":
-            return False
-        # A donor's write may differ from this rank's, so the donor's state could not replace ours.
-        elif not _is_same_on_replicas(inputs):
-            log.cannot_skip(f"{name} changes the weights outside the optimizer's step")
-            log.unusable = log.stop
-        return True
-
-    def _write_only(self, other_positions: list[int], name: str, call: Any, written: list[Any]) -> None:
-        """Run a `_foreach_` operator on only the tensors at `other_positions` of its lists."""
-        log = self._log
-        # One call for all averages: the small ones are not rescued, so it must still write those.
-        if "_foreach_" not in name or len(call.args[0]) != len(written):
-            log.refuse(f"{name} writes both rescued tensors and other tensors in one call")
-        args = [
-            [argument[index] for index in other_positions] if isinstance(argument, list) else argument
-            for argument in call.args
-        ]
-        if marks.HOLLOW in map(marks.level_of, marks.tensors_in(args)):
-            log.refuse(f"{name} reads a tensor that was not computed, because its step was skipped")
-        call.operator(*args, **call.keywords)
-
-    def _leave_out(self, name: str, call: Any, written: list[Any], returns: bool) -> Any:
-        """Pass over a write whose effect the installed tensors already hold.
-
-        The donor may have been rescued some writes into the next step. `TrainingState.ahead` has their count.
-        """
-        log = self._log
-        state = self._state
-        log.expect(name, name)
-        state_by_storage = {
-            id(marks.storage_of(tensor)): tensor for tensor in written if marks.role_of(tensor) == "state"
-        }
-        returns_several = len(written) > 1 and returns
-        if returns_several or any(state.writes[key] > state.ahead.get(key, 0) for key in state_by_storage):
-            log.refuse(f"{name} writes tensors that were rescued at different points of the step")
-        other_positions = [index for index, tensor in enumerate(written) if marks.role_of(tensor) != "state"]
-        if other_positions:
-            self._write_only(other_positions, name, call, written)
-        result = written[0] if returns else None
-        still_ahead = [
-            tensor for key, tensor in state_by_storage.items() if state.writes[key] < state.ahead[key]
-        ]
-        log.notes.append((name, self._describe(result, written)))
-        for key in state_by_storage:
-            if state.writes[key] == state.ahead[key]:
-                del state.ahead[key]
-        for tensor in still_ahead:
-            marks.mark(tensor, marks.HOLLOW)
+    def _leave_out(self, name: str, call: OperatorCall, written: list[Any]) -> Any:
+        """Journal a write whose effect the installed state already holds, without making it again."""
+        self._log.expect(name, name)
+        result = self._state_writes.leave_out(name, call, written)
+        self._log.notes.append((name, self._describe(result, written)))
+        self._state_writes.update_ahead(written)
         return result
 
-    def _journaled(self, name: str, call: Any, inputs: list[Any], written: list[Any]) -> Any:
+    def _journaled(self, name: str, call: OperatorCall, inputs: list[Any], written: list[Any]) -> Any:
         """Run an operator and journal its results, or rebuild them from the journal."""
         log = self._log
         # Zeroing a whole storage does not depend on its old values, so they may be hollow.
@@ -394,12 +273,12 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
             self._late_reads.note(inputs, name, written)
         # The first run's note of this call. None outside of a replay, or beyond the journal's end.
         note = log.expect(name, name)
-        of_weights = _derives_from_weights(inputs)
+        of_weights = derives_from_weights(inputs)
         has_hollow_input = not clears and marks.HOLLOW in map(marks.level_of, inputs)
         must_replay = log.skipping or has_hollow_input
         if note is not None and must_replay:
             if not log.skipping and "state" in map(marks.role_of, written):
-                log.refuse(f"{name} reads a tensor that was not computed, because its step was skipped")
+                log.refuse(f"{name} {NOT_COMPUTED}")
             log.notes.append((name, note))
             with log.guard:
                 result = _rebuild(note, written, log.step, len(log.notes) - 1)
@@ -421,17 +300,17 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
                 storage.cw_cleared = log.step
         return result
 
-    def _run_on_hollow(self, name: str, call: Any, written: list[Any], of_weights: bool) -> Any:
+    def _run_on_hollow(self, name: str, call: OperatorCall, written: list[Any], of_weights: bool) -> Any:
         """Run an operator on the way to a write that will be left out. Its results are hollow."""
         log = self._log
-        is_random = _traits(call.operator).kind == "random"
+        is_random = traits_of(call.operator).kind == "random"
         may_feed_omitted_write = not is_random and of_weights and self._state.ahead
         if not may_feed_omitted_write or any(map(marks.role_of, written)):
-            log.refuse(f"{name} reads a tensor that was not computed, because its step was skipped")
+            log.refuse(f"{name} {NOT_COMPUTED}")
         result = call()
         outputs = marks.tensors_in([result, written])
         if not outputs:
-            log.refuse(f"{name} reads a tensor that was not computed, because its step was skipped")
+            log.refuse(f"{name} {NOT_COMPUTED}")
         # Tainted first, so that the note does not take these meaningless values for true ones.
         for tensor in outputs:
             marks.mark(tensor, marks.TAINTED)
@@ -459,68 +338,8 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         return entries, slots[0] if tree_spec is None else tree_unflatten(slots, tree_spec)
 
 
-@functools.cache
-def _traits(operator: Any) -> _OperatorTraits:
-    """Classify an operator by its schema and tags."""
-    name = str(operator)
-    if not isinstance(operator, torch._ops.OpOverload):
-        return _OperatorTraits(name, "opaque", [])
-    writes = [
-        (position, argument.name)
-        for position, argument in enumerate(operator._schema.arguments)
-        if argument.alias_info and argument.alias_info.is_write
-    ]
-    reads_no_values = operator.is_view or torch.Tag.inplace_view in operator.tags or "record_stream" in name
-    if reads_no_values:
-        return _OperatorTraits(name, "view", writes)
-    if operator.namespace == "c10d":  # their schemas don't say that they write their first argument
-        writes = [(0, "")]
-    if collectives.is_collective(operator):
-        return _OperatorTraits(name, "collective", writes)
-    if "c10d" in operator.namespace:
-        is_wait = operator._schema.name.endswith(("::wait_tensor", "::_wrap_tensor_autograd"))
-        return _OperatorTraits(name, "view" if is_wait else "opaque", writes)
-    is_random = torch.Tag.nondeterministic_seeded in operator.tags
-    return _OperatorTraits(name, "random" if is_random else _PURE, writes)
-
-
-def is_running_value(tensor: Any, step: int) -> bool:
-    """Tell whether a tensor is a running value, such as a sum over steps.
-
-    That is a tensor which has been tainted since before the last step, and is no state, buffer or gradient.
-    """
-    if tensor is None or marks.role_of(tensor):
-        return False
-    return bool(getattr(marks.storage_of(tensor), "cw_step", step) < step - 1)
-
-
-def _writes_tainted(kind: str, call: _OperatorCall) -> bool:
+def _writes_tainted(kind: str, call: OperatorCall) -> bool:
     return kind != "view" and any(map(marks.level_of, call.written()))
-
-
-@functools.cache
-def _reads_only_shape(name: str) -> bool:
-    return bool(_OF_SHAPE.match(name))
-
-
-def _derives_from_weights(tensors: list[Any]) -> bool:
-    """Tell whether all tainted tensors among these come from the weights, not gradients or activations."""
-    return all(
-        marks.role_of(tensor) in ("state", "buffer")
-        or getattr(marks.storage_of(tensor), "cw_of_weights", False)
-        for tensor in tensors
-        if marks.level_of(tensor)
-    )
-
-
-def _is_same_on_replicas(tensors: list[Any]) -> bool:
-    """Tell whether a write from these inputs is the same on all replicas.
-
-    A large clean tensor may be the rank's own data.
-    """
-    return _derives_from_weights(tensors) and all(
-        marks.level_of(tensor) or tensor.numel() <= results.SMALL for tensor in tensors
-    )
 
 
 class _Slot:

@@ -21,10 +21,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Callable, Protocol
 
-import torch
-
 from . import frameworks
-from .gate.step_gate import NOT_READY, StepGate
+from .gate.step_gate import NOT_READY, StepGate, StepVotes
 from .glue import JournalingMode
 from .journal import StepRecord
 from .mirror import rank_mirror
@@ -35,17 +33,18 @@ from .slot import VersionStamp
 from .state import devices, marks, results
 from .state.group_counters import assign_counters
 from .state.kept import KeptTensors
+from .state.objects import find_state
+from .state.periodic_search import PeriodicSearch
 from .state.pipelines import PipelineSchedules
 from .state.training_state import TrainingState
-from .state.watch import Found, StateWatch, find_state, users_globals
+from .state.watch import StateWatch
+from .state.weights.optimizers import parameters_of
 from .step_hooks import StepHooks
 from .step_log import StepLog
 from .waiting import await_if_peer_lost, say
 
 STEP = "the optimizer's step"
 _COUNTERS = "the counters in the optimizer's `param_groups`"
-_SEARCH_EVERY = 256
-"""Steps between two searches for the objects to watch."""
 _MOST_NEWCOMERS = 8
 """The most new models, and new optimizers, after the first steps. The hook keeps all of them alive."""
 _MOST_NOTES = 200_000
@@ -100,16 +99,12 @@ class RankHook:
         """None again once the replay has ended well."""
         self.comparison: RunningComparison | None = None
         self.update = self.state.lock
-        """The lock that is held while the weights change."""
+        """`state.lock`, under the name by which a rescue finds it in the hooks of all releases."""
         self.pending_update: Callable[[], Any] | None = None
         """Finishes the step, while the rank is at the gate."""
 
         # Finding the script's state.
-        self.compiled: dict[Any, Any] = {}
-        """The compiled functions that the glue has called. The models that they call are not seen."""
-        self._pending_search: Found = {}
-        """Objects to watch are searched in two steps in a row. Between those, this has the first result."""
-        self._next_search_step = UNWATCHED_STEPS - 1
+        self.search = PeriodicSearch(self.state)
         self._newcomer_counts: Counter[str] = Counter()
         self.step_hooks = StepHooks(self.log)
         self.schedules = PipelineSchedules()
@@ -168,7 +163,7 @@ class RankHook:
         if self._newcomer_counts[category] > _MOST_NEWCOMERS:
             self.log.forbid(f"the script makes new {category} again and again")
 
-    def check_length(self) -> None:
+    def ban_if_step_too_long(self) -> None:
         if len(self.log.notes) > _MOST_NOTES:
             self.log.forbid(f"more than {_MOST_NOTES} calls lie between two steps of an optimizer")
 
@@ -181,7 +176,7 @@ class RankHook:
         log = self.log
         state = self.state
         agreed_number = 0
-        record = self._record(optimizer)
+        record = self._finish_record(optimizer)
         if not log.ban:
             with log.guard:
                 state.before_update(optimizer, log.step, skipping=log.skipping)
@@ -196,12 +191,11 @@ class RankHook:
             self.pending_update = finish
             agreed_number = self._pass_gate(record, optimizer)
 
-        holding_comparison = None
-        with self.update:
+        with state.lock:
             self.pending_update = None
             next_steps_stop = ""
             if log.skipping or log.ban:
-                self._pending_search = {}
+                self.search.drop_first_pass()
                 yield
             else:
                 with self._watched(optimizer):
@@ -213,17 +207,7 @@ class RankHook:
                 state.begin_step()
                 self._make_version(record.token)
 
-            # `log.first_run` has the journal that a replay follows, and is empty until the skipping begins.
-            is_banned_before_skipping = log.ban and not log.first_run
-            all_ranks_have_plan = agreed_number or log.skipping
-            if self.replay and is_banned_before_skipping:
-                self.replay.give_up(self)
-            elif self.replay and all_ranks_have_plan:
-                self.replay.advance(self)
-            elif self.comparison and agreed_number:
-                holding_comparison = self.comparison
-                self.report_comparison()
-
+            holding_comparison = self._advance_request(is_agreed=bool(agreed_number))
             log.next_step()
             self.kept.step = log.step
             log.stop = "" if log.skipping else next_steps_stop
@@ -234,12 +218,34 @@ class RankHook:
         if holding_comparison:  # outside of the lock, which the rescue needs
             holding_comparison.stand_still()
 
+    def _advance_request(self, *, is_agreed: bool) -> RunningComparison | None:
+        """Go on with the agent's request after a step. Return a comparison for which to stand still.
+
+        :param is_agreed: all ranks have voted for the request at this step's gate.
+        """
+        log = self.log
+        # `log.first_run` has the journal that a replay follows, and is empty until the skipping begins.
+        is_banned_before_skipping = log.ban and not log.first_run
+        all_ranks_have_plan = is_agreed or log.skipping
+        if self.replay and is_banned_before_skipping:
+            self.replay.give_up(self)
+        elif self.replay and all_ranks_have_plan:
+            self.replay.advance(self)
+        elif self.comparison and is_agreed:
+            comparison = self.comparison
+            self.report_comparison()
+
+            return comparison
+        return None
+
     def _make_version(self, token: int) -> None:
         if self.log.skipping or self.log.ban:
             return
         if self.mirror and self.gate:
             stamp = VersionStamp(self.gate.own.rank, self.log.step, token)
-            self.mirror.end_step(stamp, self.gate.mirror_vote, overlap=not self._writes_between_updates)
+            self.mirror.end_step(
+                stamp, self.gate.lowest_mirror_vote, overlap=not self._writes_between_updates
+            )
 
     def _note_counters(self) -> None:
         """Begin a step's notes with what the last update has changed in `param_groups`, or repeat that."""
@@ -273,17 +279,16 @@ class RankHook:
                 gate.turn_off(f"on rank {gate.own.rank}, {log.ban}")
             position = self._position_of(optimizer)
             request = self._request_to_vote_for()
-            gate.collectives = self.glue.collectives.digest()
+            mirror_vote = NOT_READY
             if self.mirror and self._may_be_target(record, position):
-                gate.mirror_vote = self.mirror.vote()
-            else:
-                gate.mirror_vote = NOT_READY
+                mirror_vote = self.mirror.vote()
             needs_version = not self.replay and self.comparison and self.comparison.at_version
-            if needs_version and gate.mirror_vote == NOT_READY:
+            if needs_version and mirror_vote == NOT_READY:
                 request = None
 
             self.state.await_copy()
-            agreed_number = gate.pass_through(log.step, record, request.number if request else 0, position)
+            votes = StepVotes(position, mirror_vote, self.glue.collectives.digest())
+            agreed_number = gate.pass_through(log.step, record, request.number if request else 0, votes)
             if gate.off and not log.ban:
                 log.forbid(gate.off, at_line=False)
         return agreed_number
@@ -326,16 +331,15 @@ class RankHook:
         if kept_result_step:
             stops.append((kept_result_step, "the script keeps a large result of that step"))
         has_recent_stop = any(step >= log.step - 2 for step, _ in stops)
-        has_just_turned = self.late.turns_to_whole_results(has_recent_stop)
+        has_just_turned = self.late.turn_to_whole_results_if_due(has_recent_stop)
         if has_just_turned:
             # A stop, so that a replay computes this step and makes the same choice.
             stops.insert(0, (log.step, "the hook starts to record large results in full at this step"))
         return stops
 
-    def _record(self, optimizer: Any) -> StepRecord:
-        """Return the record of the step that ends now. After a ban, it has only the ban as a stop."""
+    def _finish_record(self, optimizer: Any) -> StepRecord:
+        """Make the last note of the step that ends now, and return its record."""
         log = self.log
-        state = self.state
         if not log.ban:
             with log.guard:
                 # A replay must arrive at the same learning rate and other settings.
@@ -344,35 +348,35 @@ class RankHook:
                 log.notes.append((key, True))
                 if log.skipping:
                     return StepRecord(stops=[], fingerprints=[], notes=b"", buffers=[])
-                # A replay computes this step, so the gradients must not be placeholders from a skipped step.
-                if log.first_run:
-                    gradients = [
-                        parameter.grad for group in optimizer.param_groups for parameter in group["params"]
-                    ]
-                    self.regions.require_computed(STEP, marks.tensors_in(gradients))
-                if state.replaced():
-                    log.cannot_skip("the script replaces the `.data` of a parameter")
-                    log.unusable = log.stop
-                self.glue.end_step()
-                stops = self._collect_stops()
-
-                # In the first step only the optimizer knows the parameters.
-                devices.wait_for_streams(state.parameters or optimizer.param_groups[0]["params"])
-                begins_periodic_search = log.step >= self._next_search_step and not self._pending_search
-                if self.kept.search_due or begins_periodic_search:
-                    self.kept.search(state.own_tensors(), self.schedules.scratch_tensors())
-                unexplained = self.kept.unexplained()
-                if unexplained and not log.stop:
-                    stops.insert(0, (log.step, unexplained))
-
-                spread = self.gate is not None and not self.gate.has_older_hooks
-                fingerprints = state.fingerprints(log.step, of_all=log.step <= UNWATCHED_STEPS, spread=spread)
-                notes = pickle.dumps(log.notes) + log.determinism.nonce
-                return StepRecord(
-                    stops, fingerprints, notes, state.buffer_values(), self.late.values_for_record()
-                )
+                return self._record_computed_step(optimizer)
         # Also reached when the guard has turned an error above into a ban.
         return StepRecord(stops=[(log.step, log.ban)], fingerprints=[], notes=b"", buffers=[])
+
+    def _record_computed_step(self, optimizer: Any) -> StepRecord:
+        log = self.log
+        state = self.state
+        # In a proof, the gradients must not be placeholders from a skipped step.
+        if log.first_run:
+            gradients = [parameter.grad for parameter in parameters_of(optimizer)]
+            self.regions.require_computed(STEP, marks.tensors_in(gradients))
+        if state.replaced():
+            log.cannot_skip("the script replaces the `.data` of a parameter")
+            log.unusable = log.stop
+        self.glue.end_step()
+        stops = self._collect_stops()
+
+        # In the first step only the optimizer knows the parameters.
+        devices.wait_for_streams(state.parameters or optimizer.param_groups[0]["params"])
+        if self.kept.search_due or self.search.begins_at(log.step):
+            self.kept.search(state.own_tensors(), self.schedules.scratch_tensors())
+        unseen_change = self.kept.sample_at_gate()
+        if unseen_change and not log.stop:
+            stops.insert(0, (log.step, unseen_change))
+
+        spread = self.gate is not None and not self.gate.has_older_hooks
+        fingerprints = state.fingerprints(log.step, of_all=log.step <= UNWATCHED_STEPS, spread=spread)
+        notes = pickle.dumps(log.notes) + log.determinism.nonce
+        return StepRecord(stops, fingerprints, notes, state.buffer_values(), self.late.values_for_record())
 
     @contextmanager
     def _watched(self, optimizer: Any) -> Iterator[None]:
@@ -401,7 +405,7 @@ class RankHook:
         if not log.ban:
             with log.guard:
                 with self.state.groups_before.restored():
-                    assigned = self.regions.changes_since(STEP, before)
+                    assigned = self.regions.collect_changes(STEP, before)
                 # The record has the buffers' earlier values.
                 if buffer_versions and buffer_versions != self.state.buffer_versions():
                     log.cannot_skip(f"{STEP} changes a model's buffers")
@@ -424,30 +428,17 @@ class RankHook:
         state = self.state
         has_new_state = state.retaint()
         stop = "the optimizer has new state" if has_new_state else ""
-        if has_new_state or log.step >= self._next_search_step:
+        if has_new_state or self.search.is_due(log.step):
             log.ban = log.ban or frameworks.why_unsupported(state, mirrored=bool(self.mirror))
         log.ban = log.ban or self.kept.ban()
-        if log.step < self._next_search_step:
+        if not self.search.is_due(log.step):
             return stop
 
-        roots = [(type(root).__name__, root) for root in (*state.modules, *state.optimizers)]
-        roots += [("a compiled function", function) for function in self.compiled.values()]
-        # A rescue saves the optimizers' state, so the search is told that it has seen those dicts already.
-        rescued = {id(optimizer.state): ("", None) for optimizer in state.optimizers}
-        previous_search = self._pending_search
-        self._pending_search = find_state(roots + users_globals(), state.positions, rescued)
-        if previous_search:
-            # Only what two searches in a row find is held: the rest would keep activations alive.
-            lasting = {key: entry for key, entry in self._pending_search.items() if key in previous_search}
-            if self.compiled:  # the hook does not see the calls of models inside a compiled function
-                for _, candidate in lasting.values():
-                    if isinstance(candidate, torch.nn.Module) and id(candidate) not in state.positions:
-                        stop = f"a new {type(candidate).__name__} is found"
-                        state.add_model(candidate)
-                        state.taint()
-            self.regions.watch = StateWatch(state.modules, {**lasting, **rescued})
-            self._pending_search = {}
-            self._next_search_step = log.step + _SEARCH_EVERY - 1
+        new_watch, new_models = self.search.run_pass(log.step)
+        if new_watch:
+            self.regions.watch = new_watch
+        if new_models:
+            stop = f"a new {type(new_models[-1]).__name__} is found"
         return stop if log.step > UNWATCHED_STEPS else ""
 
     def _turn_off(self) -> None:
@@ -462,8 +453,7 @@ class RankHook:
         self.kept.let_go()
         self.state.let_go()
         self.regions.watch = StateWatch()
-        self._pending_search = {}
-        self.compiled = {}
+        self.search = PeriodicSearch(self.state)
 
 
 def _settings_of(param_group: dict[str, Any]) -> dict[str, Any]:

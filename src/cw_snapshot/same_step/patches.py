@@ -24,8 +24,8 @@ import torch
 
 from .deepspeed_zero import DeepSpeedPatches
 from .frameworks import prepare_step
-from .glue import is_running_value
 from .hook import STEP, RankHook
+from .operators.state_writes import is_running_value
 from .readers.libraries import LibraryPatches, compares_addresses, has_callbacks
 from .regions import CLIPPING, COMPILED, FORWARD, PIPELINE
 from .state import marks, pipelines
@@ -51,6 +51,7 @@ class _Patches:
         self.journals = False
         """Whether calls are journaled: from the first gate on, until a ban."""
         self.forked = False
+        self._has_compiled = False
         self.running = ""
         """The kind of the region that runs; "" in the glue."""
         self._wrapper_codes: set[types.CodeType] = set()
@@ -118,7 +119,7 @@ class _Patches:
                     hook.meet(model)
                 with hook.log.guard:
                     self._deepspeed.install()
-            hook.check_length()
+            hook.ban_if_step_too_long()
             if hook.ban or not self.journals:
                 return original(*args, **kwargs)
             return hook.regions.run(kind, functools.partial(original, *args, **kwargs), (args, kwargs))
@@ -132,7 +133,7 @@ class _Patches:
             models = []
             if kind == COMPILED:
                 uncompiled = vars(original)["_torchdynamo_orig_callable"]
-                self.hook.compiled[getattr(uncompiled, "__code__", type(uncompiled))] = uncompiled
+                self.hook.search.compiled[getattr(uncompiled, "__code__", type(uncompiled))] = uncompiled
                 models = [leaf for leaf in flatten((args, kwargs), []) if isinstance(leaf, torch.nn.Module)]
             return self._run(kind, original, args, kwargs, models)
 
@@ -184,13 +185,13 @@ class _Patches:
     def _hide_from_dynamo(self) -> None:
         """Keep dynamo from compiling the hook. If that fails, the job is banned."""
         with self.hook.log.guard:
-            is_first_compile = self.hook.regions.may_trace  # cleared below
-            if is_first_compile:
+            if not self._has_compiled:
                 # These run inside regions, where dynamo would compile them after a break of the graph.
                 kept = self.hook.kept
                 for name in ("note_alias", "note_new_data", "begin_region", "end_region"):
                     setattr(kept, name, torch.compiler.disable(getattr(kept, name)))
-            self.hook.regions.may_trace = False
+            self._has_compiled = True
+            self.hook.regions.changing_lines.may_trace = False
             # Dynamo limits the variants of each function, so all models would share our wrappers' limit.
             for code in (*self._wrapper_codes, _Patches.in_glue.fget.__code__, _Patches._step.__code__):  # type: ignore[attr-defined]
                 torch._dynamo.eval_frame.skip_code(code)
@@ -355,7 +356,7 @@ class _Patches:
                 hook.meet(model)
             trains = hook.schedules.note_call(schedule)
             callbacks = pipelines.callbacks_of(schedule)
-        hook.check_length()
+        hook.ban_if_step_too_long()
         if hook.ban or not self.journals:
             return original(schedule, *args, **kwargs)
         # The last stage fills the script's list. A region must not change its inputs, so it returns a list.
@@ -392,8 +393,7 @@ class _Patches:
                 with guard:
                     kept.note_new_data(tensor)
                 if self.in_glue and marks.role_of(tensor) == "state":
-                    # `hook.update` is the lock under which a rescue reads the weights.
-                    with self.hook.update:  # a rescue would otherwise save the other values
+                    with self.hook.state.lock:  # a rescue would otherwise save the other values
                         original.__set__(tensor, new_data)
                     return
             original.__set__(tensor, new_data)

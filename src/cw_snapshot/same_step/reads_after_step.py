@@ -77,7 +77,7 @@ class ReadsAfterStep:
             self.doubt = f"now and then {why}, and a death in such a step is a rollback"
         self._last_read_step = log.step
 
-    def turns_to_whole_results(self, has_new_stop: bool) -> bool:
+    def turn_to_whole_results_if_due(self, has_new_stop: bool) -> bool:
         """Begin to journal results whole if stops go on. Call this once a step; True if that begins now.
 
         If the script also hands its results to NumPy or keeps them, only whole ones let it skip steps. Those

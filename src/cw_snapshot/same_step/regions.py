@@ -4,20 +4,16 @@ The first run journals a note for each region. Its key identifies the inputs, an
 and side effects. A replay compares the key, and rebuilds the results without the call. A side effect that a
 note can't hold makes the step a stop, which a replay must compute.
 
-Start at `RegionRunner.run`. `_describe` makes a note's value, and `_skip` reverses that. There are two side
-paths:
+Start at `RegionRunner.run`. `_describe` makes a note's value, and `_skip` reverses that.
 
-- A region that a rescue interrupts has no results. Its note is a *census*, a digest of the script's Python
-  state, which the replay compares when it gets there (`state/census.py`).
-- After a region has changed a Python object, the next region of its kind is *traced* line by line, only so
-  that the stop's reason can name the line (`state/changing_line.py`).
+A region that a rescue interrupts has no results. Its note is a *census*, a digest of the script's Python
+state, which the replay compares when it gets there (`state/census.py`).
 
 The terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations
 
-import functools
 import io
 import types
 from collections.abc import Iterator, Sequence
@@ -32,11 +28,13 @@ from .reads_after_step import ReadsAfterStep
 from .state import devices, marks, results
 from .state.call_values import ResultPickler, ResultUnpickler, flatten, plain_value
 from .state.census import first_difference, take_census
-from .state.changing_line import ChangingLineTracer
+from .state.changing_line import ChangingLines
+from .state.gradients import hollow_gradient, taint_gradients
 from .state.kept import KeptTensors
+from .state.objects import SCALARS
 from .state.stale_gradients import StaleGradients
 from .state.training_state import TrainingState
-from .state.watch import ABSENT, SCALARS, StateWatch, WatchReading
+from .state.watch import ABSENT, StateWatch, WatchReading
 from .step_log import StepLog
 
 FORWARD = "forward"
@@ -47,8 +45,6 @@ SHARDED_UPDATE = "the update of sharded weights"
 PIPELINE = "a pipeline's step"
 _WITH_BACKWARD = ("backward", PIPELINE)
 _DDP = torch.nn.parallel.DistributedDataParallel
-_MOST_TRACES = 8
-"""A traced region is slow."""
 
 
 class _Interrupted(NamedTuple):
@@ -73,16 +69,11 @@ class RegionRunner:
         """The placeholders that skipped backward passes reuse, by the parameter's position and layout."""
         self.repeated_calls: list[tuple[Any, str, Any, Any]] = []
         """Methods of modules that the running region has called, and that a replay calls in its place."""
-        self.may_trace = True
-        """False once the script uses `torch.compile`, which would compile the tracer."""
+        self.changing_lines = ChangingLines()
         self._running: tuple[Any, WatchReading] | None = None
         """The key of the region that runs, and the watched state before it."""
         self._unchecked_weight_versions: list[int] | None = None
         """The weights' versions before a region, until its writes are checked."""
-        self._changing_lines: dict[str, str] = {}
-        """The line that makes each change, by the stop's reason; "" if it was not found."""
-        self._to_trace: dict[str, tuple[str, Any]] = {}
-        """The reason, and what has changed, by the kind of the region that is traced when it next runs."""
 
     def notes_so_far(self) -> list[Any]:
         """Return the notes of the step under way, for a rescue. A running region gets a census."""
@@ -119,7 +110,7 @@ class RegionRunner:
         before = self._unchecked_weight_versions
         if before is None:
             return False
-        _, all_have_copies = self._state.written_weights(before, self._kept.weights_written_so_far())
+        _, all_have_copies = self._state.weights.find_writes(before, self._kept.weights_written_so_far())
         return not all_have_copies
 
     @contextmanager
@@ -129,7 +120,7 @@ class RegionRunner:
         with self._kept.repeated_in_replay(self._log.guard):
             yield
 
-    def changes_since(self, kind: str, before: WatchReading) -> dict[tuple[int, str], Any]:
+    def collect_changes(self, kind: str, before: WatchReading) -> dict[tuple[int, str], Any]:
         """Return a region's assignments to modules. Any change that can't be journaled makes a stop."""
         assigned = {}
         change = self._kept.end_region()
@@ -146,21 +137,12 @@ class RegionRunner:
                 self._stop_for_change(kind, f"{type(module).__name__}.{name}", (position, name))
         # The first reason for a stop counts, and those above name the object better. So this comes last.
         if change:
-            self._log.cannot_skip(f"{kind} {change.what}")
+            self._log.cannot_skip(f"{kind} {change}")
         return assigned
 
     def _stop_for_change(self, kind: str, name: str, changed_object: Any) -> None:
-        """Make the step a stop, and have the next region of this kind traced to find the changing line."""
         why = f"{kind} changes {name}"
-        needs_trace = why not in self._changing_lines and len(self._changing_lines) < _MOST_TRACES
-        if self.may_trace and needs_trace:
-            self._to_trace.setdefault(kind, (why, changed_object))
-        self._log.cannot_skip(why, self._changing_lines.get(why, ""))
-
-    def _traced(self, call: Callable[[], Any], why: str, tracer: ChangingLineTracer) -> Any:
-        result = tracer.run(call)
-        self._changing_lines[why] = tracer.line
-        return result
+        self._log.cannot_skip(why, self.changing_lines.note_change(kind, why, changed_object))
 
     def _can_journal(self, value: Any) -> bool:
         if isinstance(value, types.MethodType):  # Lightning redirects `forward` for each call
@@ -175,12 +157,13 @@ class RegionRunner:
         if self._state.ahead or marks.HOLLOW in map(marks.level_of, tensors):
             self._log.refuse(f"{kind} gets a tensor that was not computed, because its step was skipped")
 
-    def _check_weights(self, kind: str) -> None:
+    def _settle_weight_writes(self, kind: str) -> None:
         """Make this step a stop if a region has touched more than the parameters' gradients."""
         log = self._log
         before = self._unchecked_weight_versions
         written = self._kept.take_written_weights()
-        if before is not None and not self._state.has_copies_of(before, written):
+        are_accepted = before is None or self._state.weights.accept_writes(before, written)
+        if not are_accepted:
             log.cannot_skip(f"{kind} changes the weights")
             log.unusable = log.stop
         self._unchecked_weight_versions = None
@@ -214,7 +197,7 @@ class RegionRunner:
             versions = _versions(inputs)
             generators = results.read_generators() if users_code else None
             before = self.watch.read(users_code=users_code, callbacks=callbacks)
-            call = self._with_tracer_if_due(kind, call, before)
+            call = self.changing_lines.with_tracer_if_due(kind, call, self.watch, before)
             self.repeated_calls = []
             self._running = (key, before)
             self._note_kind_of_call(kind)
@@ -228,7 +211,7 @@ class RegionRunner:
         except BaseException as error:
             with log.guard:
                 self._kept.end_region()
-                self._check_weights(kind)
+                self._settle_weight_writes(kind)
             # The NaN in hollow gradients may have caused the error. Then the replay is at fault, and is
             # refused.
             if stale_gradients.tensors:
@@ -239,11 +222,11 @@ class RegionRunner:
         self._running = None
         if not log.ban:
             with log.guard:
-                assigned = self.changes_since(kind, before)
+                assigned = self.collect_changes(kind, before)
                 leaves_after = flatten(arguments, [])
                 if versions != _versions(inputs) or not _same_leaves(leaves, leaves_after):
                     log.cannot_skip(f"{kind} changes its input")
-                self._check_weights(kind)
+                self._settle_weight_writes(kind)
                 produced = self._describe(kind, (result, assigned, self.repeated_calls), generators)
                 if kind == CLIPPING:
                     self.require_computed(kind, stale_gradients.written())
@@ -263,15 +246,6 @@ class RegionRunner:
             self._log.refuse(why)
         return None
 
-    def _with_tracer_if_due(
-        self, kind: str, call: Callable[[], Any], before: WatchReading
-    ) -> Callable[[], Any]:
-        if kind not in self._to_trace or not self.may_trace:
-            return call
-        why, changed_object = self._to_trace.pop(kind)
-        tracer = ChangingLineTracer(self.watch.test_for(before, changed_object))
-        return functools.partial(self._traced, call, why, tracer)
-
     def _note_kind_of_call(self, kind: str) -> None:
         """Ask for a search of the heap after each new kind of call.
 
@@ -288,7 +262,7 @@ class RegionRunner:
         if is_proof:
             self.require_computed(kind, inputs)
         self._unchecked_weight_versions = (
-            None if kind in (CLIPPING, SHARDED_UPDATE) else self._state.weight_versions()
+            None if kind in (CLIPPING, SHARDED_UPDATE) else self._state.weights.versions()
         )
         if kind not in (FORWARD, CLIPPING, SHARDED_UPDATE):
             self._log.determinism.begin_backward()
@@ -326,7 +300,7 @@ class RegionRunner:
             log.cannot_skip(f"{kind} returns the first DTensor of a device mesh")
         gradients = []
         if kind in (*_WITH_BACKWARD, COMPILED):
-            gradients = self._taint_gradients()
+            gradients = taint_gradients(self._state.parameters, log.step)
 
         whole = sum(tensor.nbytes for tensor in pickler.tensors) <= self._late_reads.whole_bytes
         entries = [
@@ -336,19 +310,6 @@ class RegionRunner:
         self._kept.add(pickler.tensors, is_result=True)
         advanced_generators = results.changed_random_states(generators) if generators else {}
         return pickled.getvalue(), entries, advanced_generators, gradients
-
-    def _taint_gradients(self) -> list[tuple[int, Any]]:
-        """Mark the gradients as this step's. Return the parameter's position and the layout of each."""
-        gradients = []
-        for position, parameter in enumerate(self._state.parameters):
-            gradient = parameter.grad
-            if gradient is not None:
-                gradients.append((position, _own_layout(gradient, parameter)))
-                storage = marks.storage_of(gradient)
-                storage.cw_level = marks.TAINTED
-                storage.cw_role = "gradient"
-                storage.cw_step = self._log.step
-        return gradients
 
     def _skip(
         self, pickled: bytes, entries: list[Any], generators: results.RandomStates, gradients: list[Any]
@@ -374,33 +335,10 @@ class RegionRunner:
         results.set_random_states(generators)
         for position, layout in gradients:
             if (position, layout) not in self.hollow_gradients:
-                self.hollow_gradients[position, layout] = _hollow_gradient(state.parameters[position], layout)
+                self.hollow_gradients[position, layout] = hollow_gradient(state.parameters[position], layout)
             state.parameters[position].grad = self.hollow_gradients[position, layout]
             marks.storage_of(state.parameters[position].grad).cw_step = step
         return result
-
-
-def _own_layout(gradient: Any, parameter: Any) -> Any:
-    """Return a gradient's placements and local shape; None if it is placed like its parameter.
-
-    Tensor parallelism leaves some gradients replicated or partial. That decides how their norms add up.
-    """
-    if type(gradient) is torch.Tensor or marks.local(gradient) is gradient:
-        return None
-    if gradient.placements == parameter.placements:
-        return None
-    return tuple(gradient.placements), tuple(marks.local(gradient).shape)
-
-
-def _hollow_gradient(parameter: Any, layout: Any) -> Any:
-    if layout is None:
-        return marks.make_hollow(torch.empty_like(parameter), "gradient")
-    placements, local_shape = layout
-    part = marks.make_hollow(marks.local(parameter).new_empty(local_shape), "gradient")
-    global_layout = {"shape": parameter.shape, "stride": parameter.stride()}
-    return type(parameter).from_local(
-        part, parameter.device_mesh, placements, run_check=False, **global_layout
-    )
 
 
 def _versions(tensors: list[Any]) -> list[int]:

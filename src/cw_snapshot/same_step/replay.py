@@ -9,9 +9,6 @@
     computed  the end, without a skipped step: the rank has reached the target first, or its hook is off
     refused   the end after a mismatch: `log.refuse` never returns, and the job must roll back
 
-A rank imports this file at its first use. After an upgrade, the rest of its hook may thus be of the older
-release a357bd17, which lacks `has_older_hooks` and `determinism`. `_determinism` hides that difference.
-
 The terms are defined in `same_step/__init__.py`.
 """
 
@@ -23,6 +20,7 @@ import pickle
 from collections.abc import Mapping, Sequence
 from typing import IO, TYPE_CHECKING, Callable
 
+from .legacy import determinism_of
 from .rescue import read_journal, read_offsets
 from .slot import VersionStamp, read_stamp
 from .state import marks
@@ -31,17 +29,8 @@ if TYPE_CHECKING:
     from .answers import ReplayProgressLine
     from .hook import RankHook
     from .journal import StepRecord
-    from .proof import DeterminismEvidence
 
 _PROOF_STEPS = 2
-
-
-def _determinism(hook: RankHook) -> DeterminismEvidence | None:
-    """Return the rank's evidence on whether the job is deterministic (`proof.py`).
-
-    Return None if some rank has an older hook. The replay must then match exactly, whatever the job.
-    """
-    return None if getattr(hook.gate, "has_older_hooks", True) else hook.log.determinism
 
 
 class RankReplay:
@@ -111,7 +100,7 @@ class RankReplay:
     def _must_repeat_a_step(self, hook: RankHook) -> bool:
         """Return whether the rank must compute another step, to learn whether it is deterministic."""
         step = hook.log.step
-        determinism = _determinism(hook)
+        determinism = determinism_of(hook)
         if determinism is None or determinism.is_refuted:
             return False
         if determinism.has_repeated(self._records.get(step)):
@@ -161,7 +150,7 @@ class RankReplay:
             log.first_run = {step: record for step, record in records.items() if step <= self._target + 1}
         except Exception as error:  # a damaged pickle raises almost anything
             log.refuse(f"the journal is damaged: {error}")
-        determinism = _determinism(hook)
+        determinism = determinism_of(hook)
         if determinism and hook.gate:
             with log.guard:
                 determinism.observe(log.first_run, hook.gate.own.records)
@@ -206,7 +195,7 @@ class RankReplay:
         """
         log = hook.log
         assert hook.gate is not None
-        determinism = _determinism(hook)
+        determinism = determinism_of(hook)
         records = {step: log.first_run[step] for step in range(self._first_skipped, log.step + 1)}
         is_exact = not (determinism and determinism.is_refuted)
         # This sends the records to the peer that keeps their copy. It returns `number` if all ranks gave the

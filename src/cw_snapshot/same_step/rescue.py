@@ -74,18 +74,7 @@ class RankRescue:
         if hook.mirror:
             hook.mirror.stop()
 
-        # A rank in a replay may hold the lock while it waits for a peer, so don't try to take it.
-        if hook.replay and hook.replay.phase != "waiting":
-            why_distrusted = "the rank's last replay is not proven yet"
-            unusable = why_distrusted
-        else:
-            seconds = _MIRRORED_UPDATE_SECONDS if hook.mirror else _UPDATE_SECONDS
-            if not self.stopped:
-                self.stopped = hook.update.acquire(timeout=seconds)
-            why_distrusted = hook.ban
-            unusable = (
-                (hook.ban or log.unusable) if self.stopped else "the rank hangs in the optimizer's step"
-            )
+        unusable, why_distrusted = self._stop_training()
         unusable = unusable or self._why_spoiled()
         # Check the kept tensors only if a replay could use this rank's state: its versions if the job has the
         # mirror, and otherwise its weights.
@@ -145,6 +134,20 @@ class RankRescue:
             raise ValueError(why)
         file.write(offsets_trailer(offsets))
         file.truncate()  # the agent has allocated the size from before the step was finished
+
+    def _stop_training(self) -> tuple[str, str]:
+        """Take the lock for good. Return why the weights can't be used, and why the versions can't, or ""."""
+        hook = self._hook
+        # A rank in a replay may hold the lock while it waits for a peer, so don't try to take it.
+        if hook.replay and hook.replay.phase != "waiting":
+            why = "the rank's last replay is not proven yet"
+            return why, why
+        if not self.stopped:
+            seconds = _MIRRORED_UPDATE_SECONDS if hook.mirror else _UPDATE_SECONDS
+            self.stopped = hook.update.acquire(timeout=seconds)
+        if not self.stopped:
+            return "the rank hangs in the optimizer's step", hook.ban
+        return hook.ban or hook.log.unusable, hook.ban
 
     def _why_spoiled(self) -> str:
         """Return why the weights may no longer be those after the last step, or ""."""

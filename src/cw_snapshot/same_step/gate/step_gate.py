@@ -3,12 +3,7 @@
 There each rank sends its record of the step to a rank on another node, so that the record survives its death.
 `StepGate.mirror` and `mirrored` are about these copies of records. They are unrelated to `mirror/`.
 
-The barrier's messages also carry three votes:
-
-    number        the id of a request, such as a replay, that the rank is ready for; 0 unless all agree
-    mirror_vote   whether the mirror may make a new version (`RankMirror.vote`); the lowest vote wins
-    collectives   a digest of the collectives that a replay would skip; unequal digests make the step a stop
-
+The barrier's messages also carry the number of the request that each rank is ready for, and its `StepVotes`.
 The terms are defined in `same_step/__init__.py`.
 """
 
@@ -22,6 +17,7 @@ import time
 from array import array
 from collections import deque
 from itertools import chain, repeat
+from typing import NamedTuple
 
 import torch.distributed as dist
 
@@ -35,7 +31,7 @@ _LEAST_PATIENCE = 10.0
 _MOST_PATIENCE = 120.0
 """Seconds. A job whose ranks don't all step stands still so long, once. This is far below NCCL's timeout."""
 _VOTE = struct.Struct("<qqqqq")
-"""A barrier message: the step, its optimizer's position, and the three votes as combined so far."""
+"""A barrier message: the step, its optimizer, and the request's number and the votes as combined so far."""
 _UNEQUAL = -1
 """Replaces the digest of collectives once two ranks' digests have differed."""
 _UNEVEN = "a collective reads weights, gradients or activations on some ranks only"
@@ -43,6 +39,20 @@ NOT_READY = -1
 """A rank's vote against a new version of the mirror. It is lower than any other vote."""
 _PRIME = (1 << 53) - 111
 """Fingerprints stay below this, so that every reader of JSON keeps them exact."""
+
+
+class StepVotes(NamedTuple):
+    """What a rank tells all others about a step."""
+
+    optimizer: int
+    """The position of the optimizer that steps, which must be the same on all ranks."""
+    mirror: int
+    """Whether the mirror may make a new version (`RankMirror.vote`). The lowest vote wins."""
+    collectives: int
+    """A digest of the collectives that a replay would skip. Unequal digests make the step a stop."""
+
+
+_NO_VOTES = StepVotes(optimizer=0, mirror=NOT_READY, collectives=0)
 
 
 class StepGate:
@@ -60,10 +70,8 @@ class StepGate:
         """The copy of a peer's journal. It gets that peer's rank once the ranks are connected."""
         self.off = ""
         """Why the gate is off. Records then go only into the rank's own journal."""
-        self.mirror_vote = NOT_READY
-        """A rank sets its own vote before the gate, and finds the lowest of all ranks afterwards."""
-        self.collectives = 0
-        """A rank sets `SkippedCollectives.digest` before the gate. Unequal ones make a stop."""
+        self.lowest_mirror_vote = NOT_READY
+        """The outcome of the last gate. `NOT_READY` if the ranks have not met there."""
         self._peers: Peers | None = None
         self._passed_at: deque[float] = deque(maxlen=4)
         try:
@@ -81,30 +89,32 @@ class StepGate:
         """
         return not (self._peers and self._peers.revision)
 
-    def pass_through(self, step: int, record: StepRecord, number: int, optimizer: int = 0) -> int:
+    def pass_through(self, step: int, record: StepRecord, number: int, votes: StepVotes) -> int:
         """Send the record to a peer and wait for all ranks. Return `number` if all have the same, or 0.
 
         :param number: identifies the replay or comparison that this rank is ready for; 0 for none.
-        :param optimizer: the position of the optimizer that steps, which must be the same on all ranks.
         """
         # Fold in the previous step's fingerprints, so that a difference between ranks stays once it was seen.
         earlier = self.own.records[step - 1].fingerprints if step - 1 in self.own.records else ()
         pairs = zip(chain(earlier, repeat(0)), record.fingerprints)
         record = record._replace(fingerprints=array("q", [(31 * old + new) % _PRIME for old, new in pairs]))
-        agreed_number = self.mirror({step: record}, self._patience(), number, optimizer)
+        agreed_number = self.mirror({step: record}, self._patience(), number, votes)
         self._passed_at.append(time.monotonic())
         return agreed_number
 
     def mirror(
-        self, records: dict[int, StepRecord], patience: float = math.inf, number: int = 0, optimizer: int = 0
+        self,
+        records: dict[int, StepRecord],
+        patience: float = math.inf,
+        number: int = 0,
+        votes: StepVotes = _NO_VOTES,
     ) -> int:
         """Add records to the journal and to its copy, and vote as `pass_through` does. All ranks must call
         this together.
         """
         for step, record in records.items():
             self.own.add(step, record)
-        own_mirror_vote = self.mirror_vote
-        self.mirror_vote = NOT_READY  # the outcome, unless `_vote` gets to its end
+        self.lowest_mirror_vote = NOT_READY
         if self.off or self._peers is None:
             return 0
         links, next_rank, previous_rank, _ = self._peers
@@ -112,7 +122,7 @@ class StepGate:
             links.send(next_rank, pickle.dumps(records))
             for step, record in pickle.loads(links.receive(previous_rank, patience)).items():  # noqa: S301
                 self.mirrored.add(step, record)
-            return self._vote(max(records), optimizer, number, own_mirror_vote, patience)
+            return self._vote(max(records), number, votes, patience)
         except GateOffError as error:
             self.turn_off(str(error))
         except SystemExit:  # from a signal handler
@@ -133,7 +143,7 @@ class StepGate:
         if self._peers:
             self._peers.links.turn_off(why)
 
-    def _vote(self, step: int, optimizer: int, number: int, mirror_vote: int, patience: float) -> int:
+    def _vote(self, step: int, number: int, votes: StepVotes, patience: float) -> int:
         """Wait for all ranks, and combine their votes. Return `number` if all have sent the same, or 0.
 
         This is a dissemination barrier: in each of log2(ranks) rounds, a rank passes on all it has heard.
@@ -141,8 +151,7 @@ class StepGate:
         assert self._peers
         links = self._peers.links
         rank = self.own.rank
-        digest = self.collectives
-        self.collectives = 0
+        optimizer, mirror_vote, digest = votes
         for distance in distances(self.world):
             sender = (rank - distance) % self.world
             receiver = (rank + distance) % self.world
@@ -166,7 +175,7 @@ class StepGate:
             mirror_vote = NOT_READY
             if all(stop_step != step for stop_step, _ in self.own.stops):
                 self.own.stops.append((step, _UNEVEN))
-        self.mirror_vote = mirror_vote
+        self.lowest_mirror_vote = mirror_vote
         if mirror_vote != NOT_READY:
             self.own.versions.append(step)
             self.mirrored.versions.append(step)

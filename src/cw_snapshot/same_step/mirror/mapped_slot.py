@@ -18,7 +18,8 @@ import torch
 
 from ..slot import BODY_OFFSET, NO_STAMP, STAMP_BYTES, VersionStamp, parse_stamp
 from ..state import devices, marks
-from ..state.training_state import SavedEntry, offsets_trailer
+from ..state.training_state import offsets_trailer
+from ..state.weights.tensor_file import SavedEntry
 
 # Python's `mmap` would keep a descriptor open, which a loader's workers would inherit.
 _LIBC = ctypes.CDLL(None, use_errno=True)

@@ -14,7 +14,7 @@ from typing import Any, Callable
 import torch
 
 from ..state.call_values import flatten
-from ..state.watch import SCALARS
+from ..state.objects import SCALARS
 
 _ADDRESS_READERS = {
     "safetensors.torch": (

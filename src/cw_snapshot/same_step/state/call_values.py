@@ -17,8 +17,9 @@ from typing import Any
 import torch
 
 from . import marks, results
+from .objects import SCALARS, is_users_object
 from .training_state import TrainingState
-from .watch import ABSENT, SCALARS, is_users_object
+from .watch import ABSENT
 
 _MOST_DEPTH = 8
 

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Container, Sequence
 from typing import Any
 
-from .watch import find_state, users_globals
+from .objects import find_state, users_globals
 
 
 def take_census(modules: Sequence[Any], module_ids: Container[int]) -> dict[str, int | str]:

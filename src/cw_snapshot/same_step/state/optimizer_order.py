@@ -30,6 +30,7 @@ from typing import Any, NamedTuple
 import torch
 
 from . import marks
+from .weights.optimizers import parameters_of
 
 _MOST_TURNS = 16
 _FIRST_WALKS = 64
@@ -151,7 +152,7 @@ class OptimizerOrder:
         """Learn which gradients from earlier steps an optimizer is about to use."""
         if not self._leftovers:
             return
-        for parameter in _parameters(optimizer):
+        for parameter in parameters_of(optimizer):
             leftover = self._leftovers.pop(id(parameter), None)
             if leftover and leftover.remains():
                 for earlier_optimizer in leftover.outlived:
@@ -191,10 +192,6 @@ class OptimizerOrder:
             with self._lock:
                 self._blocked[self._turns[-1].optimizer] = _WHY_CHANGED
                 self.held = {}
-
-
-def _parameters(optimizer: Any) -> list[Any]:
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def _oldest_node(roots: Sequence[Any]) -> float:

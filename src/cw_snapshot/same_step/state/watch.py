@@ -1,11 +1,9 @@
 """Notices when a region changes Python state, which a replay that skips the region would not do.
 
-`find_state` searches the objects that the models and the user's globals lead to. `StateWatch` reads them
-before a region, such as a forward pass, and compares them afterwards. That happens in every step, so the
-comparisons use `gc.get_referents`, `map` and `itertools`, which loop in C.
+`StateWatch` reads the objects that `objects.py` has found before a region, and compares them afterwards. That
+happens in every step, so the comparisons use `gc.get_referents`, `map` and `itertools`, which loop in C.
 
-An object's *path*, such as `Model.cache.0`, names it in messages. The "user's" code is all outside of the
-standard library and installed packages. Changes are reported in two ways:
+Changes are reported in two ways:
 
     assigned_since   assignments to attributes of torch modules, which a replay may be able to repeat
     changed_since    any other change, after which the step can't be skipped
@@ -16,165 +14,36 @@ The terms are defined in `same_step/__init__.py`.
 from __future__ import annotations
 
 import bisect
-import functools
 import gc
 import itertools
 import operator
 import random
-import sys
-import sysconfig
-import types
 from collections import deque
-from collections.abc import Collection, Container, Iterable, Iterator, Sequence
-from pathlib import Path
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Callable, NamedTuple
 
 import torch
 
 from . import marks
+from .objects import (
+    CONTAINERS,
+    SCALARS,
+    ObjectsById,
+    category_of,
+    find_state,
+    is_hidden,
+    is_large,
+    is_users_object,
+    users_globals,
+    uses_slots,
+)
 
-SCALARS = frozenset((type(None), bool, int, float, str))
 ABSENT = object()
 """Stands for the value of an attribute that does not exist."""
-_CONTAINERS = (dict, list, set, deque, types.CellType)
-_MOST_ITEMS = 1000
 _MOST_ARRAY_ITEMS = 4096
-_LIBRARIES = (
-    *(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "purelib")),
-    f"{Path(torch.__file__).parent}/",  # it may be on PYTHONPATH
-    f"{Path(__file__).parents[1]}/",
-)
 _END_MARK = object()
 _SEPARATOR = (_END_MARK,)
 """Follows each container in a `_Group`, so that `_END_MARK` shows where that container's contents end."""
-_OF_EVERY_MODULE = frozenset(vars(torch.nn.Module()))
-
-Found = dict[int, tuple[str, Any]]
-"""Objects with their paths, by id."""
-
-
-def is_library(path: str) -> bool:
-    return path.startswith((*_LIBRARIES, "<")) or "/site-packages/" in path or "/dist-packages/" in path
-
-
-def _is_users_module(module: Any) -> bool:
-    path = vars(module).get("__file__") if issubclass(type(module), types.ModuleType) else None
-    if module is sys.modules["__main__"]:
-        return True
-    return isinstance(path, str) and path.startswith("/") and not is_library(path)
-
-
-def _find_category(kind: type) -> str:
-    """Return how objects of a class are watched; "" if they are not.
-
-    value      compared by `_version`
-    container  compared by the identity of its contents, and searched
-    holder     only searched for what it leads to
-    object     searched through its attributes
-    """
-    package = str(kind.__module__).partition(".")[0]
-    if issubclass(kind, (torch.Tensor, torch.Generator, random.Random, itertools.count)):
-        return "" if issubclass(kind, random.SystemRandom) else "value"
-    if package == "numpy" and kind.__name__ in ("Generator", "RandomState", "ndarray"):
-        return "value"
-    if issubclass(kind, _CONTAINERS):
-        return "container"
-    if issubclass(kind, (tuple, type, types.FunctionType, types.MethodType, functools.partial)):
-        return "holder"
-    if issubclass(kind, (torch.nn.Module, torch.optim.Optimizer, types.SimpleNamespace)):
-        return "object"
-    if package == "argparse" or _is_users_module(sys.modules.get(kind.__module__)):
-        return "object"
-    return ""
-
-
-_category: Callable[[type], str] = functools.lru_cache(4096)(_find_category)
-
-
-def _attributes(value: Any, module_ids: Container[int]) -> Iterator[tuple[Any, Any]]:
-    kind = type(value)
-    yield from ((None, getattr(value, "__dict__", None)), (None, kind))
-    if _has_slots(kind):
-        yield from ((None, referent) for referent in gc.get_referents(value))
-    # The buffers of a module that the hook does not know are not journaled, and so must be watched.
-    if issubclass(kind, torch.nn.Module) and id(value) not in module_ids:
-        yield from list(vars(value).get("_buffers", {}).items())
-
-
-def _children(value: Any, module_ids: Container[int]) -> Iterator[tuple[Any, Any]]:
-    """Yield what an object leads to. Under the key None is what belongs to the object itself."""
-    kind = type(value)
-    if _category(kind) == "container" and _is_users_module(sys.modules.get(kind.__module__)):
-        yield from ((None, getattr(value, "__dict__", None)), (None, kind))
-    if issubclass(kind, dict):
-        for key, member in list(dict.items(value)):
-            if not _is_hidden(key, member):
-                yield ("<tensor>" if isinstance(key, torch.Tensor) else key), member
-    elif issubclass(kind, (list, tuple, deque)):
-        yield from enumerate(list(value))
-    elif kind is types.CellType:
-        yield from ((None, referent) for referent in gc.get_referents(value))
-    elif kind is types.MethodType:
-        yield from ((None, value.__self__), (None, value.__func__))
-    elif kind is functools.partial:
-        yield from ((None, value.func), (None, value.args), (None, value.keywords))
-    elif kind is types.FunctionType:
-        if _is_users_module(sys.modules.get(value.__module__)):
-            yield from zip(value.__code__.co_freevars, value.__closure__ or ())
-            yield from (("defaults", value.__defaults__), (None, vars(value)))
-    elif issubclass(kind, type):
-        if _is_users_module(sys.modules.get(value.__module__)):
-            # `vars` of a class is a proxy, whose referent is the real dict.
-            yield from ((None, part) for part in (*gc.get_referents(vars(value)), *value.__bases__))
-    elif _category(kind) == "object":
-        yield from _attributes(value, module_ids)
-
-
-def _has_slots(kind: type) -> bool:
-    return any(vars(base).get("__slots__") for base in kind.__mro__)
-
-
-def _is_hidden(key: Any, member: Any) -> bool:
-    """Tell whether an entry is Python's own, is journaled in another way, or is a module's unused part."""
-    if type(key) is not str:
-        return False
-    if key.startswith("__") or key in ("_buffers", "_parameters"):
-        return True
-    return key in _OF_EVERY_MODULE and not member
-
-
-def find_state(roots: Iterable[tuple[str, Any]], modules: Container[int], seen: Container[int] = ()) -> Found:
-    """Return the objects that the roots lead to, except those in `seen`. `modules` are the journaled ones."""
-    todo = deque(roots)
-    objects: Found = {}
-    while todo:
-        path, value = todo.popleft()
-        if not _category(type(value)):
-            continue
-        if id(value) in objects or id(value) in seen:
-            continue
-        objects[id(value)] = path, value
-        if _is_large(value):  # only its length is watched
-            continue
-        for key, child in _children(value, modules):
-            if type(child) not in SCALARS:
-                child_path = path if key is None else f"{path}.{key}"
-                todo.append((child_path, child))
-    return objects
-
-
-def users_globals() -> list[tuple[str, Any]]:
-    return [(name, vars(module)) for name, module in list(sys.modules.items()) if _is_users_module(module)]
-
-
-def is_users_object(value: Any) -> bool:
-    kind = type(value)
-    is_of_users_class = _category(kind) == "object" and _is_users_module(sys.modules.get(kind.__module__))
-    return is_of_users_class and hasattr(value, "__dict__")
-
-
-def _is_large(value: Any) -> bool:
-    return issubclass(type(value), (dict, list, set, deque, tuple)) and len(value) > _MOST_ITEMS
 
 
 def _version(value: Any) -> Any:
@@ -237,9 +106,9 @@ class _Group:
         self._versioned: list[tuple[str, Any]] = []
         """The objects that are compared by `_version`, with their paths."""
         for path, value in objects:
-            category = _category(type(value))
-            is_small_container = category == "container" and not _is_large(value)
-            has_slots = category == "object" and _has_slots(type(value))
+            category = category_of(type(value))
+            is_small_container = category == "container" and not is_large(value)
+            has_slots = category == "object" and uses_slots(type(value))
             if is_small_container or has_slots:
                 self._paths.append(path)
                 self._containers.extend([value, _SEPARATOR])
@@ -297,7 +166,7 @@ class StateWatch:
     searched before each region: to hold them would keep activations alive.
     """
 
-    def __init__(self, modules: Sequence[Any] = (), objects: Found | None = None) -> None:
+    def __init__(self, modules: Sequence[Any] = (), objects: ObjectsById | None = None) -> None:
         self.objects = objects or {}
         self._modules = {id(module) for module in modules}
         self._attributes = [vars(module) for module in modules]
@@ -305,7 +174,7 @@ class StateWatch:
         module_dict_ids = set(map(id, self._attributes))
         self._group = _Group(entry for key, entry in self.objects.items() if key not in module_dict_ids)
         self._values = _Group(
-            (path, value) for path, value in self.objects.values() if _category(type(value)) == "value"
+            (path, value) for path, value in self.objects.values() if category_of(type(value)) == "value"
         )
 
         owners = [(path, vars(value)) for path, value in self.objects.values() if is_users_object(value)]
@@ -336,7 +205,7 @@ class StateWatch:
             for key, member in list(owner.items()):
                 if id(member) in objects:
                     continue
-                if _category(type(member)) and not _is_hidden(key, member):
+                if category_of(type(member)) and not is_hidden(key, member):
                     roots.append((f"{path}.{key}", member))
         newer_objects = _Group(find_state([*roots, *callbacks], self._modules, seen=objects).values())
         groups = [(group, group.read()) for group in (self._group, newer_objects)]
@@ -356,10 +225,10 @@ class StateWatch:
             if id(attributes) in self._owner_ids:
                 continue
             has_new_container = any(
-                type(member) in _CONTAINERS
+                type(member) in CONTAINERS
                 and id(member) not in old_ids
                 and id(member) not in self.objects
-                and not _is_hidden(key, member)
+                and not is_hidden(key, member)
                 for key, member in attributes.items()
             )
             if has_new_container:
