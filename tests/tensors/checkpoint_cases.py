@@ -50,6 +50,7 @@ from cw_snapshot.storage.encryption.keys import KeyFile
 from cw_snapshot.tensors.layout import DTYPES
 from cw_snapshot.tensors.series import Series
 from cw_snapshot.torch import Reader, Writer, _checkpoints, _staging
+from cw_snapshot.torch._items import reading
 from cw_snapshot.torch._values import decode_value, encode_value
 
 REPOSITORY, NAME = "repository", "model.checkpoints"
@@ -250,7 +251,7 @@ def case_every_dtype_and_layout_comes_back_bit_for_bit():
     state = make(torch.randint)
     for way, room in ((save, 1 << 30), (save_now, 50)):
         way(state)
-        with mock.patch.object(_checkpoints, "LOAD_BUFFER", room):
+        with mock.patch.object(reading, "LOAD_BUFFER", room):
             assert_same(load(make(lambda _, shape: torch.ones(shape, dtype=torch.int64))), state)
     save({"expanded": torch.arange(3.0).expand(2, 3)})
     assert load({"expanded": torch.zeros(2, 3, dtype=torch.bfloat16)})["expanded"].tolist() == [[0, 1, 2]] * 2

@@ -33,7 +33,7 @@ from torch.distributed.checkpoint.state_dict import get_state_dict
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.tensors.exchange import archives, dcp_folder, pretrained, saved_names, stored
+from cw_snapshot.tensors.exchange import archives, dcp_folder, name_check, saved_names, stored
 from cw_snapshot.tensors.exchange.exporting import export_checkpoint
 from cw_snapshot.tensors.exchange.importing import import_checkpoint
 from cw_snapshot.tensors.layout import DTYPES
@@ -344,7 +344,7 @@ def case_names_of_save_pretrained(repository: Repository, folder: Path) -> None:
     for name, (state, expected) in cases.items():
         dcp.save({"model": state}, storage_writer=Writer(repository, name))
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(pretrained, "_ask_transformers", _ask_in_this_process)
+            patch.setattr(name_check, "_ask_transformers", _ask_in_this_process)
             done = export_checkpoint(repository, name, folder / name, to="pretrained", files=folder / "stock")
         assert done.tensors == len(expected)
         torch.testing.assert_close(load_file(folder / name / "model.safetensors"), expected, rtol=0, atol=0)

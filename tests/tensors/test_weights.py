@@ -19,7 +19,7 @@ from cw_snapshot.storage.catalog.retention import RetentionPolicy
 from cw_snapshot.storage.errors import IntegrityError, StoreFullError
 from cw_snapshot.storage.maintenance.prune import PruneOptions, prune
 from cw_snapshot.storage.maintenance.verify_repository import verify_repository
-from cw_snapshot.tensors import chain, following, publishing
+from cw_snapshot.tensors import chain, following, rank_share
 from cw_snapshot.tensors.chain import Chain
 from cw_snapshot.tensors.errors import (
     NoEntryError,
@@ -115,7 +115,9 @@ def test_a_trainer_is_rolled_back_and_repeats_its_numbers(repository, replica):
     restored = Trainer(repository, seed=1)
     restored.weights = {name: array.copy() for name, array in trainer.weights.items()}
     vars(restored.writers[0]).update(vars(trainer.writers[0]))
-    restored.writers[0]._copies = {piece: data.copy() for piece, data in trainer.writers[0]._copies.items()}
+    published = trainer.writers[0]._share.copies
+    restored.writers[0]._share = rank_share.PublishedShare()
+    restored.writers[0]._share.overwrite(list(published), published)
     for version in (3, 4):
         trainer.step(version)
     assert trainer.matches(replica.stage())
@@ -210,7 +212,7 @@ def test_a_patch_against_a_wrong_base_is_refused(repository, replica, folder):
     trainer = Trainer(repository)
     first = trainer.step(0)
     replica.stage()
-    next(iter(trainer.writers[0]._copies.values()))[5] ^= 64
+    next(iter(trainer.writers[0]._share.copies.values()))[5] ^= 64
     trainer.step(1)
     with pytest.raises(TensorsDamagedError, match="digest of 'embedding'"):
         replica.stage()
@@ -391,8 +393,8 @@ def test_the_parsers_of_chains_and_headers_refuse_what_is_not_theirs(repository,
 def test_patches_that_might_not_fit_into_memory_give_way_to_a_keyframe(repository, monkeypatch):
     trainer = Trainer(repository)
     trainer.step(0)
-    monkeypatch.setattr(publishing, "_CHECKED_PATCH", 0)
+    monkeypatch.setattr(rank_share, "_CHECKED_PATCH", 0)
     for version, free, length in ((1, 8 * KEYFRAME, 2), (2, KEYFRAME, 1)):
-        monkeypatch.setattr(publishing, "free_memory", lambda free=free: free)
+        monkeypatch.setattr(rank_share, "free_memory", lambda free=free: free)
         trainer.step(version)
         assert links(repository) == length and trainer.matches(Replica(series_in(repository)).stage())

@@ -37,6 +37,7 @@ class _SplitTensorJson(NamedShapeJson):
 
 
 class _EngineNamesJson(TypedDict):
+    schema: str
     tensors: list[_SplitTensorJson]
     unconverted: list[Any]
 
@@ -51,13 +52,12 @@ class EngineNames:
     """The tensors whose other form has its bytes in another order. They keep their names."""
 
     def encode(self) -> bytes:
-        tensors = [
+        tensors: list[_SplitTensorJson] = [
             {**_encode_part(tensor), "parts": list(map(_encode_part, parts))}
             for tensor, parts in self.parts.items()
         ]
-        return json.dumps(
-            {"schema": _SCHEMA, "tensors": tensors, "unconverted": list(self.unconverted)}
-        ).encode()
+        document = _EngineNamesJson(schema=_SCHEMA, tensors=tensors, unconverted=list(self.unconverted))
+        return json.dumps(document).encode()
 
     @classmethod
     def among(cls, files: Mapping[str, bytes]) -> EngineNames:
@@ -116,7 +116,7 @@ def unmerged_adapter_name(names: Iterable[str], files: Iterable[str]) -> str | N
     return None
 
 
-def _encode_part(part: Part) -> dict[str, object]:
+def _encode_part(part: Part) -> NamedShapeJson:
     name, shape = part
     return {"name": name, "shape": list(shape)}
 

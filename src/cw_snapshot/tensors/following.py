@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Any, Protocol
+from typing import Protocol
 
 import numpy as np
 
@@ -31,7 +31,7 @@ from cw_snapshot.tensors.host_memory import require_memory
 from cw_snapshot.tensors.layout import ByteArray, Piece
 from cw_snapshot.tensors.patches import apply_patch, digest
 from cw_snapshot.tensors.series import Series
-from cw_snapshot.tensors.streams import THREADS, RankReader, parsing
+from cw_snapshot.tensors.streams import THREADS, RankReader, WeightsValues, parsing
 
 PATCH_MEMORY = 256 << 20
 """The most bytes of patches that are fetched at once, unless one version's are more."""
@@ -109,7 +109,11 @@ class VersionReader:
             self.version = WeightsVersion(commit.job, commit.snapshot, number, self._chain.links[-1].state)
             self._last_entry = Entry(series.repository, commit, self._chain.links[-1].nodes)
             self.tensors = list(self._last_entry.tensors.values())
-            self.aliases = checked(self._last_entry.metadata[0].get("aliases"), dict[str, str], "its aliases")
+            rank_values = [
+                checked(values, WeightsValues, "its metadata") for values in self._last_entry.metadata
+            ]
+            self._digests = [piece_digest for values in rank_values for piece_digest in values["digests"]]
+            self.aliases = rank_values[0]["aliases"]
             """For each tied tensor, the name under which it is stored."""
             if not set(self.aliases.values()) <= self._last_entry.tensors.keys():
                 raise ValueError("a tensor is tied to another tensor that this version lacks")
@@ -221,19 +225,16 @@ class VersionReader:
     ) -> None:
         """Compare each piece's digest. Its last patches are applied just before, while the CPU caches it."""
 
-        def check(piece: Piece, expected: object) -> None:
+        def check(piece: Piece, expected: str) -> None:
             piece_patches = patches.get(piece, ()) if patches else ()
             piece_bytes = _patch_piece(arrays, piece, piece_patches)
             if digest(piece_bytes) != expected:
                 raise ValueError(f"the digest of {piece.name[:200]!r} differs from the publisher's")
 
         with parsing(self._name), ThreadPoolExecutor(THREADS) as pool:
-            digests: list[object] = []
-            for rank_metadata in self._last_entry.metadata:
-                digests += checked(rank_metadata.get("digests"), list[Any], "its digests")
-            if len(digests) != len(self._last_entry.pieces):
+            if len(self._digests) != len(self._last_entry.pieces):
                 raise ValueError("the number of checksums differs from the number of tensor shards")
-            list(pool.map(check, self._last_entry.pieces, digests))
+            list(pool.map(check, self._last_entry.pieces, self._digests))
 
 
 def _batches(links: Sequence[Link]) -> Iterator[Sequence[Link]]:

@@ -9,7 +9,7 @@ import math
 import re
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -141,9 +141,12 @@ class PieceJson(NamedShapeJson):
     sizes: NotRequired[_ShapeJson | None]
 
 
-def encode_piece(piece: Piece) -> dict[str, Any]:
-    box = {} if piece == piece.whole else {"offsets": list(piece.offsets), "sizes": list(piece.sizes)}
-    return {"name": piece.name, "dtype": piece.dtype, "shape": list(piece.shape), **box}
+def encode_piece(piece: Piece) -> PieceJson:
+    fields: PieceJson = {"name": piece.name, "dtype": piece.dtype, "shape": list(piece.shape)}
+    if piece != piece.whole:
+        fields["offsets"] = list(piece.offsets)
+        fields["sizes"] = list(piece.sizes)
+    return fields
 
 
 def parse_piece(fields: PieceJson) -> Piece:

@@ -23,36 +23,32 @@ keyframe of the base without a commit. The next patch's commit then names it, an
 from __future__ import annotations
 
 import secrets
-import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
 
-import numpy as np
-
 from cw_snapshot.storage.backends.layout import digest_of
 from cw_snapshot.storage.catalog import trash
+from cw_snapshot.storage.catalog.kinds import TensorSummary
 from cw_snapshot.storage.catalog.trash import Stopwatch
 from cw_snapshot.storage.errors import PrunedMeanwhileError
 from cw_snapshot.storage.format.commit import SnapshotRef
 from cw_snapshot.storage.write.known_chunks import TreeHistory
 from cw_snapshot.storage.write.safe_commit import NodeChecks
-from cw_snapshot.tensors.chain import Chain, Link
+from cw_snapshot.tensors.chain import Chain, Link, PatchChainJson
 from cw_snapshot.tensors.errors import OtherRankError, TensorMismatchError
-from cw_snapshot.tensors.host_memory import free_memory, require_memory
 from cw_snapshot.tensors.layout import ByteArray, Piece, whole_tensors
-from cw_snapshot.tensors.patches import PatchEncoder, digest
+from cw_snapshot.tensors.patches import digest
+from cw_snapshot.tensors.rank_share import PublishedShare
 from cw_snapshot.tensors.series import Series
-from cw_snapshot.tensors.streams import THREADS, RankManifest, write_rank
+from cw_snapshot.tensors.streams import RankManifest, WeightsValues, write_rank
 
 AllGather = Callable[[Any], list[Any]]
 """Gives each rank's value to all ranks, in their order."""
 _Result = TypeVar("_Result")
 _KEYFRAME_TRIES = 3
-_CHECKED_PATCH = 64 << 20
-"""The size of a rank's pieces from which the memory for their patches is checked."""
 
 
 @dataclass(frozen=True)
@@ -103,6 +99,10 @@ def divide(layouts: Sequence[RankLayout]) -> tuple[list[list[Piece]], dict[str, 
     return shares, aliases
 
 
+class _VersionSummary(TensorSummary):
+    chain: PatchChainJson
+
+
 @dataclass
 class _Base:
     """The version that was published last."""
@@ -137,17 +137,14 @@ class VersionWriter:
         self._all_gather = all_gather
         self._layout: RankLayout | None = None
         self._aliases: dict[str, str] = {}
-        self._copies: dict[Piece, ByteArray] = {}
-        """This rank's share of the weights, as they were last published."""
+        self._share = PublishedShare()
         self._base: _Base | None = None
         """None at first, during a call and after a failure. Without a base, a version is a keyframe."""
         self._ids: list[str] = []
-        self._version = 0
         self._chain_packs: set[str] = set()
         """On rank 0, the names of the packs that the chain needs."""
         self._since_marks_read = Stopwatch()
         """On rank 0, runs since the chain was last known not to be marked for deletion."""
-        self._encoders = [PatchEncoder() for _ in range(THREADS)]
 
     def publish(self, get_pieces: Callable[[], Mapping[Piece, ByteArray]], version: int) -> str:
         """Store a version, and return its id once replicas can see it. Call `maintain` afterwards.
@@ -173,7 +170,6 @@ class VersionWriter:
         if len(set(versions)) > 1:
             what = f"together: the ranks publish the versions {sorted(set(versions))[:5]}"
             raise TensorMismatchError(what=what, fix="call publish on every rank, with the same version.")
-        self._version = version
 
         published = None
         if base and all(patch_manifests):
@@ -186,7 +182,7 @@ class VersionWriter:
                     published = None
         if published is None:
             self._copy_pieces(pieces)
-            published = self._publish_keyframe(base)
+            published = self._publish_keyframe(base, version)
 
         # Set last: after a failure above, the next version must not patch one that may be unsafe.
         self._base = published
@@ -208,44 +204,12 @@ class VersionWriter:
         self._base = base
 
     def _write_patch(self, pieces: Mapping[Piece, ByteArray]) -> RankManifest | None:
-        """Store this rank's patches, and bring its copies up to date.
-
-        Return None if the patches might not fit into memory. A keyframe needs no memory beyond the copies.
-        """
-        total_bytes = sum(piece.nbytes for piece in self._copies)
-        memory_limit = free_memory() // 2 if total_bytes >= _CHECKED_PATCH else total_bytes
-        # A patch counts with its piece's size until it is made.
-        reservations = dict.fromkeys(self._copies, 0)
-        reserved_bytes = 0
-        lock = threading.Lock()
-
-        def reserve(piece: Piece, nbytes: int) -> bool:
-            """Set the memory that is reserved for a piece's patch, and return whether all patches fit."""
-            nonlocal reserved_bytes
-            with lock:
-                reserved_bytes += nbytes - reservations[piece]
-                reservations[piece] = nbytes
-                return total_bytes <= memory_limit or reserved_bytes <= memory_limit
-
-        def encode(piece: Piece) -> tuple[ByteArray, str] | None:
-            if not reserve(piece, piece.nbytes):
-                return None
-            encoder = self._encoders.pop()
-            copy = self._copies[piece]
-            try:
-                patch = encoder.advance(copy, pieces[piece], piece.width)
-            finally:
-                self._encoders.append(encoder)
-            reserve(piece, len(patch))
-            return patch, digest(pieces[piece])
-
-        with ThreadPoolExecutor(THREADS) as pool:
-            encoded = list(filter(None, pool.map(encode, self._copies)))
-        if len(encoded) < len(self._copies):
+        """Store this rank's patches, and bring its share up to date. None if they don't fit into memory."""
+        encoded = self._share.advance(pieces)
+        if encoded is None:
             return None
-        patches = {piece: patch for piece, (patch, _) in zip(self._copies, encoded, strict=True)}
-        values = self._values([piece_digest for _, piece_digest in encoded])
-        return write_rank(self._series.repository, self._rank, patches, values, history=None)
+        patches, digests = encoded
+        return write_rank(self._series.repository, self._rank, patches, self._values(digests), history=None)
 
     def _commit_patch(
         self,
@@ -256,7 +220,7 @@ class VersionWriter:
         stopwatch: Stopwatch,
     ) -> _Base | None:
         """Commit the patch as a version. Return None if a prune may have deleted a part of the chain."""
-        if base.id not in ids or self._chain_is_marked(base.chain):
+        if base.id not in ids or self._poll_prune_marks(base.chain):
             return None
         self._chain_packs.update(*(manifest.packs for manifest in manifests))
 
@@ -277,7 +241,7 @@ class VersionWriter:
         except PrunedMeanwhileError:
             return None
 
-    def _chain_is_marked(self, chain: Chain) -> bool:
+    def _poll_prune_marks(self, chain: Chain) -> bool:
         """Return whether a prune has marked a part of the chain for deletion.
 
         A prune that has missed our commits may do so. It deletes no sooner than an hour later, so the marks
@@ -302,26 +266,16 @@ class VersionWriter:
         """Divide the pieces among the ranks, and make this rank's copies equal to its share."""
         self._layout = RankLayout.of(pieces)
         shares, self._aliases = divide(self._all_gather(self._layout))
-        share = shares[self._rank]
+        self._on_all_ranks(partial(self._share.overwrite, shares[self._rank], pieces))
 
-        def copy_share() -> None:
-            if list(self._copies) != share:
-                self._copies = {}
-                require_memory(sum(piece.nbytes for piece in share), "a copy of the weights last published")
-                self._copies = {piece: np.empty(piece.nbytes, np.uint8) for piece in share}
-            for piece, copy in self._copies.items():
-                copy[:] = pieces[piece]
-
-        self._on_all_ranks(copy_share)
-
-    def _publish_keyframe(self, base: _Base | None) -> _Base:
+    def _publish_keyframe(self, base: _Base | None, version: int) -> _Base:
         """Store the copies as a version. If a prune takes them before the commit, as while the job waited to
         be restored, store them again.
         """
         for _ in range(_KEYFRAME_TRIES):
             stopwatch = Stopwatch()
             manifests = self._on_all_ranks(partial(self._write_keyframe, base))
-            published = self._on_rank0(partial(self._commit_keyframe, manifests, stopwatch))
+            published = self._on_rank0(partial(self._commit_keyframe, manifests, version, stopwatch))
             if published:
                 self._begin_chain(manifests, stopwatch)
                 return published
@@ -329,12 +283,14 @@ class VersionWriter:
             what=f"a prune deleted the stored data in each of {_KEYFRAME_TRIES} attempts"
         )
 
-    def _commit_keyframe(self, manifests: Sequence[RankManifest], stopwatch: Stopwatch) -> _Base | None:
+    def _commit_keyframe(
+        self, manifests: Sequence[RankManifest], version: int, stopwatch: Stopwatch
+    ) -> _Base | None:
         ids = self._series.ids()
         checks = NodeChecks(packs_exist=all(manifest.intact for manifest in manifests) and not stopwatch.late)
         chain = Chain((_link(manifests, _tensor_bytes(manifests)),))
         try:
-            return self._commit(ids, chain, manifests, self._version, checks)
+            return self._commit(ids, chain, manifests, version, checks)
         except PrunedMeanwhileError:
             return None
 
@@ -359,13 +315,13 @@ class VersionWriter:
         return write_rank(
             self._series.repository,
             self._rank,
-            self._copies,
-            self._values([digest(copy) for copy in self._copies.values()]),
+            self._share.copies,
+            self._values([digest(copy) for copy in self._share.copies.values()]),
             history=TreeHistory(self._series.name, self._rank, last_keyframe),
             files=self._files if self._rank == 0 else None,
         )
 
-    def _values(self, digests: list[str]) -> dict[str, Any]:
+    def _values(self, digests: list[str]) -> WeightsValues:
         return {"digests": digests, "aliases": self._aliases if self._rank == 0 else {}}
 
     def _commit(
@@ -377,7 +333,7 @@ class VersionWriter:
         checks: NodeChecks | None,
         stored_before: int = 0,
     ) -> _Base:
-        summary = {
+        summary: _VersionSummary = {
             "version": version,
             "label": str(version),
             "chain": chain.encode(),

@@ -17,12 +17,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
-from typing import Any
 
 from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog import owners
-from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of, require_kind
+from cw_snapshot.storage.catalog.kinds import EntryKind, TensorSummary, kind_of, require_kind
 from cw_snapshot.storage.catalog.repository import MAX_PREDECESSORS, Repository
 from cw_snapshot.storage.catalog.trash import Stopwatch
 from cw_snapshot.storage.encryption.keys import KeyFile, Passphrase, WrappingSecret
@@ -42,7 +41,7 @@ from cw_snapshot.tensors.entries import Entry
 from cw_snapshot.tensors.errors import EntryDeletedError, NoEntryError
 from cw_snapshot.tensors.layout import Piece
 from cw_snapshot.tensors.retention import SeriesRetention
-from cw_snapshot.tensors.streams import PieceBytes, RankManifest, write_rank
+from cw_snapshot.tensors.streams import CheckpointValues, PieceBytes, RankManifest, write_rank
 
 LATEST = "latest"
 RepositoryLike = str | os.PathLike[str] | Repository
@@ -230,7 +229,7 @@ class Series:
         return next((entry for entry in self.newest_first(self.ids()) if isinstance(entry, Commit)), None)
 
     def write(
-        self, rank: int, pieces: Mapping[Piece, PieceBytes], metadata: Mapping[str, Any]
+        self, rank: int, pieces: Mapping[Piece, PieceBytes], metadata: CheckpointValues
     ) -> RankManifest:
         """Store one rank's part of a checkpoint, reusing the chunks of that rank's previous part."""
         self._since_write = Stopwatch()
@@ -266,7 +265,7 @@ class Series:
         ids: Sequence[str],
         ranks: Sequence[RankManifest],
         nodes: Sequence[NodeManifest],
-        summary: Mapping[str, Any],
+        summary: TensorSummary,
         checks: NodeChecks | None,
     ) -> Commit:
         """Create the commit of a new entry.
@@ -274,7 +273,7 @@ class Series:
         :param ids: the entries so far.
         :param checks: None if no prune can have deleted what `nodes` need.
         """
-        totals = {
+        totals: TensorSummary = {
             "kind": self._kinds[0].value,
             "owner": owners.of_uid(os.getuid()),
             "ranks": len(ranks),

@@ -20,7 +20,7 @@ from typing import Any, Protocol, TypeVar
 import numpy as np
 
 from cw_snapshot._system.destinations import Destination, RunArray
-from cw_snapshot._system.json_types import Count, TypedDict, checked
+from cw_snapshot._system.json_types import Count, NotRequired, TypedDict, Unchecked, checked
 from cw_snapshot.errors import InternalError
 from cw_snapshot.storage.catalog import trash
 from cw_snapshot.storage.catalog.locations import read_locations
@@ -61,6 +61,38 @@ _WRITER_TABLES = 16 << 20
 _Result = TypeVar("_Result")
 
 
+class _PlacedPieceJson(PieceJson):
+    at: Count
+    size: Count
+
+
+class _RankMetadataJson(TypedDict):
+    schema: str
+    pieces: list[_PlacedPieceJson]
+    values: dict[str, Any]
+    """`CheckpointValues` or `WeightsValues`. The reader that knows the entry's kind checks them."""
+
+
+class CheckpointValues(TypedDict):
+    """What one rank of a checkpoint stores besides its tensors."""
+
+    objects: dict[str, Any]
+    """The state's entries that are no tensors, as tagged JSON."""
+    paths: dict[str, Unchecked[list[str | int]]]
+    """Each entry's keys in the nested state. A load and an export check them by rules of their own."""
+    outline: NotRequired[Any]
+    """Only from an import (`exchange/flattening.py`)."""
+
+
+class WeightsValues(TypedDict):
+    """What one rank of a keyframe or patch stores besides its tensors."""
+
+    digests: list[str]
+    """Of each piece, once this keyframe or patch is applied."""
+    aliases: dict[str, str]
+    """On rank 0: for each tied tensor, the name under which it is stored."""
+
+
 class PieceBytes(Protocol):
     """A piece's bytes: an array, or an object that reads each slice when several threads ask for it."""
 
@@ -93,7 +125,7 @@ def write_rank(
     repository: Repository,
     rank: int,
     pieces: Mapping[Piece, PieceBytes],
-    metadata: Mapping[str, Any],
+    metadata: CheckpointValues | WeightsValues,
     *,
     history: TreeHistory | None,
     files: Mapping[str, bytes] | None = None,
@@ -113,7 +145,7 @@ def write_rank(
     if history is not None:
         broker = KnownChunks(repository, history, broker)
     source = _Concatenation(list(pieces.values()), alignment=1 if are_patches else PAGE_SIZE)
-    table = [
+    table: list[_PlacedPieceJson] = [
         {**encode_piece(piece), "at": offset, "size": len(data)}
         for (piece, data), offset in zip(pieces.items(), source.starts, strict=True)
     ]
@@ -130,7 +162,7 @@ def write_rank(
         writer.add_stream(_STREAM, source, _STREAM, source.size)
         for name, data in (files or {}).items():
             writer.add_stream(_FILES + name, BytesSource(data), _STREAM, len(data))
-        ref = writer.finish({"schema": SCHEMA, "pieces": table, "values": dict(metadata)})
+        ref = writer.finish(_RankMetadataJson(schema=SCHEMA, pieces=table, values=dict(metadata)))
         # Check that no prune has marked our packs for deletion. That must follow the storing of the manifest:
         # `free_at_once` relies on this order.
         intact = False
@@ -249,23 +281,6 @@ def parsing(entry: str) -> Iterator[None]:
         yield
     except ValueError as error:
         raise TensorsDamagedError(entry=entry, what=str(error)) from error
-
-
-class _PlacedPieceJson(PieceJson):
-    at: Count
-    size: Count
-
-
-class _RankMetadataJson(TypedDict):
-    values: dict[str, Any]
-    pieces: list[_PlacedPieceJson]
-
-
-class CheckpointValues(TypedDict):
-    """What one rank of a checkpoint stores besides its tensors."""
-
-    objects: dict[str, Any]
-    paths: dict[str, Any]
 
 
 class RankReader:

@@ -20,6 +20,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint._async_thread_executor import _ThreadBasedAsyncCheckpointExecutor
 
+from cw_snapshot._system.json_types import TypedDict
 from cw_snapshot.storage.format.commit import SnapshotRef
 from cw_snapshot.torch._checkpoints import Reader, Writer
 from cw_snapshot.torch._saves import LateEntrySource
@@ -121,17 +122,23 @@ def load_flat(
     return state
 
 
+class _PointerJson(TypedDict):
+    schema: str
+    name: str
+    id: str
+
+
 def pointer_start(schema: str) -> bytes:
     """Return the bytes with which each pointer file of this schema begins."""
     return json.dumps({"schema": schema}).removesuffix("}").encode()
 
 
 def encode_pointer(schema: str, ref: SnapshotRef) -> bytes:
-    return json.dumps({"schema": schema, "name": ref.job, "id": ref.snapshot}).encode() + b"\n"
+    return json.dumps(_PointerJson(schema=schema, name=ref.job, id=ref.snapshot)).encode() + b"\n"
 
 
 def decode_pointer(data: bytes) -> SnapshotRef:
-    pointer = json.loads(data)
+    pointer: _PointerJson = json.loads(data)
     return SnapshotRef(pointer["name"], pointer["id"])
 
 

@@ -3,12 +3,8 @@
 Each rank stores its pieces as one manifest, and DCP's `finish` creates the commit. DCP's metadata is not
 stored, since it is a pickle: the Reader makes it from the manifests.
 
-A *turn* is the right to make this process's one save at a time (`_turns.py`). An *item* is DCP's `WriteItem`
-or `ReadItem`: one shard or one other value.
-
-A *piece* is a shard of a tensor, and an `Entry` reads the pieces of one checkpoint. A *subclass* is a tensor
-that wraps inner tensors, such as quantized state (`_subclasses.py`). `saves()` returns what all Writers of
-the process share (`_saves.py`).
+A *turn* is the right to make this process's one save at a time (`_turns.py`). `saves()` returns what all
+Writers of the process share (`_saves.py`).
 
 `dcp.async_save` first calls `stage` in the caller's thread, which takes the turn and copies the state. The
 calls from `reset` on come in DCP's thread. `dcp.save` makes only those later calls, in the caller's thread.
@@ -17,20 +13,16 @@ So `Writer._next` and `_current` are thread-local.
 
 from __future__ import annotations
 
-import io
 import os
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
-import numpy as np
 import torch
 from torch.distributed.checkpoint import metadata as dcp_metadata
-from torch.distributed.checkpoint.planner import LoadItemType
 from torch.distributed.checkpoint.staging import AsyncStager
 from torch.distributed.checkpoint.storage import StorageReader, StorageWriter, WriteResult
 
@@ -46,25 +38,15 @@ from cw_snapshot.tensors.errors import (
     UnsupportedShardsError,
     UnsupportedValueError,
 )
-from cw_snapshot.tensors.host_memory import require_memory
-from cw_snapshot.tensors.layout import ByteArray, Piece
 from cw_snapshot.tensors.series import LATEST, RepositoryLike, Series, check_keep_last
 from cw_snapshot.tensors.streams import CheckpointValues, RankManifest, parsing
-from cw_snapshot.torch import _subclasses
 from cw_snapshot.torch._dcp_thread import BackgroundSave, background_save
+from cw_snapshot.torch._items.reading import read_items
+from cw_snapshot.torch._items.writing import in_host_memory, resolve_items
 from cw_snapshot.torch._saves import SaveIdentity, SaveInProgress, StagedState, refuse_process_mode, saves
-from cw_snapshot.torch._staging import Staging, bytes_of, copyable, tensor_of
 from cw_snapshot.torch._turns import Turn
-from cw_snapshot.torch._values import (
-    checked_local_tensor,
-    dtype_name,
-    dtype_named,
-    encode_value,
-    pickled,
-)
+from cw_snapshot.torch._values import dtype_named
 
-LOAD_BUFFER = 1 << 30
-"""The host memory through which a load passes what it can't read in place. A larger piece passes alone."""
 _FilePath = str | os.PathLike[str]
 
 
@@ -233,13 +215,16 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
                 what="A signal handler has used this Writer during a save: give the handler its own Writer."
             )
         self._current.written = True
-        tensors, objects, subclasses = _resolve(plan.items, planner)
+        tensors, objects, subclasses = resolve_items(plan.items, planner)
         paths = plan.planner_data if isinstance(plan.planner_data, dict) else {}
         names = dict.fromkeys(item.index.fqn for item in plan.items)
-        metadata = {"objects": objects, "paths": {name: list(paths[name]) for name in names if name in paths}}
+        metadata: CheckpointValues = {
+            "objects": objects,
+            "paths": {name: list(paths[name]) for name in names if name in paths},
+        }
         with _holding_turn(turn) as held_turn:
             stored = self._series.write(
-                self._rank, _in_host_memory(tensors, saves().staging_for(held_turn)), metadata
+                self._rank, in_host_memory(tensors, saves().staging_for(held_turn)), metadata
             )
         # The part travels with the result, because a planner may replace the plan with a cached one.
         part = _RankPart(identity, stored, subclasses)
@@ -262,42 +247,6 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
         return True
 
 
-def _resolve(
-    items: Iterable[Any], planner: Any
-) -> tuple[dict[Piece, torch.Tensor], dict[str, Any], dict[str, list[str]]]:
-    """Return the rank's tensors, its encoded objects, and `_RankPart.subclasses`."""
-    tensors: dict[Piece, torch.Tensor] = {}
-    objects: dict[str, Any] = {}
-    subclasses: dict[str, list[str]] = {}
-    for item in items:
-        name = item.index.fqn
-        tensor_data = item.tensor_data
-        if not tensor_data:
-            objects[name] = encode_value(name, _object_of(item, planner))
-            continue
-        # With gradients, a DTensor gives a view of its shard, and a subclass's view may lose its context.
-        with torch.no_grad():
-            resolved_tensor = planner.resolve_data(item)
-        flat = _subclasses.flatten(name, resolved_tensor)
-        if flat:
-            description, pieces = _subclasses.stored_form(flat, item)
-            tensors.update(pieces)
-            subclasses[name] = [piece.name for piece in pieces]
-            if description:
-                objects[name] = description.encode()
-        else:
-            tensor = checked_local_tensor(name, resolved_tensor)
-            piece = Piece(
-                name,
-                dtype_name(tensor.dtype),
-                shape=tuple(tensor_data.size),
-                offsets=tuple(tensor_data.chunk.offsets),
-                sizes=tuple(tensor_data.chunk.sizes),
-            )
-            tensors[piece] = tensor
-    return tensors, objects, subclasses
-
-
 def _check_subclasses(parts: list[_RankPart], planned: Mapping[str, Any]) -> None:
     """Refuse subclasses that no load could put together."""
     for name, shard_count in Counter(name for part in parts for name in part.subclasses).items():
@@ -311,32 +260,6 @@ def _check_subclasses(parts: list[_RankPart], planned: Mapping[str, Any]) -> Non
                 raise UnsupportedValueError(
                     key=name, what=f"an inner tensor named like the key {collisions[0]}"
                 )
-
-
-def _object_of(item: Any, planner: Any) -> object:
-    if hasattr(planner, "lookup_object"):
-        return planner.lookup_object(item.index)
-    # Another planner gives only the pickle that it has just made.
-    return torch.load(io.BytesIO(planner.resolve_data(item).getvalue()), weights_only=False)
-
-
-def _in_host_memory(tensors: Mapping[Piece, torch.Tensor], staging: Staging) -> dict[Piece, ByteArray]:
-    """Return the tensors' bytes. Only `dcp.save` gives tensors that must be copied for that."""
-    for piece, tensor in tensors.items():
-        if tensor.nbytes != piece.nbytes:
-            raise UsageError(
-                what=f"{piece.name} has the shape {list(tensor.shape)}, but DCP plans for {piece}."
-            )
-    scattered_bytes = sum(
-        tensor.nbytes for tensor in tensors.values() if tensor.is_cpu and not tensor.is_contiguous()
-    )
-    if scattered_bytes:
-        require_memory(scattered_bytes, "a copy of the tensors that are not contiguous")
-    device_tensors = {piece: tensor for piece, tensor in tensors.items() if not tensor.is_cpu}
-    copies = staging.begin(device_tensors).result() if device_tensors else {}
-    return {
-        piece: copies[piece] if piece in copies else bytes_of(tensor) for piece, tensor in tensors.items()
-    }
 
 
 class Reader(StorageReader):  # type: ignore[misc]
@@ -431,15 +354,7 @@ class Reader(StorageReader):  # type: ignore[misc]
         entry = self._entry
         self._entry = None
         assert entry and self._commit
-        # Whatever may be refused comes first, before the state is changed.
-        with parsing(entry.name):
-            objects = _plan_objects(plan.items, self._objects, entry, planner)
-        for item, file in objects.pickles:
-            planner.load_bytes(item, file)
-        with self._series.reading(self._commit):
-            _read_tensors(entry, _planned_targets(entry, plan.items, planner) + objects.inner, planner)
-            for item, description, pieces in objects.to_rebuild:
-                planner.load_bytes(item, _read_subclass(entry, description, pieces))
+        read_items(plan.items, planner, entry, self._objects, self._series.reading(self._commit))
         return _completed(None)
 
     @classmethod
@@ -451,123 +366,3 @@ def _path(path: object) -> tuple[str | int, ...]:
     if not isinstance(path, list) or not all(isinstance(part, str | int) for part in path):
         raise ValueError("a key's path is not a list of names and numbers")
     return tuple(path)
-
-
-class _Target(NamedTuple):
-    """A piece to read, and the tensor into which it belongs."""
-
-    piece: Piece
-    resolve: Callable[[], torch.Tensor]
-    """Called as late as possible, since a planner may allocate the tensor."""
-    item: Any = None
-    """DCP's read item. None for an inner tensor of a subclass."""
-
-
-class _Objects(NamedTuple):
-    """The plan for loading the entries that DCP treats as objects, which include tensor subclasses."""
-
-    pickles: list[tuple[Any, io.BytesIO]]
-    """Plain values, each with its read item."""
-    inner: list[_Target]
-    """The inner tensors of subclasses that the state has already. They are filled in place."""
-    to_rebuild: list[tuple[Any, _subclasses.StoredSubclass, dict[str, Piece]]]
-    """The subclasses for which the state has no tensor: read item, description and inner tensors."""
-
-
-def _plan_objects(items: Iterable[Any], stored: Mapping[str, Any], entry: Entry, planner: Any) -> _Objects:
-    objects = _Objects(pickles=[], inner=[], to_rebuild=[])
-    for item in items:
-        name = item.storage_index.fqn
-        if item.type != LoadItemType.BYTE_IO:
-            continue
-        description = _subclasses.description_in(stored[name])
-        if description is None:
-            objects.pickles.append((item, pickled(stored[name])))
-            continue
-        if not hasattr(planner, "state_dict"):
-            raise UsageError(what=f"{name} is a tensor subclass: load it with DCP's DefaultLoadPlanner.")
-        target = planner.state_dict[item.dest_index.fqn]
-        if isinstance(target, torch.Tensor):
-            pieces = _subclasses.pieces_to_fill(name, description, entry.tensors, target)
-            objects.inner.extend(_Target(piece, tensor.detach) for piece, tensor in pieces.items())
-        else:
-            whole = _subclasses.pieces_to_rebuild(name, description, entry.tensors)
-            objects.to_rebuild.append((item, description, whole))
-    return objects
-
-
-def _planned_targets(entry: Entry, items: Iterable[Any], planner: Any) -> list[_Target]:
-    targets = []
-    for item in items:
-        if item.type != LoadItemType.BYTE_IO:
-            whole = entry.tensors[item.storage_index.fqn]
-            piece = replace(whole, offsets=tuple(item.storage_offsets), sizes=tuple(item.lengths))
-            targets.append(_Target(piece, partial(planner.resolve_tensor, item), item))
-    return targets
-
-
-def _read_subclass(
-    entry: Entry, description: _subclasses.StoredSubclass, pieces: Mapping[str, Piece]
-) -> io.BytesIO:
-    """Return a new tensor of the subclass as a pickle, since a planner takes a new value in no other form."""
-    copies = 3  # the arrays, the pickle, and what the planner makes of the pickle
-    require_memory(copies * sum(piece.nbytes for piece in pieces.values()), "loading tensors")
-    arrays = {piece: np.empty(piece.nbytes, np.uint8) for piece in pieces.values()}
-    entry.read(arrays)
-    with parsing(entry.name):
-        inner = {
-            name: tensor_of(arrays[piece], dtype_named(piece.dtype), piece.shape)
-            for name, piece in pieces.items()
-        }
-        file = io.BytesIO()
-        torch.save(_subclasses.rebuild(description, inner), file)
-    file.seek(0)
-    return file
-
-
-def _read_tensors(entry: Entry, targets: Iterable[_Target], planner: Any) -> None:
-    """Read into each target's own memory if possible, and otherwise through buffers, in batches."""
-    arrays: dict[Piece, ByteArray] = {}
-    batch: list[tuple[Any, torch.Tensor, Piece, bool]] = []
-    storages: set[int] = set()
-    buffered_bytes = 0
-
-    def read_batch() -> None:
-        require_memory(buffered_bytes, "loading tensors")
-        entry.read(arrays)
-        for item, target, piece, in_place in batch:
-            if not in_place:
-                _copy_into(target, tensor_of(arrays[piece], dtype_named(piece.dtype), piece.sizes))
-            if item is not None:
-                planner.commit_tensor(item, target)
-        for collection in (arrays, batch, storages):
-            collection.clear()
-
-    for piece, resolve, item in targets:
-        is_batch_full = buffered_bytes > 0 and buffered_bytes + piece.nbytes > LOAD_BUFFER
-        if piece in arrays or is_batch_full:  # a batch has only one array for each piece
-            read_batch()
-            buffered_bytes = 0
-        target = resolve().detach()
-        # Only one of several tied tensors is read in place: two threads must not decompress into one memory.
-        in_place = _has_layout(target, piece) and target.untyped_storage().data_ptr() not in storages
-        if in_place:
-            storages.add(target.untyped_storage().data_ptr())
-        else:
-            buffered_bytes += piece.nbytes
-        arrays[piece] = bytes_of(target) if in_place else np.empty(piece.nbytes, np.uint8)
-        batch.append((item, target, piece, in_place))
-    read_batch()
-
-
-def _has_layout(target: torch.Tensor, piece: Piece) -> bool:
-    """Return whether the piece's stored bytes can be read straight into the target's memory."""
-    is_plain = type(target) is torch.Tensor and not (target.is_conj() or target.is_neg())
-    matches_piece = (dtype_name(target.dtype), tuple(target.shape)) == (piece.dtype, piece.sizes)
-    return bool(is_plain and matches_piece and target.is_cpu and target.is_contiguous())
-
-
-def _copy_into(target: torch.Tensor, source: torch.Tensor) -> None:
-    if type(target) is torch.Tensor:
-        target, source = copyable(target, source)
-    target.copy_(source)

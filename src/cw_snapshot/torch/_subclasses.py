@@ -16,11 +16,12 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple, get_type_hints
 
 import torch
 from torch.distributed.tensor import DTensor
 
+from cw_snapshot._system.json_types import fits
 from cw_snapshot.tensors.errors import TensorMismatchError, UnsupportedShardsError, UnsupportedValueError
 from cw_snapshot.tensors.layout import Piece, Shape
 from cw_snapshot.torch._classes import UnstorableError, class_name, imported_class
@@ -45,6 +46,9 @@ _BY_BLOCK = ("codes", "scale")
 _TABLE = "qmap"
 
 
+_Pair = Annotated[list[str], lambda pair: len(pair) == 2]
+
+
 class StoredSubclass(NamedTuple):
     """A stored subclass, as a whole tensor."""
 
@@ -54,15 +58,18 @@ class StoredSubclass(NamedTuple):
     shape: list[int]
     context: Any
     """The context of `__tensor_flatten__`, as `encode_value` returns it."""
-    inner: list[list[str]]
+    inner: list[_Pair]
     """Pairs of an attribute and the name of its stored tensor."""
 
     @property
     def kind(self) -> str:
         return f"{self.module}.{self.qualname}"
 
-    def encode(self) -> dict[str, Any]:
+    def encode(self) -> dict[str, list[Any]]:
         return {_TAG: list(self)}
+
+
+_FIELD_TYPES = list(get_type_hints(StoredSubclass, include_extras=True).values())
 
 
 @dataclass(frozen=True)
@@ -188,13 +195,7 @@ def description_in(encoded: Any) -> StoredSubclass | None:
     if type(encoded[_TAG]) is not list or len(encoded[_TAG]) != len(StoredSubclass._fields):
         raise ValueError("a tensor subclass is not described by six parts")
     description = StoredSubclass(*encoded[_TAG])
-    has_right_types = (
-        _is_list_of(list, description.inner)
-        and all(_is_list_of(str, pair) and len(pair) == 2 for pair in description.inner)
-        and _is_list_of(str, [description.module, description.qualname, description.dtype])
-        and _is_list_of(int, description.shape)
-    )
-    if not has_right_types:
+    if not all(map(fits, description, _FIELD_TYPES)):
         raise ValueError("a part of a tensor subclass's description has the wrong type")
     return description
 
@@ -246,10 +247,6 @@ def rebuild(stored: StoredSubclass, inner: Mapping[str, torch.Tensor]) -> torch.
         return kind.__tensor_unflatten__(inner, decode_value(stored.context), stored.shape, strides)
     except (AssertionError, TypeError, LookupError, ArithmeticError, RuntimeError) as error:
         raise ValueError(f"{stored.kind} does not take its stored parts: {error!r:.200}") from error
-
-
-def _is_list_of(kind: type, value: Any) -> bool:
-    return type(value) is list and all(type(member) is kind for member in value)
 
 
 def _comparable(description: StoredSubclass) -> StoredSubclass:

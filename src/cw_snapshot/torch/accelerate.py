@@ -6,8 +6,7 @@ A checkpoint has the tensors of the prepared objects by dotted name (`_accelerat
                       *places*, each tensor's path in the outline; the modules' versions; the run's progress
     accelerate.RANK   each rank's random generators, and its position in the data
 
-A loader's *number* is its index among the prepared loaders. An older release stored neither `arguments` nor
-`has_run_hooks` in the progress.
+A loader's *number* is its index among the prepared loaders.
 """
 
 from __future__ import annotations
@@ -23,13 +22,20 @@ import torch
 import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 
+from cw_snapshot._system.json_types import NotRequired, TypedDict
 from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.tensors.errors import OtherBaseModelError, UnresumableScriptError
 from cw_snapshot.tensors.series import RepositoryLike, Series
 from cw_snapshot.torch._accelerate import loader_position as loaders
 from cw_snapshot.torch._accelerate import state_hooks
-from cw_snapshot.torch._accelerate.loader_position import BatchSharding, LoaderPosition, ResumableLoader
+from cw_snapshot.torch._accelerate.loader_position import LoaderPosition, ResumableLoader
+from cw_snapshot.torch._accelerate.rank_values import (
+    AccelerateRankValues,
+    capture_rank_values,
+    restore_loaders,
+    saved_position,
+)
 from cw_snapshot.torch._accelerate.run_setup import PreparedLayout, arguments_of
 from cw_snapshot.torch._accelerate.state import (
     PreparedObjects,
@@ -50,6 +56,16 @@ _OUTLINE = "accelerate"
 """The key of all that is no tensor and the same on all ranks. A rank's own values are `accelerate.RANK`."""
 _UNSUPPORTED = {"DEEPSPEED": "DeepSpeed", "MEGATRON_LM": "Megatron-LM", "XLA": "XLA"}
 _log = logging.getLogger("cw_snapshot")
+
+
+class _RunProgress(TypedDict):
+    ranks: int
+    steps: int
+    counts: dict[str, int]
+    """How many objects of each kind were prepared."""
+    # Release a357bd17 stored neither of these.
+    arguments: NotRequired[dict[str, str]]
+    has_run_hooks: NotRequired[bool]
 
 
 class RepositoryCheckpointer:
@@ -161,7 +177,7 @@ class RepositoryCheckpointer:
         nested = self._states.capture(prepared)
         outline, places, state = take_apart(nested)
         if accelerator.is_main_process:
-            progress = {
+            progress: _RunProgress = {
                 "ranks": accelerator.num_processes,
                 "steps": self.step,
                 "counts": prepared.counts(),
@@ -175,8 +191,9 @@ class RepositoryCheckpointer:
         else:
             state = {name: tensor for name, tensor in state.items() if isinstance(tensor, DTensor)}
         state.update(hook_files)
+        rank_values = capture_rank_values(accelerator, prepared, self._position_to_save())
         # In a tuple, so that DCP takes the dict for one value.
-        state[f"{_OUTLINE}.{accelerator.process_index}"] = (self._rank_values(prepared),)
+        state[f"{_OUTLINE}.{accelerator.process_index}"] = (rank_values,)
         self._saving = start_save(self._writer, state, label or self._default_label(), self._group)
         self._saved_steps = self.step
         self._check_first_save(prepared)
@@ -287,43 +304,10 @@ class RepositoryCheckpointer:
             dist.broadcast_object_list(message, src=0, group=self._group)
         return message[0]
 
-    def _rank_values(self, prepared: PreparedObjects) -> dict[str, Any]:
-        """Return what each rank stores for itself: its random generators and its position in the data."""
-        accelerator = self._accelerator
-        device = self._accelerator.device
-        epochs_loader_number, position = self._loaded_position or (None, LoaderPosition())
+    def _position_to_save(self) -> tuple[int, LoaderPosition] | None:
         if self._cursor:
-            epochs_loader_number = self._number_of(self._cursor.loader)
-            position = self._cursor.position_to_save()
-        for number, loader in enumerate(prepared.loaders):
-            if number == epochs_loader_number:
-                continue
-            if loaders.has_begun_early(loader) and not loader.iteration:
-                raise UsageError(
-                    what="A shuffled stateful data loader with workers can't repeat the order of its first "
-                    "epoch. Iterate over the loader with RepositoryCheckpointer.epochs."
-                )
-
-        values: dict[str, Any] = {
-            "accumulated": accelerator.step,
-            "random": loaders.host_random_state(),
-            "devices": {},
-            "loaders": [
-                (
-                    loader.iteration,
-                    loaders.own_generator_states(loader),
-                    loader.state_dict() if loaders.is_stateful(loader) else None,
-                )
-                for loader in prepared.loaders
-            ],
-            "position": None,
-        }
-        if device.type != "cpu":
-            values["devices"] = {device.type: torch.get_device_module(device).get_rng_state(device)}
-        if epochs_loader_number is not None:
-            sharding = BatchSharding.of(prepared.loaders[epochs_loader_number], accelerator.num_processes)
-            values["position"] = (epochs_loader_number, tuple(position), tuple(sharding))
-        return values
+            return self._number_of(self._cursor.loader), self._cursor.position_to_save()
+        return self._loaded_position
 
     def _load(
         self, prepared: PreparedObjects, stored: Any, *, restart_epoch: bool, accept_other_base: bool
@@ -341,13 +325,19 @@ class RepositoryCheckpointer:
         is_new_rank = f"{_OUTLINE}.{accelerator.process_index}" not in entries
         rank_key = f"{_OUTLINE}.{0 if is_new_rank else accelerator.process_index}"
         values = load_flat(self._reader, stored, {}, self._group, lambda name: name in (_OUTLINE, rank_key))
+        progress: _RunProgress
+        rank_values: AccelerateRankValues
         outline, places, versions, progress = values[_OUTLINE]
         (rank_values,) = values[rank_key]
         if progress["counts"] != prepared.counts():
             raise mismatch(label, [f"saved: {progress['counts']}", f"prepared: {prepared.counts()}"])
         same_ranks = progress["ranks"] == accelerator.num_processes
-        position = self._position_in(
-            prepared, rank_values, same_ranks=same_ranks, restart_epoch=restart_epoch
+        position = saved_position(
+            prepared,
+            rank_values,
+            accelerator.num_processes,
+            same_ranks=same_ranks,
+            restart_epoch=restart_epoch,
         )
         self._check_resume = partial(
             check_resume,
@@ -372,7 +362,7 @@ class RepositoryCheckpointer:
             raise OtherBaseModelError(label=label, names=", ".join(differing_names[:5]))
 
         epochs_loader_number, _ = position or (None, None)
-        _restore_loaders(prepared, rank_values["loaders"], epochs_loader_number, restart_epoch=restart_epoch)
+        restore_loaders(prepared, rank_values["loaders"], epochs_loader_number, restart_epoch=restart_epoch)
 
         accelerator.step = rank_values["accumulated"]
         self._steps = progress["steps"]
@@ -398,48 +388,6 @@ class RepositoryCheckpointer:
         # Alone, since a script may register its hooks on some ranks only.
         files = load_flat(self._reader, stored, {}, None, lambda name: name in keys)
         state_hooks.run_load_hooks(accelerator, files)
-
-    def _position_in(
-        self, prepared: PreparedObjects, rank_values: dict[str, Any], *, same_ranks: bool, restart_epoch: bool
-    ) -> tuple[int, LoaderPosition] | None:
-        """Return the saved position for this run's loader. Refuse before anything is loaded."""
-        for loader, (_, _, state) in zip(prepared.loaders, rank_values["loaders"], strict=True):
-            if state is None:
-                fits = not loaders.is_stateful(loader)
-            else:
-                fits = loaders.is_stateful(loader) and same_ranks
-            if not (fits or restart_epoch):
-                raise UsageError(
-                    what="The state of a stateful data loader fits only a stateful loader on the saved "
-                    "number of ranks. Pass restart_epoch=True to load_state, which leaves that state out."
-                )
-        if rank_values["position"] is None:
-            return None
-        number, position_fields, sharding_fields = rank_values["position"]
-        position = LoaderPosition(*position_fields)
-        if restart_epoch:
-            return number, LoaderPosition(epoch=position.epoch)
-        loader = prepared.loaders[number]
-        current_sharding = BatchSharding.of(loader, self._accelerator.num_processes)
-        return number, loaders.moved(position, BatchSharding(*sharding_fields), current_sharding, loader)
-
-
-def _restore_loaders(
-    prepared: PreparedObjects,
-    saved_loaders: list[Any],
-    epochs_loader_number: int | None,
-    *,
-    restart_epoch: bool,
-) -> None:
-    """Give each prepared loader its saved epoch, generators and state."""
-    for number, (loader, saved_loader) in enumerate(zip(prepared.loaders, saved_loaders, strict=True)):
-        epoch, generators, state = saved_loader
-        loader.set_epoch(epoch)
-        loaders.set_own_generator_states(loader, generators)
-        if number == epochs_loader_number:  # `epochs` moves this loader to its position
-            continue
-        if state is not None and not restart_epoch:
-            loader.load_state_dict(state)
 
 
 def _refuse_unsupported(accelerator: Any) -> None:

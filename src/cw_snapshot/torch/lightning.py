@@ -5,7 +5,7 @@ leaves a small file at its path, with the id of its entry, once that is durable.
 
 That file is the *pointer*, and the *entry* is the checkpoint in the repository. An entry has the tensors by
 dotted name, an *outline* of Lightning's dict with None for each tensor, and each tensor's *place* in that
-outline. `teardown` only waits for background work, so it is also called before each save and load.
+outline.
 """
 
 from __future__ import annotations
@@ -88,13 +88,13 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
 
     def latest(self) -> str | None:
         """Return the id of the newest checkpoint, for `ckpt_path`. None if there is none."""
-        self.teardown()
+        self._wait()
         latest_id: str | None = Reader(self._series.repository, self._name).find()
         return latest_id
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out the connections: `ddp_spawn` sends the Trainer to new processes."""
-        self.teardown()
+        self._wait()
         return {key: value for key, value in vars(self).items() if key != "_series"}
 
     # --- called by Lightning ------------------------------------------------------------------
@@ -116,16 +116,36 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
     def remove_checkpoint(self, path: _FilePath) -> None:
         """Remove a checkpoint once the save that replaces it has succeeded."""
         if self._saving:
-            self._pending.append(self._files.submit(self._remove, os.fspath(path), self._saving))
+            self._pending.append(self._file_thread.submit(self._remove, os.fspath(path), self._saving))
         else:
             self._remove(os.fspath(path), replacement=None)
 
     def teardown(self) -> None:
         """Wait for saves and removals, and raise their failure."""
+        self._wait()
+
+    # --- private ------------------------------------------------------------------------------
+
+    @cached_property
+    def _series(self) -> Series:
+        return Series(
+            self._repository,
+            self._name,
+            EntryKind.CHECKPOINT,
+            key_file=self._key_file,
+            passphrase=self._passphrase,
+        )
+
+    @cached_property
+    def _file_thread(self) -> ThreadPoolExecutor:
+        """One thread, so that files are written and removed in the order of Lightning's calls."""
+        return ThreadPoolExecutor(1, "cw-snapshot lightning")
+
+    def _wait(self) -> None:
         pending = self._pending
         self._pending = []
         self._saving = None
-        file_thread = self.__dict__.pop("_files", None)
+        file_thread = self.__dict__.pop("_file_thread", None)
         if file_thread:  # not kept, because a forked child would have the pool without its thread
             file_thread.shutdown()
         for future in pending:
@@ -133,23 +153,11 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
         # All Writers of a process share their saves, so a new Writer can wait for the last save.
         Writer(self._series.repository, self._name).wait()
 
-    # --- private ------------------------------------------------------------------------------
-
-    @cached_property
-    def _series(self) -> Series:
-        keys: dict[str, Any] = {"key_file": self._key_file, "passphrase": self._passphrase}
-        return Series(self._repository, self._name, EntryKind.CHECKPOINT, **keys)
-
-    @cached_property
-    def _files(self) -> ThreadPoolExecutor:
-        """One thread, so that files are written and removed in the order of Lightning's calls."""
-        return ThreadPoolExecutor(1, "cw-snapshot lightning")
-
     def _save(self, checkpoint: dict[str, Any], path: _FilePath, storage_options: Any, group: Any) -> None:
         """Save together with the other ranks of `group`, or alone if that is None."""
         if storage_options is not None:
             raise UsageError(what="A checkpoint in a repository takes no storage_options: leave them out.")
-        self.teardown()
+        self._wait()
         is_rank0 = group is None or group.rank() == 0
         outline, places, state = take_apart(checkpoint, reserved=[_OUTLINE, _ARGUMENTS])
         if is_rank0:
@@ -163,14 +171,14 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
         saving = start_save(writer, state, PurePath(path).name, group)
         self._saving = saving
         if is_rank0:
-            self._pending.append(self._files.submit(self._write_pointer, os.fspath(path), saving))
+            self._pending.append(self._file_thread.submit(self._write_pointer, os.fspath(path), saving))
         # Any other caller may go on to load the checkpoint, to copy it, or to have Slurm requeue the job.
         if not _is_periodic_save():
-            self.teardown()
+            self._wait()
 
     def _load(self, path: _FilePath, shards: Mapping[str, Any], group: Any) -> dict[str, Any] | None:
         """Return the checkpoint, with the DTensors of `shards` filled in place. None for Lightning's own."""
-        self.teardown()
+        self._wait()
         path = os.fspath(path)
         ref = _read_pointer(path)
         is_lightnings_own = ref is None and get_filesystem(path).exists(path)

@@ -19,31 +19,28 @@ Trainer's loads of tensors from that folder are then answered from the repositor
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
-import torch.distributed as dist
-
-from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.storage.format.commit import SnapshotRef
-from cw_snapshot.tensors.errors import NoTrainerCheckpointError, UnsupportedTrainerError
+from cw_snapshot.tensors.errors import NoTrainerCheckpointError
 from cw_snapshot.tensors.series import RepositoryLike, Series
 from cw_snapshot.torch._adapters import saved_id, start_save
-from cw_snapshot.torch._checkpoints import Reader, Writer
+from cw_snapshot.torch._checkpoints import Writer
 from cw_snapshot.torch._runs import check_resume
 from cw_snapshot.torch._trainer import folders
 from cw_snapshot.torch._trainer.callback_files import CallbackFiles
 from cw_snapshot.torch._trainer.hooks import TrainingBegins, adapt
+from cw_snapshot.torch._trainer.ranks import TrainerRanks
+from cw_snapshot.torch._trainer.resume import TrainerResumer
 from cw_snapshot.torch._trainer.run import LastBatchCheck, arguments_of
 from cw_snapshot.torch._trainer.state import StateCapture, StoredCheckpoint
 from cw_snapshot.torch._trainer.support import refuse_unsupported
@@ -52,7 +49,6 @@ from cw_snapshot.torch._trainer.tokenizer import tokenizer_entries
 __all__ = ["TrainerCheckpoints"]
 
 _FilePath = str | os.PathLike[str]
-_Answer = TypeVar("_Answer")
 _log = logging.getLogger("cw_snapshot")
 
 
@@ -87,7 +83,7 @@ class TrainerCheckpoints:
 
         # What a checkpoint holds.
         self._capture = StateCapture()
-        self._data = LastBatchCheck()
+        self._last_batch = LastBatchCheck()
         self._tokenizer_entries: dict[str, Any] = {}
 
         # The running save, and its folder.
@@ -102,10 +98,8 @@ class TrainerCheckpoints:
 
         self._resumed: dict[str, StoredCheckpoint] = {}
         """The resumed checkpoint, by the temporary folder that the Trainer was given for it."""
-        self._group = None
-        if trainer.args.world_size > 1:
-            # The saves' collectives run beside the training's, so they need a group of their own.
-            self._group = dist.new_group(backend="gloo", timeout=timedelta(seconds=trainer.args.ddp_timeout))
+        self._ranks = TrainerRanks(trainer, self.wait)
+        self._resumer = TrainerResumer(trainer, self._series, self._ranks, self._capture.peft_capture)
         adapt(trainer, self)
 
     def latest(self) -> str | None:
@@ -115,14 +109,7 @@ class TrainerCheckpoints:
         that the Trainer has saved into output_dir by itself.
         """
 
-        def find() -> str | None:
-            latest_id = self._reader(self._series.name).find()
-            if latest_id:
-                return latest_id
-            stock_folder = folders.newest_stock(self._output_dir)
-            return str(stock_folder) if stock_folder else None
-
-        return self._from_rank_0(find)
+        return self._ranks.from_rank_0(self._resumer.find_latest)
 
     def wait(self) -> None:
         """Return when the last save has ended, and raise its failure."""
@@ -145,8 +132,8 @@ class TrainerCheckpoints:
             if resume is None:
                 raise NoTrainerCheckpointError(which=f"the latest checkpoint of {self._series.name}")
         path = os.fspath(resume) if resume else None
-        ref = self._from_rank_0(partial(self._resolve, path)) if path else None
-        stored = self._read_checkpoint(ref) if ref else None
+        ref = self._ranks.from_rank_0(partial(self._resumer.resolve, path)) if path else None
+        stored = self._resumer.read_checkpoint(ref) if ref else None
 
         self._capture.before_training(self._trainer)
         callback = TrainingBegins(partial(self._begin, ref, stored))
@@ -154,11 +141,14 @@ class TrainerCheckpoints:
             self._trainer.add_callback(callback)
             try:
                 if ref and stored:
-                    path = self._unpack(ref, stored, Path(temporary))
+                    path = self._resumer.unpack(ref, stored, Path(temporary))
+                    self._resumed[path] = stored
                 elif path:
                     _log.info("Resuming %s, which the Trainer has saved by itself.", path)
-                self._from_rank_0(lambda: self._refuse_later_stock(path))
-                earlier_folders = self._output_dir.glob("checkpoint-*") if self._is_first_of_node else ()
+                self._ranks.from_rank_0(lambda: self._resumer.refuse_later_stock(path))
+                earlier_folders = (
+                    self._ranks.output_dir.glob("checkpoint-*") if self._ranks.is_first_of_node else ()
+                )
                 self._earlier_files = {folder: folders.stamps(folder, but={}) for folder in earlier_folders}
                 yield path
             finally:
@@ -169,7 +159,7 @@ class TrainerCheckpoints:
         best = self._best_label()
         # At its end, the Trainer gives up the newest checkpoint if the limit leaves room only for the best.
         if best and self._trainer.args.save_total_limit == 1:
-            self._from_rank_0(lambda: self._keep_only(best))
+            self._ranks.from_rank_0(lambda: self._keep_only(best))
 
     @contextmanager
     def _running_callbacks(self) -> Iterator[None]:
@@ -187,14 +177,14 @@ class TrainerCheckpoints:
     def _saving(self) -> Iterator[None]:
         """Let the Trainer write its small files into a fresh folder, and then begin the save."""
         args = self._trainer.args
-        folder = self._output_dir / f"checkpoint-{self._trainer.state.global_step}"
-        is_first_of_node = self._is_first_of_node
+        folder = self._ranks.output_dir / f"checkpoint-{self._trainer.state.global_step}"
+        is_first_of_node = self._ranks.is_first_of_node
         self.wait()
 
         early_callback_files = {}
         if is_first_of_node:
             early_callback_files = self._clear_earlier_run(folder)
-        self._barrier()
+        self._ranks.barrier()
         folders.create(folder)
         self._folder_being_saved = folder
         try:
@@ -202,23 +192,23 @@ class TrainerCheckpoints:
         finally:
             self._folder_being_saved = None
 
-        self._barrier()
+        self._ranks.barrier()
         state = self._capture.of(self._trainer)
         rank = args.process_index
-        state[f"batch.{rank}"] = self._data.digest_at(self._trainer.state.global_step)
+        state[f"batch.{rank}"] = self._last_batch.digest_at(self._trainer.state.global_step)
         small_files = None
         if is_first_of_node:
             small_files = folders.stamps(folder, but=early_callback_files)
             state[f"files.{rank}"] = folders.read_files(folder, small_files, with_state=rank == 0)
         # No rank may add a file in `on_save` while another reads the folder.
-        self._barrier()
+        self._ranks.barrier()
 
-        callback_files = CallbackFiles(folder, small_files, rank, self._group, self._tokenizer_entries)
+        callback_files = CallbackFiles(folder, small_files, rank, self._ranks.group, self._tokenizer_entries)
         if self._will_run_callbacks:
             self._callback_files = callback_files
         else:
             callback_files.end()
-        saving = start_save(self._writer, state, folder.name, self._group, callback_files)
+        saving = start_save(self._writer, state, folder.name, self._ranks.group, callback_files)
         if is_first_of_node:
             pool = ThreadPoolExecutor(1, "cw-snapshot transformers")
             self._finishing = pool.submit(self._finish, saving, folder, self._best_label())
@@ -232,25 +222,17 @@ class TrainerCheckpoints:
 
     def _open(self, path: str) -> StoredCheckpoint | None:
         """Return the checkpoint that a path means. None if it is the Trainer's own."""
-        ref = self._from_rank_0(lambda: self._resolve(path))
-        return self._read_checkpoint(ref) if ref else None
+        ref = self._ranks.from_rank_0(lambda: self._resumer.resolve(path))
+        return self._resumer.read_checkpoint(ref) if ref else None
 
     # --- private --------------------------------------------------------------------------------
-
-    @property
-    def _output_dir(self) -> Path:
-        return Path(self._trainer.args.output_dir).absolute()
-
-    @property
-    def _is_first_of_node(self) -> bool:
-        return 0 in (self._trainer.args.local_process_index, self._trainer.args.process_index)
 
     def _begin(self, ref: SnapshotRef | None, resumed: StoredCheckpoint | None) -> None:
         """Check that a resumed checkpoint is of this run, and note what this run's checkpoints need."""
         trainer = self._trainer
         args = trainer.args
-        arguments = self._from_rank_0(partial(arguments_of, trainer))
-        self._data = LastBatchCheck()
+        arguments = self._ranks.from_rank_0(partial(arguments_of, trainer))
+        self._last_batch = LastBatchCheck()
         if ref and resumed:
             check_resume(
                 ref.job,
@@ -266,7 +248,7 @@ class TrainerCheckpoints:
             masks_at_random = getattr(trainer.data_collator, "mlm", False)
             is_comparable = batch_split == (resumed.ranks, resumed.accumulation) and not masks_at_random
             if resumed.last_batch and is_comparable:
-                self._data.expect(resumed.last_batch, resumed.label)
+                self._last_batch.expect(resumed.last_batch, resumed.label)
         self._capture.begin(trainer, arguments, resumed)
         if args.process_index == 0:
             self._tokenizer_entries = tokenizer_entries(trainer)
@@ -280,157 +262,9 @@ class TrainerCheckpoints:
         folders.clear(folder, earlier_run_files.keys() - early_callback_files.keys())
         return early_callback_files
 
-    def _reader(self, name: str) -> Reader:
-        return Reader(self._series.repository, name)
-
-    def _read_checkpoint(self, ref: SnapshotRef) -> StoredCheckpoint:
-        rank = self._trainer.args.process_index
-        return StoredCheckpoint(self._reader(ref.job), ref.snapshot, rank, self._capture.peft_capture)
-
     def _best_label(self) -> str | None:
         best = self._trainer.state.best_model_checkpoint
         return Path(best).name if best else None
-
-    def _barrier(self) -> None:
-        if self._group is not None:
-            dist.barrier(self._group)
-
-    def _from_rank_0(self, decide: Callable[[], _Answer]) -> _Answer:
-        """Wait for the last save, and return rank 0's answer on all ranks. All raise if rank 0 does."""
-        self.wait()
-        if self._group is None:
-            return decide()
-        message: list[Any] = [None, None]  # the answer, and the text of an error
-        try:
-            if self._trainer.args.process_index == 0:
-                message = [decide(), None]
-        except Exception as error:
-            message = [None, f"{type(error).__name__}: {error}"]
-            raise
-        finally:
-            dist.broadcast_object_list(message, 0, self._group)
-        answer: _Answer
-        answer, error_text = message
-        if error_text:
-            raise UsageError(what=f"Rank 0 has stopped with {error_text}")
-        return answer
-
-    def _resolve(self, path: str) -> SnapshotRef | None:
-        """Return the entry that a folder, a label or an id means. None for the Trainer's own checkpoint."""
-        name = self._series.name
-        path = path.removeprefix(f"{name}:")  # as the commands name a checkpoint
-        folder = Path(path)
-        if folders.is_stock(folder):
-            return None
-        is_label_or_id = folder.name == path
-        is_of_this_run = is_label_or_id or folder.absolute().parent.resolve() == self._output_dir.resolve()
-        ref = folders.read_pointer(folder)
-        points_elsewhere = ref is not None and ref.job != name
-        if is_of_this_run and not points_elsewhere:
-            # Go by the label. Our pointer may be missing or old, if the job has run on other nodes meanwhile.
-            entry_id = self._reader(name).find(folder.name)
-        elif ref is not None:
-            name = ref.job
-            entry_id = self._reader(name).find(ref.snapshot)
-        else:
-            entry_id = None
-        if entry_id is None:
-            raise NoTrainerCheckpointError(which=path)
-        return SnapshotRef(name, entry_id)
-
-    def _unpack(self, ref: SnapshotRef, stored: StoredCheckpoint, temporary: Path) -> str:
-        """Write a checkpoint's small files, which the Trainer reads by itself, and return their folder."""
-        self._refuse_other_step_size(stored)
-        if not stored.has_optimizer:
-            _log.warning("%s has only the model, so the optimizer and scheduler start afresh.", stored.label)
-        state = json.loads(stored.files[folders.STATE_FILE])
-        best = state["best_model_checkpoint"]
-        if best:
-            state["best_model_checkpoint"] = self._restore_best_folder(best, ref.job)
-        folder = temporary / f"checkpoint-{int(state['global_step'])}"
-        folders.write_files(folder, {**stored.files, folders.STATE_FILE: json.dumps(state).encode()})
-
-        # Callbacks are not told the resumed folder, and look where they have written.
-        output_folder = self._output_dir / folder.name
-        self._restore_callback_files(ref, stored, output_folder)
-        for name in stored.callback_files:
-            link = folders.place_for(folder, name)
-            link.unlink(missing_ok=True)
-            link.symlink_to(output_folder / name)
-        if self._is_first_of_node:
-            folders.remove_interrupted(self._output_dir, state["global_step"])
-        self._barrier()
-        self._resumed[str(folder)] = stored
-        return str(folder)
-
-    def _restore_callback_files(self, ref: SnapshotRef, stored: StoredCheckpoint, folder: Path) -> None:
-        def restore() -> None:
-            if folders.is_stock(folder):
-                raise folders.in_the_way(folder)
-            # Without this entry's pointer, the files may be those of another save at the same step.
-            is_current = folders.read_pointer(folder) == ref
-            folders.create(folder)
-            if not is_current:
-                folders.write_files(folder, stored.files)
-            for name in stored.callback_files:
-                if not (is_current and (folder / name).exists()):
-                    folders.write_files(folder, {name: stored.read_callback_file(name)})
-            folders.write_pointer(folder, ref)
-
-        if stored.callback_files:
-            # First rank 0, so that the other nodes of a shared file system have nothing to fetch.
-            self._from_rank_0(restore)
-            if self._is_first_of_node:
-                restore()
-            self._barrier()
-
-    def _restore_best_folder(self, best: str, name: str) -> str:
-        """Give the best checkpoint a folder on each node, or the Trainer would forget it. Return the path."""
-        folder = Path(self._trainer.args.output_dir, Path(best).name)
-
-        def find() -> SnapshotRef | None:
-            if folders.is_stock(folder):
-                return None
-            entry_id = self._reader(name).find(folder.name)
-            if entry_id:
-                return SnapshotRef(name, entry_id)
-            # The resumed run may itself have begun with a checkpoint of another name.
-            ref = folders.read_pointer(Path(best))
-            return ref if ref and self._reader(ref.job).find(ref.snapshot) else None
-
-        ref = self._from_rank_0(find)
-        if ref is None:
-            return best
-        self._restore_callback_files(ref, self._read_checkpoint(ref), folder)
-        folders.create(folder)
-        folders.write_pointer(folder, ref)
-        return str(folder)
-
-    def _refuse_other_step_size(self, stored: StoredCheckpoint) -> None:
-        """Refuse a resume on another number of ranks that changes the samples of a step.
-
-        The Trainer computes its position in the data from the step's number and the current batch size.
-        """
-        args = self._trainer.args
-        samples = self._trainer.get_total_train_batch_size(args)
-        is_resized = stored.ranks != args.world_size and stored.samples_per_step != samples
-        if is_resized and not args.ignore_data_skip:
-            raise UsageError(
-                what=f"{stored.label} was saved with {stored.samples_per_step} samples a step on "
-                f"{stored.ranks} ranks. This run has {samples} on {args.world_size}, so it would repeat or "
-                "skip data. Change per_device_train_batch_size or gradient_accumulation_steps to get "
-                f"{stored.samples_per_step} again, or set ignore_data_skip=True."
-            )
-
-    def _refuse_later_stock(self, resumed: str | None) -> None:
-        stock_folder = folders.newest_stock(self._output_dir)
-        step = json.loads(Path(resumed, folders.STATE_FILE).read_bytes())["global_step"] if resumed else 0
-        if stock_folder and (folders.step_of(stock_folder.name) or 0) > step:
-            raise UnsupportedTrainerError(
-                what=f"it starts at step {step}, and would overwrite a part of {stock_folder}, "
-                "which was saved without a repository",
-                fix="resume from that folder, move it away, or use another output_dir.",
-            )
 
     def _finish(self, saving: Future[Any], folder: Path, best: str | None) -> None:
         """Once the save is durable, write its pointer, and delete what it replaces."""

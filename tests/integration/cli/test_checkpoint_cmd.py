@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from cw_snapshot.storage.catalog.kinds import EntryKind
-from cw_snapshot.tensors.exchange import destination, pretrained
+from cw_snapshot.tensors.exchange import destination, name_check
 from cw_snapshot.tensors.series import Series
 from tests.support.cli.fixtures import Run
 from tests.support.users import trail
@@ -81,7 +81,7 @@ def test_an_export_is_whole_or_absent_and_replaces_nothing(
 
 @pytest.mark.usefixtures("ids")
 def test_names_that_nothing_vouches_for(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pretrained, "_ask_transformers", lambda *_: {"error": "this Python does not have it"})
+    monkeypatch.setattr(name_check, "_ask_transformers", lambda *_: "this Python does not have it")
     (files := tmp_path / "files").mkdir()
     words = (
         "checkpoint",

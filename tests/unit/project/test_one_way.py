@@ -37,7 +37,7 @@ def test_only_the_launcher_starts_helpers() -> None:
         "snapshot/process/launch.py",  # starts a user's job, in that job's folder
         "src/cw_snapshot/lab/agents.py",  # uses the launcher, but tests replace Python's options
         "src/cw_snapshot/lab/etcd.py",  # not our program
-        "src/cw_snapshot/tensors/exchange/pretrained.py",  # runs a Python of the user's choice
+        "src/cw_snapshot/tensors/exchange/name_check.py",  # runs a Python of the user's choice
     }
 
 

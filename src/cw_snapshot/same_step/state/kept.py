@@ -70,6 +70,7 @@ class KeptTensors:
         self._active: dict[int, KeptTensor] = {}
         """The tensors whose versions are compared around each region. The others are only sampled."""
         self._unseen = UnseenChanges(self._references)
+
         # The running region.
         self._aliases: list[Any] = []
         """What `.data` has returned in the running region, for tensors that the region must not write."""

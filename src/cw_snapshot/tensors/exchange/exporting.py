@@ -23,7 +23,7 @@ from cw_snapshot.storage.catalog.kinds import EntryKind, tensor_summary
 from cw_snapshot.tensors.engine_names import ADAPTER_CONFIG, MODEL_CONFIG, is_adapter
 from cw_snapshot.tensors.entries import Entry
 from cw_snapshot.tensors.errors import TensorsDamagedError
-from cw_snapshot.tensors.exchange import pretrained
+from cw_snapshot.tensors.exchange import name_check, pretrained, pretrained_export
 from cw_snapshot.tensors.exchange.archives import FileGap
 from cw_snapshot.tensors.exchange.dcp_folder import write_dcp_folder
 from cw_snapshot.tensors.exchange.destination import appearing, refuse_existing
@@ -33,13 +33,15 @@ from cw_snapshot.tensors.exchange.errors import (
     NotConvertibleError,
     refuse_unsupported,
 )
-from cw_snapshot.tensors.exchange.nesting import converted, described, dotted, fields_of, nested, tag_of
+from cw_snapshot.tensors.exchange.flattening import nested
+from cw_snapshot.tensors.exchange.nesting import converted, described, dotted, fields_of, tag_of
 from cw_snapshot.tensors.exchange.stored import RANKS_AT_ONCE, StoredState
 from cw_snapshot.tensors.exchange.to_pickle import PickleBuilder
 from cw_snapshot.tensors.exchange.torch_file import write_torch_file
-from cw_snapshot.tensors.folder import ADAPTER, MODEL, SafetensorsLayout
+from cw_snapshot.tensors.folder import ADAPTER, MODEL
 from cw_snapshot.tensors.folder_access import FolderReaders
 from cw_snapshot.tensors.layout import Piece
+from cw_snapshot.tensors.safetensors_file import SafetensorsLayout
 from cw_snapshot.tensors.series import LATEST, RepositoryLike, Series
 
 FORMS = ("dcp", "torch", "pretrained")
@@ -128,7 +130,9 @@ def export_checkpoint(
 
     with series.reading(commit), _translate_os_errors(target):
         user_files = (
-            {} if files is None else pretrained.files_in(Path(files).expanduser(), follow_links=follow_links)
+            {}
+            if files is None
+            else pretrained_export.files_in(Path(files).expanduser(), follow_links=follow_links)
         )
         entry = Entry(series.repository, commit, commit.nodes, RANKS_AT_ONCE)
         try:
@@ -208,19 +212,18 @@ def _plan_pretrained(
     check: bool,
 ) -> _ExportPlan:
     state = nested(stored.flat)
-    checkpoint_files = pretrained.stored_files(state)
-    files = checkpoint_files | user_files
-    # This also removes from `files` the config that does not apply: the model's, or the peft adapter's.
-    tensors = pretrained.as_loaded(pretrained.model_tensors(state, prefix), files)
+    checkpoint_files = pretrained_export.stored_files(state)
+    model_tensors = pretrained_export.model_tensors(state, prefix)
+    tensors, files = pretrained_export.as_loaded(model_tensors, checkpoint_files | user_files)
 
     # A config is known to fit the tensors if the checkpoint has saved the two together.
     config_name = ADAPTER_CONFIG if is_adapter(files) else MODEL_CONFIG
     key = pretrained.MODEL_KEY
     exports_saved_model = key in fields_of(state) and prefix in (None, key, f"{key}.")
     trusted = exports_saved_model and checkpoint_files.get(config_name) == files[config_name]
-    saved_form = pretrained.PretrainedNames()
+    saved_form = name_check.PretrainedNames()
     if check and config_name == MODEL_CONFIG:
-        saved_form = pretrained.check_names(tensors, files[config_name], python, trusted=trusted)
+        saved_form = name_check.check_names(tensors, files[config_name], python, trusted=trusted)
     elif check and not trusted:
         raise ExportRefusedError(
             what=f"its adapter was not saved with this {config_name}, and peft makes up missing tensors",
@@ -236,7 +239,7 @@ def _plan_pretrained(
     layout = SafetensorsLayout([replace(tensor, name=name) for name, tensor in tensors.items()])
     header = layout.new_header(saved_form.names)
     ordered = [tensors[tensor.name] for tensor in layout.tensors]
-    tokenizer = pretrained.tokenizer_files(stored.flat.entries)
+    tokenizer = pretrained_export.tokenizer_files(stored.flat.entries)
     if not tokenizer.keys().isdisjoint(files):
         tokenizer = {}  # the user gives another tokenizer, and the files of the two must not be mixed
 

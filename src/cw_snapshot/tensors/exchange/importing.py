@@ -1,7 +1,7 @@
 """Making a checkpoint of a DCP folder, a `torch.save` file, or a folder that `from_pretrained` reads.
 
 `_read` parses the source into *entries*: tensors and other values by their dotted names, with an *outline*
-that keeps the nesting (`nesting.py`). A tensor is a `FileTensor`, whose bytes are read only when they are
+that keeps the nesting (`flattening.py`). A tensor is a `FileTensor`, whose bytes are read only when they are
 stored. Any other value is tagged JSON, such as `{"dict": [[key, value]]}`, and goes into the manifest.
 
 The readers append each entry that they can't convert to the list `left_out`.
@@ -26,6 +26,7 @@ from cw_snapshot.storage.format.manifest import MAX_HEADER_SIZE
 from cw_snapshot.tensors.exchange import pretrained
 from cw_snapshot.tensors.exchange.dcp_folder import METADATA, read_dcp_folder
 from cw_snapshot.tensors.exchange.errors import ImportRefusedError, NotConvertibleError, refuse_unsupported
+from cw_snapshot.tensors.exchange.flattening import flattened
 from cw_snapshot.tensors.exchange.inputs import FileTensor, InputFile, InputFolder
 from cw_snapshot.tensors.exchange.nesting import (
     MODULE_STATE,
@@ -33,7 +34,6 @@ from cw_snapshot.tensors.exchange.nesting import (
     UnsupportedObject,
     converted,
     described,
-    flattened,
     is_taken_apart,
     leaves,
     tag_of,
@@ -41,6 +41,7 @@ from cw_snapshot.tensors.exchange.nesting import (
 from cw_snapshot.tensors.exchange.torch_file import is_torch_file, read_torch_file
 from cw_snapshot.tensors.layout import ByteArray
 from cw_snapshot.tensors.series import LATEST, RepositoryLike, Series
+from cw_snapshot.tensors.streams import CheckpointValues
 
 MAX_INLINE = 32 << 20
 """The most bytes of tensors within values that DCP keeps whole, such as a Namespace."""
@@ -229,7 +230,7 @@ def _flatten_supported(state: Any, left_out: list[str]) -> FlatState:
     return flat
 
 
-def _manifest_values(source_state: _SourceState, tensor_bytes: int) -> dict[str, Any]:
+def _manifest_values(source_state: _SourceState, tensor_bytes: int) -> CheckpointValues:
     """Return the manifest's `values`. Refuse a state that is empty, expands too much, or fits no manifest."""
     flat = source_state.flat
     if not flat.entries:
@@ -245,7 +246,7 @@ def _manifest_values(source_state: _SourceState, tensor_bytes: int) -> dict[str,
             f"it has more than {MAX_INLINE >> 20} MiB of tensors outside dicts and lists"
         )
 
-    values = {
+    values: CheckpointValues = {
         "objects": {name: _inline(entry, keep_versions=False) for name, entry in objects.items()},
         "paths": {name: list(flat.paths.get(name, (name,))) for name in flat.entries},
     }

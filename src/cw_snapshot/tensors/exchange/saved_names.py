@@ -1,7 +1,7 @@
 """Asks transformers under which names it would save some tensors, and which weights it would then miss.
 
-As a program it reads `{"config": TEXT, "tensors": [[name, dtype, shape], ...]}`, and prints the result of
-`answer`. It may run in the training's Python, so it imports nothing of cw-snapshot.
+As a program it reads a `SavedNamesQuestion` and prints a `SavedNamesAnswer`. It may run in the training's
+Python, so it imports nothing of cw-snapshot.
 """
 
 from __future__ import annotations
@@ -11,10 +11,25 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import redirect_stdout
 from importlib import import_module
-from typing import Any
+from typing import Any, TypedDict
 
 _Part = tuple[str, tuple[int, ...]]
 """A tensor's name and shape."""
+
+
+class SavedNamesQuestion(TypedDict):
+    config: str
+    tensors: list[tuple[str, str, Sequence[int]]]
+    """The name, dtype and shape of each."""
+
+
+class SavedNamesAnswer(TypedDict):
+    missing: list[str]
+    parts: list[Any]
+    """The items of `EngineNames.parts`."""
+    unconverted: list[str]
+    tied: dict[str, str]
+    """The original of each tied weight."""
 
 
 def saved_parts(model: Any) -> tuple[dict[_Part, Sequence[_Part]], list[str]]:
@@ -70,13 +85,10 @@ def _consecutive_parts(views: Sequence[tuple[str, Any]], elements: int) -> list[
     return parts if parts and covered == elements else None
 
 
-def answer(config: str, tensors: Mapping[_Part, str]) -> dict[str, Any]:
-    """Return `missing`, the fields of `EngineNames`, and in `tied` the original of each tied weight.
-
-    :param tensors: the dtype of each.
-    """
+def answer(config: str, tensors: Mapping[_Part, str]) -> SavedNamesAnswer:
+    """Ask transformers about a model with this config. `tensors` has the dtype of each tensor."""
     model, missing = _load(config, tensors)
-    unchanged = {"missing": missing, "parts": [], "unconverted": [], "tied": {}}
+    unchanged: SavedNamesAnswer = {"missing": missing, "parts": [], "unconverted": [], "tied": {}}
     if missing:
         return unchanged
 
@@ -139,7 +151,7 @@ def _load(config: str, tensors: Mapping[_Part, str]) -> tuple[Any, list[str]]:
 
 
 if __name__ == "__main__":
-    question = json.load(sys.stdin)
+    question: SavedNamesQuestion = json.load(sys.stdin)
     dtypes = {(name, tuple(shape)): dtype for name, dtype, shape in question["tensors"]}
     with redirect_stdout(sys.stderr):  # stdout is only for the reply
         reply = answer(question["config"], dtypes)

@@ -104,7 +104,7 @@ class StoredState:
             fields = checked(values, CheckpointValues, "its metadata")
             self.flat.entries.update(fields["objects"])
             self.flat.paths.update({name: parse_path(path) for name, path in fields["paths"].items()})
-            self.flat.outline = values.get("outline", self.flat.outline)
+            self.flat.outline = fields.get("outline", self.flat.outline)
         for value in list(self.flat.entries.values()):
             if tag_of(value) == "subclass":  # its inner tensors mean nothing without the class
                 inner_tensors = value["subclass"][-1]

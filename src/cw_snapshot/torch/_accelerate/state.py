@@ -11,11 +11,7 @@ accelerate has no public list of what it has prepared, so `PreparedObjects.of` r
 (`_model_parts.py`). `take_apart` splits the nested state into its tensors by dotted name, an *outline* with
 None for each tensor, and *places*: each tensor's path of keys. `stored` is DCP's metadata by name.
 
-A load calls `targets`, reads the tensors, and then calls `restore`. A model has one of three stored forms:
-
-    without adapters                               only `model`
-    with adapters                                  `model`, `adapters`, `unfrozen`, `named` and `frozen`
-    with adapters, by the older release a357bd17   `model`, `adapters`, `unfrozen` and `buffers`
+A load calls `targets`, reads the tensors, and then calls `restore`.
 """
 
 from __future__ import annotations
@@ -33,6 +29,7 @@ from torch.distributed.tensor import DTensor
 
 from cw_snapshot.errors import UsageError
 from cw_snapshot.tensors.errors import TensorMismatchError, UnsupportedValueError
+from cw_snapshot.torch._accelerate import legacy
 from cw_snapshot.torch._adapters import Place, parameters_of, take_apart
 
 
@@ -148,6 +145,8 @@ class PreparedStateAccess:
             parts = _parts_of(nested, index)
             if "named" in parts:
                 self._capture_of(index).restore(model, parts)
+            elif _adapter_names(model):
+                legacy.load_parts(model, parts)
             else:
                 _load_model(model, parts, versions[index])
         for kind, objects in prepared.besides_models().items():
@@ -169,14 +168,11 @@ class PreparedStateAccess:
 
     def _required_parts(self, index: int, model: Any, saved: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the parts that the checkpoint must have of the model."""
-        state = model.state_dict()
         if not _adapter_names(model):
-            return {"model": state}
+            return {"model": model.state_dict()}
         if "named" in saved:
             return dict(self._capture_of(index).targets(model, saved["named"]))
-        # Release a357bd17 stored peft's file, and beside it only these parts.
-        buffers = {name: state[name] for name, _ in model.named_buffers() if name in state}
-        return {**_hugging_face().AdapterCapture().of(model), "buffers": buffers}
+        return legacy.required_parts(model)
 
 
 def _nest(models: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
@@ -234,16 +230,9 @@ def _load_model(model: Any, parts: Mapping[str, Any], versions: Any) -> None:
     """Finish loading a model. Most tensors were filled in place, but a state_dict may have copies or extra
     state.
     """
-    names = _adapter_names(model)
-    if not names:
-        if versions is not None:
-            parts["model"]._metadata = versions
-        model.load_state_dict(parts["model"])
-        return
-    # Only the older form of a model with adapters, which has no part `named`, gets here.
-    for name, state in {names[0]: parts["model"], **parts["adapters"]}.items():
-        _hugging_face().load_adapter_state(model, name, state)
-    model.load_state_dict(parts["unfrozen"] | parts["buffers"], strict=False)
+    if versions is not None:
+        parts["model"]._metadata = versions
+    model.load_state_dict(parts["model"])
 
 
 def _refuse_other_shards(key: str, optimizer: Any, state: Mapping[str, Any]) -> None:

@@ -85,7 +85,7 @@ class _BeforeSubclasses(Trainer):  # type: ignore[misc]
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
         # The Trainer goes on to remove folders, and to tell the callbacks that the training has ended.
         self._cw_checkpoints.wait()
-        self._cw_checkpoints._barrier()
+        self._cw_checkpoints._ranks.barrier()
         return super()._finalize_training(*args, **kwargs)
 
     def _load_best_model(self) -> None:
@@ -121,11 +121,11 @@ class _AfterSubclasses(Trainer):  # type: ignore[misc]
 
     def get_resumed_dataloader(self, dataloader: Any, num_batches: int) -> Any:
         if _fetches_as_usual(self):
-            num_batches = self._cw_checkpoints._data.batches_to_skip(num_batches)
+            num_batches = self._cw_checkpoints._last_batch.batches_to_skip(num_batches)
         return super().get_resumed_dataloader(dataloader, num_batches)
 
     def get_batch_samples(self, epoch_iterator: Iterator[Any], *args: Any, **kwargs: Any) -> Any:
-        batch_check = self._cw_checkpoints._data
+        batch_check = self._cw_checkpoints._last_batch
         batch_check.compare(epoch_iterator)
         batches, count = super().get_batch_samples(epoch_iterator, *args, **kwargs)
         if batches:

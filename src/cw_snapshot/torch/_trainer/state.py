@@ -18,10 +18,7 @@ Rank 0 gives all tensors that are not sharded, so the other ranks of DDP need no
 *Adapters* are peft's, such as LoRA. A save builds one nested dict, whose top-level keys are its *parts*.
 `take_apart` splits it into its tensors by dotted name, their *places* (each tensor's path of keys), and the
 *outline*: the same dict with None for each tensor. So the outline shows which parts exist, and has all plain
-values: `scheduler`, `scaler`, `step_size`, `accumulation`, `arguments` and the digests `frozen`.
-
-An older release stored no part `named`. Such a checkpoint's adapters are loaded from `model`, `adapters` and
-`unfrozen` alone.
+values: `scheduler`, `scaler`, the `_TrainerRunValues` and the digests `frozen`.
 """
 
 from __future__ import annotations
@@ -36,6 +33,7 @@ import numpy as np
 import torch
 from torch.distributed.tensor import DTensor
 
+from cw_snapshot._system.json_types import NotRequired, TypedDict
 from cw_snapshot.errors import UsageError
 from cw_snapshot.tensors.errors import TensorMismatchError, UnsupportedTrainerError
 from cw_snapshot.torch._adapters import load_flat, parameters_of, put_together, take_apart
@@ -45,15 +43,20 @@ from cw_snapshot.torch._model_parts import (
     adapter_names,
     adapter_state,
     adapter_tensor_names,
-    load_adapter_state,
     pretrained_files,
-    unfrozen_parameters,
 )
 from cw_snapshot.torch._staging import bytes_of, local_tensor
-from cw_snapshot.torch._trainer import callback_files
+from cw_snapshot.torch._trainer import callback_files, legacy
 
 _OUTLINE = "transformers"
 _log = logging.getLogger("cw_snapshot")
+
+
+class _TrainerRunValues(TypedDict):
+    step_size: tuple[int, int]
+    """The number of ranks, and the samples of one step on all of them."""
+    accumulation: NotRequired[int]
+    arguments: NotRequired[dict[str, str] | None]
 
 
 class _LoadableShapes(NamedTuple):
@@ -75,7 +78,7 @@ class _LoadableShapes(NamedTuple):
             return cls(required=_shapes({"model": state}), optional={}, strict_part="model")
         if has_named_part:
             return cls._of_adapters(model, state)
-        return cls._of_adapters_in_older_format(model, state)
+        return cls(required=_shapes(legacy.required_parts(model, state)), optional={}, strict_part="unfrozen")
 
     @classmethod
     def _of_adapters(cls, model: Any, state: Mapping[str, Any]) -> _LoadableShapes:
@@ -84,12 +87,6 @@ class _LoadableShapes(NamedTuple):
         parts = _adapter_parts(model, state, names)
         parts["named"] = {name: state[name] for name in sorted(adapter_tensor_names(model, state))}
         return cls(required=_shapes(parts), optional=_shapes({"named": state}), strict_part="named")
-
-    @classmethod
-    def _of_adapters_in_older_format(cls, model: Any, state: Mapping[str, Any]) -> _LoadableShapes:
-        parts = _adapter_parts(model, state, adapter_names(model))
-        parts["unfrozen"] = unfrozen_parameters(model, state)
-        return cls(required=_shapes(parts), optional={}, strict_part="unfrozen")
 
     def faults(self, saved: Mapping[str, Any]) -> list[str]:
         """Return the reasons why the model can't load a checkpoint.
@@ -147,9 +144,11 @@ class StateCapture:
         args = trainer.args
         model = _model_of(trainer)
         nested = self.peft_capture.of(model) if adapter_names(model) else {"model": model.state_dict()}
-        nested["step_size"] = (args.world_size, trainer.get_total_train_batch_size(args))
-        nested["accumulation"] = args.gradient_accumulation_steps
-        nested["arguments"] = self._arguments
+        nested |= _TrainerRunValues(
+            step_size=(args.world_size, trainer.get_total_train_batch_size(args)),
+            accumulation=args.gradient_accumulation_steps,
+            arguments=self._arguments,
+        )
         if not args.save_only_model:
             scaler = trainer.accelerator.scaler
             nested["optimizer"] = trainer.optimizer.state_dict()
@@ -213,10 +212,11 @@ class StoredCheckpoint:
         # Only `files.RANK` is left. Rank 0's files come last, and replace those of other nodes.
         self.files = {name: data for key in sorted(values, reverse=True) for name, data in values[key]}
 
-        self.ranks, self.samples_per_step = self._outline["step_size"]
+        run: _TrainerRunValues = self._outline
+        self.ranks, self.samples_per_step = run["step_size"]
+        self.accumulation = run.get("accumulation")
+        self.arguments = run.get("arguments")
         self.has_optimizer = "optimizer" in self._outline
-        self.accumulation: int | None = self._outline.get("accumulation")
-        self.arguments: dict[str, str] | None = self._outline.get("arguments")
         self.frozen: str | None = self._outline.get("frozen")
         """The digests of the frozen weights, as JSON. None without adapters, or from an older release."""
         keys = [key for key in self._stored.state_dict_metadata if key.startswith(f"{callback_files.KEY}.")]
@@ -283,25 +283,13 @@ class StoredCheckpoint:
                 torch.get_device_module(device).set_rng_state(state, device)
 
     def _load_adapters(self, model: Any, names: list[str]) -> None:
-        first, *others = names
-        if "adapters" not in self._outline or list(self._outline["adapters"]) != others:
+        if "adapters" not in self._outline or list(self._outline["adapters"]) != names[1:]:
             raise self._mismatch([f"the model has the adapters {names}, and the checkpoint has others"])
         if "named" in self._outline:
             _, _, targets = take_apart(self._peft_capture.targets(model, self._outline["named"]))
             self._peft_capture.restore(model, self._load_parts(["model", "adapters", "named"], targets))
-            return
-
-        # A checkpoint of a release that had no part `named`.
-        unfrozen = unfrozen_parameters(model, model.state_dict(keep_vars=True))
-        _, _, targets = take_apart({"unfrozen": unfrozen})
-        loaded = self._load_parts(["model", "adapters", "unfrozen"], targets)
-        for name, tensors in {first: loaded["model"], **loaded["adapters"]}.items():
-            unexpected_keys = load_adapter_state(model, name, tensors)
-            if unexpected_keys:
-                raise UsageError(
-                    what=f"The adapter of {self.label} has tensors that the model lacks, such as "
-                    f"{unexpected_keys[0]}. Give the model the peft configuration of the saved run."
-                )
+        else:
+            legacy.load_adapters(model, self._load_parts, self.label)
 
     def _mismatch(self, faults: list[str]) -> TensorMismatchError:
         return TensorMismatchError(
