@@ -23,7 +23,8 @@ HERE = Path(__file__).parent
 PROJECT = HERE.parents[2]
 PYTHON = PROJECT / ".venv/survey/bin/python"
 TABLE = (PROJECT / "docs/reference/same-step-scripts.md").read_text()
-EXPECTED = dict(re.findall(r"(?m)^\| `(.+?)` \|.*?\| (same step|rollback)", TABLE))
+ROWS = re.findall(r"(?m)^\| `(.+?)` \|.*?\| ?(rollback)?", TABLE)
+EXPECTED = {script: outcome or "same step" for script, outcome in ROWS}
 
 
 @pytest.fixture(scope="module")
