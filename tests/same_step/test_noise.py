@@ -91,7 +91,7 @@ def test_a_released_hook_loads_todays_replay_beside_a_rank_with_todays_hook(nois
     archive = tmp_path / "hook.tar"
     subprocess.run(["git", "archive", "-o", archive, f"a357bd17:{folder}"], cwd=HERE.parents[1], check=True)
     subprocess.run(["tar", "xf", archive], cwd=tmp_path, check=True)
-    for loaded_late in ("legacy.py", "replay.py", "rescue.py"):
+    for loaded_late in ("replay.py", "rescue.py"):
         shutil.copy(HERE.parents[1] / folder / loaded_late, tmp_path)
     outcome = noisy(f"gate NOISE=0 OLDER_{rank}={tmp_path}")
     assert outcome.get("skipped") == [5, 15], outcome

@@ -20,7 +20,6 @@ import pickle
 from collections.abc import Mapping, Sequence
 from typing import IO, TYPE_CHECKING, Callable
 
-from .legacy import determinism_of
 from .rescue import read_journal, read_offsets
 from .slot import VersionStamp, read_stamp
 from .state import marks
@@ -29,8 +28,18 @@ if TYPE_CHECKING:
     from .answers import ReplayProgressLine
     from .hook import RankHook
     from .journal import StepRecord
+    from .proof import DeterminismEvidence
 
 _PROOF_STEPS = 2
+
+
+def _determinism(hook: RankHook) -> DeterminismEvidence | None:
+    """Return the rank's evidence on whether the job is deterministic (`proof.py`).
+
+    Return None if some rank has an older hook. The replay must then match exactly, whatever the job.
+    This rank's own hook may be of release a357bd17, which has neither attribute.
+    """
+    return None if getattr(hook.gate, "has_older_hooks", True) else hook.log.determinism
 
 
 class RankReplay:
@@ -100,7 +109,7 @@ class RankReplay:
     def _must_repeat_a_step(self, hook: RankHook) -> bool:
         """Return whether the rank must compute another step, to learn whether it is deterministic."""
         step = hook.log.step
-        determinism = determinism_of(hook)
+        determinism = _determinism(hook)
         if determinism is None or determinism.is_refuted:
             return False
         if determinism.has_repeated(self._records.get(step)):
@@ -150,7 +159,7 @@ class RankReplay:
             log.first_run = {step: record for step, record in records.items() if step <= self._target + 1}
         except Exception as error:  # a damaged pickle raises almost anything
             log.refuse(f"the journal is damaged: {error}")
-        determinism = determinism_of(hook)
+        determinism = _determinism(hook)
         if determinism and hook.gate:
             with log.guard:
                 determinism.observe(log.first_run, hook.gate.own.records)
@@ -195,7 +204,7 @@ class RankReplay:
         """
         log = hook.log
         assert hook.gate is not None
-        determinism = determinism_of(hook)
+        determinism = _determinism(hook)
         records = {step: log.first_run[step] for step in range(self._first_skipped, log.step + 1)}
         is_exact = not (determinism and determinism.is_refuted)
         # This sends the records to the peer that keeps their copy. It returns `number` if all ranks gave the
