@@ -37,6 +37,7 @@ from cw_snapshot.snapshot.findings import Finding, label, merge_similar
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.operations.reports import RestoreReport
+    from cw_snapshot.coordinator.protocol.messages.migration import PlacedTreeJson
 
 
 def parse_files(text: str) -> tuple[FilePolicy, Path | None]:
@@ -123,13 +124,13 @@ def _decisions(facts: Mapping[str, Any]) -> Iterator[str]:
         yield printable(f"{file['act']:<12} {file['path']}{why}{ownership}")
 
 
-def tree_text(tree: Mapping[str, Any]) -> str:
+def tree_text(tree: PlacedTreeJson) -> str:
     """Describe to which node a tree of a multi-node job is restored, and which of its addresses change."""
     moved = ", ".join(f"{old} -> {new}" for old, new in tree["addresses"].items() if old != new)
     return f"tree {tree['tree']}: {tree['from']} -> {tree['to']}" + (f" ({moved})" if moved else "")
 
 
-def placement_lines(trees: Sequence[Mapping[str, Any]]) -> list[str]:
+def placement_lines(trees: Sequence[PlacedTreeJson]) -> list[str]:
     """Describe where the trees were restored. Of a large job, only those that have moved are named."""
     if len(trees) <= SPELLED_OUT:
         return [tree_text(tree) for tree in trees]
