@@ -34,6 +34,7 @@ def test_wrong_usage(run: Run) -> None:
     document = run("wait", "--json").json
     assert (document["code"], document["exit_code"]) == ("usage", 2)
     assert "JOB" in document["message"]
+    assert (document["retry"], document["blames"]) == ("after-fix", "caller")
 
 
 def test_settings_are_named_with_their_source(run: Run, tmp_path: Path) -> None:

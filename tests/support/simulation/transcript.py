@@ -29,6 +29,8 @@ _MEASUREMENTS = (
         "unchecked",
         "predicted",
         "exit_code",
+        "retry",
+        "blames",
         "processes",
     ),
 )

@@ -110,5 +110,7 @@ def print_json_error(error: CwError) -> None:
         "message": error.message,
         "evidence": error.evidence,
         "fix": error.fix,
+        "retry": str(error.retry),
+        "blames": str(error.blames),
     }
     click.echo(json.dumps(document, indent=1))
