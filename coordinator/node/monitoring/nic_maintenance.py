@@ -24,7 +24,7 @@ from pathlib import Path
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.node.monitoring import nic_usage
-from cw_snapshot.coordinator.node.monitoring.plugin_replies import NetStatsOrSilence
+from cw_snapshot.coordinator.node.monitoring.plugin_replies import NetStats
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.topics import NicUseAnswer, NicUseQuestion, NicUserJson
 from cw_snapshot.coordinator.records import audit
@@ -118,7 +118,7 @@ def _jobs_by_pid(state_dir: Path) -> dict[int, str]:
     return jobs
 
 
-def _plugin_stats_by_pid(jobs: Collection[int]) -> dict[int, NetStatsOrSilence]:
+def _plugin_stats_by_pid(jobs: Collection[int]) -> dict[int, NetStats]:
     """Return the statistics of each plugin on this node, by pid. Its job need not be one of ours."""
     pids = sorted({*jobs, *plugin_control.processes_here()})
     with ThreadPoolExecutor(_ASKED_AT_ONCE) as pool:  # each that is stopped takes seconds
@@ -126,7 +126,7 @@ def _plugin_stats_by_pid(jobs: Collection[int]) -> dict[int, NetStatsOrSilence]:
     return {pid: stats for pid, stats in replies if stats is not None}
 
 
-def _is_rdma(stats: NetStatsOrSilence) -> bool:
+def _is_rdma(stats: NetStats) -> bool:
     return stats.get("transport") == "rdma"
 
 
@@ -136,14 +136,12 @@ def _in_our_network(pid: int) -> bool:
     return False
 
 
-def _shares_names(pid: int, stats: NetStatsOrSilence) -> bool:
+def _shares_names(pid: int, stats: NetStats) -> bool:
     """Return whether a plugin's NICs are the node's. A container's own `eth0` is not the node's `eth0`."""
     return _is_rdma(stats) or _in_our_network(pid)
 
 
-def _plugin_user(
-    pid: int, job: str | None, stats: NetStatsOrSilence, names: Collection[str]
-) -> NicUserJson | None:
+def _plugin_user(pid: int, job: str | None, stats: NetStats, names: Collection[str]) -> NicUserJson | None:
     """Return why a process's plugin may still use the NIC with these names; None if it does not."""
     if "silent" in stats:
         return NicUserJson(job=job, pid=pid, cause="silent", count=0)
@@ -157,7 +155,7 @@ def _plugin_user(
 
 
 def _other_users(
-    jobs: Mapping[int, str | None], plugins: Mapping[int, NetStatsOrSilence], names: Collection[str]
+    jobs: Mapping[int, str | None], plugins: Mapping[int, NetStats], names: Collection[str]
 ) -> Iterator[NicUserJson]:
     """Yield the processes that use the NIC without our plugin. A shared connection counts once."""
     addresses: set[str] = set()

@@ -17,7 +17,6 @@ from cw_snapshot.coordinator.node.monitoring.plugin_replies import (
     NetCommunicatorStats,
     NetLaneStats,
     NetStats,
-    NetStatsOrSilence,
     ProcessNetStats,
     trimmed_reply,
 )
@@ -52,20 +51,21 @@ def of_processes(root: int) -> list[ProcessNetStats]:
     return processes
 
 
-def stats_of(pid: int) -> NetStatsOrSilence | None:
+def stats_of(pid: int) -> NetStats | None:
     """Return one process's statistics, or under `silent` why there are none; None without the plugin."""
     try:
         answer = net_control.request(pid, "stats")
         if answer is None:
             return None
-        return {**trimmed_reply(answer, NetStats)}
+        answer.pop("silent", None)  # only we may say that
+        return trimmed_reply(answer, NetStats)
     except (net_control.PluginSilentError, net_control.PluginRefusedError) as error:
         return _silent(error.message)
     except ValueError:
         return _silent(f"What process {pid} sent is not the net plugin's statistics")
 
 
-def _silent(why: str) -> NetStatsOrSilence:
+def _silent(why: str) -> NetStats:
     return {"silent": why, "nics": [], "communicators": []}
 
 

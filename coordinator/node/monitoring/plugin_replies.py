@@ -38,14 +38,11 @@ class NetStats(TypedDict):
     port: NotRequired[int]
     nics: list[NetNicStats]
     communicators: list[NetCommunicatorStats]
-
-
-class NetStatsOrSilence(NetStats):
     silent: NotRequired[str]
-    """Why the process has given no statistics. The lists are then empty."""
+    """Set by the agent: why the process has given no statistics. The lists are then empty."""
 
 
-class ProcessNetStats(NetStatsOrSilence):
+class ProcessNetStats(NetStats):
     pid: int
     rank: int | None
 

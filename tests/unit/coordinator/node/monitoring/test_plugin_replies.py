@@ -10,7 +10,6 @@ from cw_snapshot.coordinator.node.monitoring.plugin_replies import NetStats, tri
 def test_other_fields_and_long_texts_are_cut_off() -> None:
     reply = {
         "pid": 1,
-        "silent": "",
         "port": (1 << 64) - 1,
         "nics": [{"nic": "e" * 300, "x": 1}],
         "communicators": [],
