@@ -234,7 +234,6 @@ class RankHook:
         elif self.comparison and is_agreed:
             comparison = self.comparison
             self.report_comparison()
-
             return comparison
         return None
 
