@@ -13,7 +13,6 @@ import os
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 from cw_snapshot.coordinator.dataplane.manifests import open_tree
 from cw_snapshot.coordinator.host import caller_context, runtime
@@ -57,6 +56,7 @@ from cw_snapshot.coordinator.records.jobs.termination import wait_for_remaining_
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.containers.mount_checks import UNUSED_VOLUME_CODE
 from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.files.restore.decision_json import FileDecisionJson
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
 from cw_snapshot.snapshot.gpu.nccl.control import NcclFailedError, NcclRanks, describe_statuses
 from cw_snapshot.snapshot.images.metadata.privileges import uids_of
@@ -96,7 +96,7 @@ class NcclNotRestoredError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-def _changes_to_report(decisions: list[FileDecision]) -> list[dict[str, Any]]:
+def _changes_to_report(decisions: list[FileDecision]) -> list[FileDecisionJson]:
     """Return all changes to open files, and the first `_MOST_REPORTED` to folders and closed files."""
     changes = [decision for decision in decisions if decision.act is not FileAction.USE]
     # Only a file that the job has open or mapped has an id in criu's images.

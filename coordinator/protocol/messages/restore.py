@@ -13,6 +13,7 @@ from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseKey
 from cw_snapshot.coordinator.protocol.messages.records import FindingJson, JobRecordJson, LeaseJson
 from cw_snapshot.coordinator.protocol.messages.topics import Topic, TreeQuestion
 from cw_snapshot.snapshot.files.later.folders import JobFolders
+from cw_snapshot.snapshot.files.restore.decision_json import FileDecisionJson
 
 
 class StartChecks(TypedDict, total=False):
@@ -87,7 +88,7 @@ class RestorePlanResult(TypedDict):
     """The uids that the tree's processes run with."""
     findings: list[FindingJson]
     start_findings: NotRequired[list[FindingJson]]
-    files: list[dict[str, Any]]
+    files: list[FileDecisionJson]
     """What the restore would do about each of the job's files that can't be used as it now is on disk."""
     later: NotRequired[PostSnapshotEntries]
 
@@ -124,7 +125,7 @@ class RestoredTree(TypedDict, total=False):
     uids: list[int]
     findings: list[FindingJson]
     start_findings: list[FindingJson]
-    files: list[dict[str, Any]]
+    files: list[FileDecisionJson]
     later: PostSnapshotEntries
     poured_bytes: int
     source_bytes: dict[str, int]

@@ -27,10 +27,10 @@ import shlex
 import stat
 from dataclasses import dataclass
 from enum import Enum
-from typing import NotRequired, TypedDict
 
 from cw_snapshot.snapshot.files.kinds import FileKind
 from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.restore.decision_json import FileDecisionJson
 from cw_snapshot.snapshot.reasons import with_advice
 
 _PERMISSIONS = 0o7777
@@ -143,17 +143,6 @@ class CurrentFile:
         if not self.exists or stat.S_ISREG(self.mode):
             return ""
         return _FILE_TYPE_NAMES.get(stat.S_IFMT(self.mode), "something that is not a file")
-
-
-class FileDecisionJson(TypedDict):
-    """A :class:`FileDecision` in a restore's plan. Only a file that is created has an owner and a mode."""
-
-    path: str
-    act: str
-    why: str
-    uid: NotRequired[int]
-    gid: NotRequired[int]
-    mode: NotRequired[str]
 
 
 @dataclass(frozen=True, slots=True)
