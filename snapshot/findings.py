@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
-from typing import Any
+from typing import Any, TypedDict
 
 from cw_snapshot._text import first_lines
 from cw_snapshot.legacy.finding_texts import variant_from_words
@@ -32,6 +32,17 @@ _NOTES = frozenset({"short-transfer", "gpus", BETWEEN_STEPS})
 """The codes of the warnings that healthy jobs get too. They are labelled "note" instead of "warning", since
 nothing needs fixing.
 """
+
+
+class FindingJson(TypedDict, total=False):
+    """A `Finding` in records and messages."""
+
+    code: str
+    severity: str
+    what: str
+    evidence: str
+    fix: str
+    variant: str
 
 
 class Severity(IntEnum):
@@ -74,7 +85,7 @@ class Finding:
     one finding for each code and variant. A `tcp-outside` connection without a transfer is `idle`.
     """
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> FindingJson:
         return {
             "code": self.code,
             "severity": self.severity.name.lower(),

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.node.monitoring.plugin_replies import ProcessNetStats
     from cw_snapshot.coordinator.protocol.relay.groups import RelayRoutes
     from cw_snapshot.coordinator.protocol.relay.link import RelayedStream, RelayLink
+    from cw_snapshot.coordinator.records.jobs.standbys import StandbyDecision
 
 _log = logging.getLogger(__name__)
 CALL_TIMEOUT = timedelta(seconds=10)
@@ -377,10 +378,10 @@ class AgentClient:
         request = wire.SettleRequest(operation=operation, verdict=verdict)
         return AgentCall(self, "Settle", request, _SETTLE_TIMEOUT)
 
-    def answer_call(self, standby: str, word: Mapping[str, Any]) -> AgentCall[wire.Nothing]:
-        """Send a decision (`word`), such as to start the job, to the waiting standby with this key."""
+    def answer_call(self, standby: str, decision: StandbyDecision) -> AgentCall[wire.Nothing]:
+        """Send a decision, such as to start the job, to the waiting standby with this key."""
         return AgentCall(
-            self, "Answer", wire.StandbyAnswer(standby=standby, json=json.dumps(word)), CALL_TIMEOUT
+            self, "Answer", wire.StandbyAnswer(standby=standby, json=json.dumps(decision)), CALL_TIMEOUT
         )
 
     def notice(self, job: str) -> None:

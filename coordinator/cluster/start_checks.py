@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.cluster.agents import AgentCall, AgentClient, is_too_old
 from cw_snapshot.coordinator.cluster.calls.rounds import ask_all
@@ -16,10 +16,13 @@ from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding, Severity
 
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.findings import FindingJson
+
 
 def findings(
     request: StartRequest, clients: Mapping[str, AgentClient], trees: Mapping[str, wire.StartRequest]
-) -> list[dict[str, Any]]:
+) -> list[FindingJson]:
     """Run the preflight checks for a job's start on all its nodes. Return their findings and those that this
     command has made, in the form that the job's record keeps.
 

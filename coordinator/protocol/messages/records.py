@@ -5,13 +5,12 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, NotRequired, TypedDict, cast
 
+from cw_snapshot.snapshot.findings import FindingJson as FindingJson
 from cw_snapshot.storage.catalog.owners import OwnerFields
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.protocol.lease_rules import Lease
 
-FindingJson = dict[str, Any]
-"""A preflight finding as JSON, written by `Finding.to_json` and read by `Finding.from_json`."""
 SocketJson = dict[str, Any]
 """The JSON description of one of a tree's sockets, with its kind, state, and local and remote address.
 snapshot/images/metadata/describe.py writes it.
@@ -36,18 +35,12 @@ class JobFields(OwnerFields, total=False):
 
 
 class JobRecordJson(JobFields, total=False):
-    """A `JobRecord`: the record of one tree on its node."""
+    """What a restore or migration reads of a tree's record, which travels whole. `JobRecord` declares it."""
 
     folder: str
     log: str
     status: str
-    init: int
-    init_starttime: int
     root: int
-    boot: str
-    space: int
-    inside: int
-    standby: str
 
 
 class LeaseJson(TypedDict):

@@ -13,6 +13,7 @@ from cw_snapshot.legacy.job_records import LATER_FIELDS, guess_kind
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.protocol.messages.records import JobFields
+    from cw_snapshot.snapshot.findings import FindingJson
     from cw_snapshot.storage.format.commit import Commit
 
 
@@ -73,7 +74,7 @@ class ClusterJob:
 
     first_started: str = ""
     """For a restored job, when `cw-snapshot run` first started it, in UTC and ISO 8601. Empty if unknown."""
-    start_findings: list[dict[str, Any]] = field(default_factory=list)
+    start_findings: list[FindingJson] = field(default_factory=list)
     """The findings of the preflight checks when the job's trees were started, each as a JSON object."""
     first_nodes: list[str] = field(default_factory=list)
     """The node on which each tree was started, by whose addresses the job knows it. Empty until the job's

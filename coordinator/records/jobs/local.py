@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from enum import Enum
 from pathlib import Path
-from typing import Any, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -50,6 +50,9 @@ from cw_snapshot.coordinator.records.operation_records import JobBeingRestoredEr
 from cw_snapshot.errors import CwError, ExitCode, LimitError, UsageError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.process.launch import LaunchedTree, host_pid
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.findings import FindingJson
 
 _NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", re.ASCII)
 MAX_LABELS = 256
@@ -172,7 +175,7 @@ class JobRecord:
     """Maps the IP addresses that the job had before a restore to its current ones, for a job in a container
     with its own network namespace.
     """
-    start_findings: list[dict[str, Any]] = field(default_factory=list)
+    start_findings: list[FindingJson] = field(default_factory=list)
     """The preflight findings from the start of this incarnation; see :mod:`start_findings`."""
     mentioned_paths: list[str] = field(default_factory=list)
     """The paths in the variables that `run` has given the job. It may write there."""
@@ -414,7 +417,7 @@ def new_record(
     ends: float | None = None,
     owner: str = "",
     standby: str = "",
-    start_findings: Iterable[dict[str, Any]] = (),
+    start_findings: Iterable[FindingJson] = (),
 ) -> JobRecord:
     """Build the record of a tree that was just started."""
     return JobRecord(

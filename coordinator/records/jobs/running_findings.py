@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.directory import StateDamagedError, read_json, write_json
@@ -20,6 +20,9 @@ from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobView
 from cw_snapshot.coordinator.records.jobs.start_findings import from_record
 from cw_snapshot.snapshot.findings import Finding, merge_similar
 from cw_snapshot.snapshot.preflight.running import CheckHistory
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.findings import FindingJson
 
 _FILE = "findings.json"
 _AGENTS_FILE = "agent-findings.json"
@@ -43,7 +46,7 @@ def write_history(record: JobRecord, history: CheckHistory) -> None:
     write_json(Path(record.status).with_name(_FILE), document, durable=False)
 
 
-def _with_variants(findings: Iterable[Finding]) -> list[dict[str, Any]]:
+def _with_variants(findings: Iterable[Finding]) -> list[FindingJson]:
     return [{**finding.to_json(), "variant": finding.variant} for finding in findings]
 
 
@@ -69,7 +72,7 @@ def of_view(view: JobView) -> list[Finding]:
     return of_tree(view.record) if view.runs else lost_work.findings(view)
 
 
-def to_json(findings: Iterable[Finding]) -> list[dict[str, Any]]:
+def to_json(findings: Iterable[Finding]) -> list[FindingJson]:
     return [finding.to_json() for finding in findings]
 
 
@@ -92,13 +95,13 @@ def of_nodes(nodes: Sequence[str], answers: Mapping[int, str]) -> list[Finding]:
     return sorted(merge_similar(findings), key=lambda finding: -finding.severity)
 
 
-def since_start(findings: Iterable[Finding], at_start: Iterable[Mapping[str, Any]]) -> list[Finding]:
+def since_start(findings: Iterable[Finding], at_start: Iterable[FindingJson]) -> list[Finding]:
     """Return the findings without those that the job's start has already made, to show each only once."""
     already_shown = {(document.get("code"), document.get("what")) for document in at_start}
     return [finding for finding in findings if (finding.code, finding.what) not in already_shown]
 
 
-def refusal_codes(findings: Iterable[Finding], at_start: Iterable[Mapping[str, Any]]) -> tuple[str, ...]:
+def refusal_codes(findings: Iterable[Finding], at_start: Iterable[FindingJson]) -> tuple[str, ...]:
     """Return the codes of all findings that would refuse a take of the job. A damaged record raises nothing:
     the policy runner must still try to take its job.
     """

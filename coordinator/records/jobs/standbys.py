@@ -30,6 +30,7 @@ from cw_snapshot.snapshot.kernel import procfs
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.protocol.wire.remote_errors import ErrorJson
     from cw_snapshot.coordinator.records.jobs.local import ExitStatusJson
+    from cw_snapshot.snapshot.findings import FindingJson
 
 SAVED = "saved"
 """The name of the marker file that says that `take --stop` has ended a container's job. It lies beside the
@@ -163,7 +164,7 @@ class Standby:
     trees: int
     node: str
     target: TargetContainer
-    findings: list[dict[str, Any]] = field(default_factory=list)
+    findings: list[FindingJson] = field(default_factory=list)
     """The preflight findings for a fresh start in the standby's container; see :mod:`start_findings`."""
     connects_early: bool = False
     """Whether the standby's agent is new enough to set NCCL_RUNTIME_CONNECT=0 for the job, which makes NCCL

@@ -4,13 +4,16 @@ if the setting `strict_start` is on.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame
 from cw_snapshot.snapshot.findings import Finding, merge_similar, refusals
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.findings import FindingJson
 
 _LONGEST = 600
 """The most characters of a finding's detail text (`evidence`) that a job's record keeps. The job's user can
@@ -31,7 +34,7 @@ class StartRefusedError(CwError):
     blames = Blame.NODE
 
 
-def to_record(job: str, findings: Iterable[Finding], *, strict: bool) -> list[dict[str, Any]]:
+def to_record(job: str, findings: Iterable[Finding], *, strict: bool) -> list[FindingJson]:
     """Convert the preflight findings of a job's start to the JSON objects that the job's record stores.
 
     :param strict: the setting `strict_start`, which forbids starting a job that has findings.
@@ -45,7 +48,7 @@ def to_record(job: str, findings: Iterable[Finding], *, strict: bool) -> list[di
     return [finding.to_json() for finding in short_findings]
 
 
-def from_record(documents: Iterable[Mapping[str, Any]], place: str = "") -> list[Finding]:
+def from_record(documents: Iterable[FindingJson], place: str = "") -> list[Finding]:
     """Parse the preflight findings of a job's start, as stored in its record or received from another node.
 
     :param place: the node or container where they were found, to be added to each finding's text.
@@ -54,7 +57,7 @@ def from_record(documents: Iterable[Mapping[str, Any]], place: str = "") -> list
     return [finding.at(place) for finding in findings] if place else findings
 
 
-def warnings(job: str, documents: Iterable[Mapping[str, Any]]) -> list[str]:
+def warnings(job: str, documents: Iterable[FindingJson]) -> list[str]:
     """Return a warning line for the user for each preflight finding that was recorded at a job's start."""
     lines = []
     for finding in from_record(documents):
