@@ -16,7 +16,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from datetime import timedelta
-from typing import cast
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -201,7 +200,7 @@ class TreeCommunicators:
         :param force: go on even if no NIC works.
         """
         with bootstrap_paths.listening(self._find_ranks().send("status")) as groups:
-            groups_json = [cast(RankGroupJson, group.to_json()) for group in groups]
+            groups_json = [_group_json(group) for group in groups]
             # A coordinator that is too old to test NICs sees only BUSY_REPORT, a made-up busy rank. Its reply
             # is then none of the steps below, and no NIC is chosen.
             reply = self._confer({**BUSY_REPORT, "sites": groups_json})
@@ -433,3 +432,13 @@ def _expect(statuses: list[NcclStatus], state: str) -> None:
         if status["state"] != state or status["why"]:
             why = status["why"][:300] or f"the process's NCCL state is {status['state'][:20]}, not {state}"
             raise NcclFailedError(pid=status["pid"], why=why)
+
+
+def _group_json(group: bootstrap_paths.BootstrapGroup) -> RankGroupJson:
+    return {
+        "comms": sorted({comm["id"] for status in group.statuses for comm in status["comms"]}),
+        "address": group.address,
+        "listeners": group.listeners,
+        "token": group.token,
+        "binds": all("address" in status for status in group.statuses),
+    }

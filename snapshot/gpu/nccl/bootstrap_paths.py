@@ -22,7 +22,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from ipaddress import ip_address
-from typing import Any
 
 from cw_snapshot.legacy.nccl_wrappers import guess_bootstrap_address
 from cw_snapshot.snapshot.gpu.nccl.control import NcclRanks, settings_of
@@ -55,15 +54,6 @@ class BootstrapGroup:
     """The random text that our test listeners send to whoever connects. It proves that a connection has
     reached this node, and not another machine that has the same address on another network.
     """
-
-    def to_json(self) -> dict[str, Any]:
-        return {
-            "comms": sorted({comm["id"] for status in self.statuses for comm in status["comms"]}),
-            "address": self.address,
-            "listeners": self.listeners,
-            "token": self.token,
-            "binds": all("address" in status for status in self.statuses),
-        }
 
     def reachable_nics(self, targets: Mapping[str, tuple[str, int, str]], timeout: timedelta) -> list[str]:
         """Return the names of the NICs over which these ranks can reach another node.

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from cw_snapshot.coordinator.node.phases.communicators import _group_json
 from cw_snapshot.snapshot.gpu.nccl import bootstrap_paths
 from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
 
@@ -39,7 +40,7 @@ def test_only_our_own_listeners_count_and_nothing_stays(older: NcclStatus) -> No
     table = Path(f"/proc/{older['pid']}/net/tcp")
     before = table.read_text().count("\n")
     with bootstrap_paths.listening([older]) as [site]:
-        assert (site.address, site.to_json()["binds"]) == ("192.0.2.2", False)
+        assert (site.address, _group_json(site)["binds"]) == ("192.0.2.2", False)
         targets = {nic: [*door, site.token] for nic, door in site.listeners.items()}
         targets["another machine"] = [*site.listeners["eth0"], "0" * len(site.token)]
         assert sorted(site.reachable_nics(targets, PATIENCE)) == ["", "eth0", "eth1"]
