@@ -61,7 +61,7 @@ def test_abort_on_another_machine(machines, undisturbed) -> None:
 
 
 def test_two_jobs_and_one_spare(engine: Engine, make_lab: MakeLab) -> None:
-    test_spares.test_on_two_machines_with_etcd(engine, make_lab, 2)
+    test_spares.one_recovers_and_the_other_is_untouched(engine, make_lab, 2, etcd=True)
 
 
 def test_a_recovery_that_wakes_up(machines, undisturbed) -> None:

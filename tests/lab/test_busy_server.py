@@ -25,8 +25,9 @@ def migrate(engine, source, destination, *options):
     return engine.run("migrate", "job", *words)
 
 
-@pytest.mark.parametrize("moves", [2, pytest.param(20, marks=pytest.mark.slow)])
-def test_no_client_sees_an_error(engine, make_lab, moves):
+@pytest.mark.slow
+def test_no_client_sees_an_error(engine, make_lab):
+    moves = 20
     calls = Calls(engine.folder)
     run(engine, lab := make_lab(nodes=4, nics=1), *PROGRAM, "both", engine.folder, "n1", RATE)
     clients = namespaces.command_prefix(lab.node("n2").namespace)

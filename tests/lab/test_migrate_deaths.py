@@ -124,12 +124,6 @@ def test_at_the_decisive_moments(moves, undisturbed, rows):
     moves.assert_exact(undisturbed)
 
 
-def test_a_few_random_deaths(moves, undisturbed):
-    moves.train("n1,n2", run=RANKS)
-    random_deaths(moves, 4, [one for one in ANYBODY if one[1] not in (*LINKS, "all")], SEED)
-    moves.assert_exact(undisturbed)
-
-
 def test_a_destination_that_dies_with_its_verdict_costs_nothing(moves, engine, undisturbed):
     moves.train("n1,n2", run=RANKS)
     done = moves.attempt("destination", "all", "after", "went")

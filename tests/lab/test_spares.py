@@ -28,8 +28,9 @@ def test_on_one_machine(engine, make_lab):
 
 
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("rounds", [2, pytest.param(20, marks=pytest.mark.slow)])
-def test_on_two_machines_with_etcd(engine, make_lab, rounds):
+@pytest.mark.slow
+def test_on_two_machines_with_etcd(engine, make_lab):
+    rounds = 20
     one_recovers_and_the_other_is_untouched(engine, make_lab, rounds, etcd=True)
 
 

@@ -74,12 +74,13 @@ def garbled(folder: Path, program: list[str | Path], seed: int) -> int:
     return garbler.passed[SWITCH]
 
 
-@pytest.mark.parametrize("rounds", [3, pytest.param(40, marks=pytest.mark.slow)])
+@pytest.mark.slow
 def test_rdma_with_nonsense_on_the_slow_path(
-    tmp_path: Path, sanitized: list[str | Path], rounds: int, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, sanitized: list[str | Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An end may stall or report an error. It must not crash, block its own thread, or misuse memory."""
+    rounds = 40
     # After an error the program exits without closing its connections, which is when threads are joined.
     monkeypatch.setenv("TSAN_OPTIONS", "report_thread_leaks=0")
     switches = sum(garbled(tmp_path / str(seed), sanitized, seed) for seed in range(rounds))
-    assert switches or rounds < 10, "the nonsense has reached no switch"
+    assert switches, "the nonsense has reached no switch"

@@ -20,7 +20,6 @@ from tests.support.root.kill_table import assert_unharmed, die, tables
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1800)]
 
-FEW, MANY = 2, 100
 MOMENTS = {"open": 250, "stop": 150, "injection": 20, "streams": 400}
 """From where, and up to how many milliseconds later, somebody is killed."""
 
@@ -103,12 +102,10 @@ def test_takes_and_a_restore(busy: Busy) -> None:
     engine.ok("verify", "latest:busy")
 
 
-@pytest.mark.parametrize(
-    "victim",
-    ["command", "both", "criu", *(pytest.param(v, marks=pytest.mark.slow) for v in ("guard", "keeper"))],
-)
-@pytest.mark.parametrize("count", [FEW, pytest.param(MANY, marks=pytest.mark.slow)])
-def test_takes_die_at_random(busy: Busy, before: set[str], victim: str, count: int) -> None:
+@pytest.mark.parametrize("victim", ["command", "both", "criu", "guard", "keeper"])
+@pytest.mark.slow
+def test_takes_die_at_random(busy: Busy, before: set[str], victim: str) -> None:
+    count = 100
     engine = busy.engine
     committed = harmed = 0
     for moment in moments(victim, count):

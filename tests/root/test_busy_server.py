@@ -40,8 +40,10 @@ def tables(engine: Engine) -> set[str]:
     return ours & {name for _, name in nft.tables()}
 
 
-@pytest.mark.parametrize("takes", [1, pytest.param(50, marks=[pytest.mark.slow, pytest.mark.timeout(900)])])
-def test_clients_from_outside_see_no_error(engine: Engine, takes: int) -> None:
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_clients_from_outside_see_no_error(engine: Engine) -> None:
+    takes = 50
     calls = Calls(engine.folder)
     engine.job("job", [*PROGRAM, "serve", engine.folder])
     engine.other_process([*PROGRAM, "call", engine.folder, "127.0.0.1", RATE])

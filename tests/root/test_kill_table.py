@@ -100,7 +100,6 @@ def kill_at_random(engine: Engine, before: set[str], moments: list[str]) -> None
 def test_a_training_survives_random_deaths(
     engine: Engine, undisturbed: dict[int, list[str]], tables_before: set[str]
 ) -> None:
-    """The usual run has random deaths in test_busy_job.py."""
     out = engine.folder / "out"
     slow = engine.folder / "slow"
     slow.touch()

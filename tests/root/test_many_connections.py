@@ -21,17 +21,15 @@ def goes_on(engine: Engine) -> None:
     eventually("two more rounds", lambda: rounds() >= before + 2)
 
 
-# Beside other tests, so many connections need more than the default limit of a pause.
-MANY = pytest.param(16000, marks=[pytest.mark.slow, pytest.mark.alone])
-
-
 @pytest.mark.every_criu
-@pytest.mark.parametrize("count", [1200, MANY])
-def test_taken_and_restored_with_their_unread_bytes(engine: Engine, count: int) -> None:
+@pytest.mark.slow
+@pytest.mark.alone  # beside other tests, so many connections need more than the default limit of a pause
+def test_taken_and_restored_with_their_unread_bytes(engine: Engine) -> None:
     """libnftables aborts at descriptor 1024, and criu holds one for each socket."""
+    count = 16000
     engine.job("many", [*JOB, str(count)])
     goes_on(engine)
-    engine.ok("take", "many", env=engine.environment if count > 10_000 else None)  # by the default limit
+    engine.ok("take", "many", env=engine.environment)  # by the default limit
     goes_on(engine)
     engine.stop("many")
     engine.restore("latest:many")

@@ -119,8 +119,9 @@ def assert_as_documented(found: list[Return], times: int) -> None:
     assert too_early == []
 
 
-@pytest.mark.parametrize("takes", [4, pytest.param(100, marks=pytest.mark.slow)])
-def test_calls(engine: Engine, built: dict[str, Path], takes: int) -> None:
+@pytest.mark.slow
+def test_calls(engine: Engine, built: dict[str, Path]) -> None:
+    takes = 100
     listed = subprocess.run([built["blocked"], "list"], capture_output=True, text=True, check=True)
     assert sorted(documented()) == sorted(listed.stdout.split())
     calls = Calls(engine, built["blocked"])

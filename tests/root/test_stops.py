@@ -31,10 +31,11 @@ SHELL = f"set -m; {sys.executable} -c '{COUNTER}' & wait; echo left"
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("takes", [4, pytest.param(20, marks=pytest.mark.slow)])
-def test_a_shell_with_job_control_notices_nothing(engine: Engine, takes: int) -> None:
+@pytest.mark.slow
+def test_a_shell_with_job_control_notices_nothing(engine: Engine) -> None:
     """Its worker must never be stopped while the shell runs, or it says "Stopped" and goes on. And no
     take may leave a child, for the next one would dump it."""
+    takes = 20
     engine.job("shell", ["bash", "-c", SHELL])
     engine.wait_lines("shell", 3)
     root = engine.root("shell")

@@ -212,8 +212,9 @@ for name in range(3):
 threading.Thread(target=serve).start()"""
 
 
-@pytest.mark.parametrize("takes", [2, pytest.param(30, marks=pytest.mark.slow)])
-def test_a_saturated_server_loses_no_request(lasting: Path, engine: Engine, takes: int) -> None:
+@pytest.mark.slow
+def test_a_saturated_server_loses_no_request(lasting: Path, engine: Engine) -> None:
+    takes = 30
     start(engine, lasting, SATURATED)
     ended = threading.Event()
 

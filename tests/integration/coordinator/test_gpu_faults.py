@@ -132,10 +132,10 @@ GENERATE = (hypothesis.Phase.explicit, hypothesis.Phase.reuse, hypothesis.Phase.
 """A take is too slow to look for a smaller example, and two faults are not many."""
 
 
-@pytest.mark.parametrize(
-    "examples", [8, pytest.param(200, marks=[pytest.mark.slow, pytest.mark.timeout(2400)])]
-)
-def test_faults_at_any_step(tmp_path: Path, device: Path, examples: int) -> None:
+@pytest.mark.slow
+@pytest.mark.timeout(2400)
+def test_faults_at_any_step(tmp_path: Path, device: Path) -> None:
+    examples = 200
     run_state_machine_as_test(
         machine(tmp_path, device),
         settings=settings(max_examples=examples, stateful_step_count=5, phases=GENERATE),
