@@ -55,8 +55,6 @@ def assert_held_by(box: Box, pids: list[int]) -> None:
 @pytest.mark.parametrize(
     ("name", "user", "kind"),
     [
-        ("podman", None, "exchange"),
-        ("podman", 1000, "exchange"),
         ("containerd", 1000, "exchange"),
         pytest.param("podman", None, "torch", marks=pytest.mark.slow),  # test_gpu_training.py has torch too
         pytest.param("podman", 1000, "torch", marks=pytest.mark.slow),

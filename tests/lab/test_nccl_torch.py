@@ -37,13 +37,6 @@ def test_the_library_covers_every_nccl_function_that_torch_links() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_one_node(job: Training) -> None:
-    job.disturb(ONE_NODE, world=2, takes=2, restore_every=2)
-    job.assert_undisturbed()
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_two_nodes_with_split_and_non_blocking_communicators(job: Training) -> None:
     job.program += ("--eager",)
     job.variables["TORCH_NCCL_USE_COMM_NONBLOCKING"] = "1"

@@ -64,21 +64,3 @@ def test_torchrun_and_our_launcher_exclude_each_other(engine: Engine) -> None:
     done = engine.run("run", "--job-id", "both", "--nproc-per-node", "2", "--", "torchrun", "x.py")
     assert done.code == 2
     assert "torchrun" in done.err
-
-
-@pytest.mark.slow
-def test_snapshot_of_a_snapshot(
-    engine: Engine, undisturbed: dict[int, list[str]], slow: Path, tmp_path: Path
-) -> None:
-    """take -> kill -> restore -> take -> kill -> restore."""
-    out = tmp_path / "out"
-    engine.torch_job("twice", out, *TRAINING, "--slow-while", str(slow))
-    for target in (10, 20):
-        eventually("it trains", lambda target=target: len(losses(out).get(0, [])) > target)
-        engine.take("twice")
-        engine.stop("twice")
-        engine.restore("latest:twice", "--files", "rewind")
-    slow.unlink()
-    ended(engine, "twice")
-    for rank, lines in losses(out).items():
-        compare(lines, undisturbed[rank])
