@@ -31,7 +31,7 @@ def restored(engine: Engine, command: list[str | Path], go: Path) -> list[str]:
     return lines[lines.index("ready") + 1 : lines.index("end")]
 
 
-@pytest.mark.every_criu
+@pytest.mark.every_criu("criu4.2-oldkernel")
 def test_timers(engine: Engine, built: dict[str, Path], tmp_path: Path) -> None:
     """Those that have fired and were not read, and those that are off."""
     go = tmp_path / "go"
@@ -90,7 +90,7 @@ old = pair(server, 6)
 """
 
 
-@pytest.mark.every_criu
+@pytest.mark.every_criu("criu4.2-oldkernel")
 def test_a_multipath_server_comes_back_as_tcp(engine: Engine) -> None:
     start(
         engine,
@@ -126,7 +126,7 @@ before = ask()
 """
 
 
-@pytest.mark.every_criu
+@pytest.mark.every_criu("criu4.2-oldkernel")
 def test_a_worker_of_another_user_keeps_its_limits(engine: Engine) -> None:
     """The shape of nginx, also where we lack CAP_SYS_RESOURCE."""
     start(engine, WORKER_OF_NOBODY, "print(ask() == before)")
@@ -147,7 +147,7 @@ os.eventfd(2, os.EFD_SEMAPHORE); os.eventfd_write(os.eventfd(0), 1 << 32); os.ev
 """
 
 
-@pytest.mark.every_criu
+@pytest.mark.every_criu("criu4.2-oldkernel")
 def test_what_criu_drops_is_reported_and_stays_in_the_job(engine: Engine) -> None:
     start(engine, LOSES_STATE, "print(os.read(unread, 99)[16:19].decode(), full.recv(99).decode())")
     report = engine.ok(
@@ -231,7 +231,7 @@ def event(): return '%d %x' % struct.unpack('iI8x', os.read(fd, 16))
 """
 
 
-@pytest.mark.every_criu
+@pytest.mark.every_criu("criu4.2-oldkernel")
 def test_watches_on_an_overlay(engine: Engine, overlay: Path) -> None:
     (overlay / "file").touch()
     each = "for path in 'an overlay/deep/down', 'an overlay/file': "
@@ -300,7 +300,7 @@ def test_a_terminal_from_outside_is_refused(engine: Engine) -> None:
     assert (plan.code, evidence(plan.json, "terminal")) == (3, [f"-> {name}"])
 
 
-@pytest.mark.every_criu
+@pytest.mark.every_criu("criu4.2-oldkernel")
 def test_unread_bytes_of_a_terminal_stay_as_they_are(engine: Engine) -> None:
     before = (
         r"master, slave = os.openpty(); os.openpty(); os.write(slave, b'out\n'); os.write(master, b'a\nb')"

@@ -21,7 +21,7 @@ def goes_on(engine: Engine) -> None:
     eventually("two more rounds", lambda: rounds() >= before + 2)
 
 
-@pytest.mark.every_criu
+@pytest.mark.every_criu("criu4.2-oldkernel")
 @pytest.mark.slow
 @pytest.mark.alone  # beside other tests, so many connections need more than the default limit of a pause
 def test_taken_and_restored_with_their_unread_bytes(engine: Engine) -> None:

@@ -45,7 +45,7 @@ def own_network(engine: Engine) -> Iterator[None]:
         yield
 
 
-@pytest.mark.every_criu(others_slow=True)
+@pytest.mark.every_criu("criu4.2-oldkernel", others_slow=True)
 @pytest.mark.usefixtures("own_network")
 def test_link_events_during_the_pause_and_a_later_neighbour(
     engine: Engine, program: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

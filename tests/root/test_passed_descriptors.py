@@ -34,7 +34,7 @@ while not os.path.exists("sent"): time.sleep(0.02)
 """
 
 
-@pytest.mark.every_criu(others_slow=True)
+@pytest.mark.every_criu("criu4.2-oldkernel", others_slow=True)
 def test_each_gets_the_others_file(engine, lasting):
     start(engine, lasting, f"BOTH_WAYS = False{PAIRS}", "os.wait(); print(*received())")
     engine.take("job", "--stop")

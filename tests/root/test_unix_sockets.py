@@ -43,7 +43,7 @@ def start(engine: Engine, folder: Path, code: str) -> None:
     assert ask(folder, f"{HELPERS}\n{code}\n1") == 1
 
 
-@pytest.mark.every_criu
+@pytest.mark.every_criu("criu4.2-oldkernel")
 def test_connections_to_outside_come_back_closed(lasting: Path, engine: Engine) -> None:
     with ExitStack() as ours:
         streams = ours.enter_context(listen(lasting / "streams"))
@@ -84,7 +84,7 @@ c.send(b"never accepted"); door = listen(os.path.abspath("door"))"""
         assert ask(lasting, "a.recv(9), b.recv(9)") == (b"", b"")
 
 
-@pytest.mark.every_criu
+@pytest.mark.every_criu("criu4.2-oldkernel")
 def test_connections_inside_the_job_stay(lasting: Path, engine: Engine) -> None:
     code = """early = socket.socket(socket.AF_UNIX); sender = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
 door = listen("door"); near = connect("door"); far = door.accept()[0]; early.connect("door")

@@ -64,7 +64,7 @@ def allocation(engine: Engine) -> Iterator[Path]:
 
 
 @pytest.mark.quick("users")
-@pytest.mark.every_criu
+@pytest.mark.every_criu("criu4.2-oldkernel")
 def test_a_job_from_start_to_deletion(engine: Engine, users: Users, home: Path, allocation: Path) -> None:
     script = f'echo 0 >{allocation}/cgroup.procs; ulimit -Sn 321; MINE=1 exec "$0" "$@"'
     inside = ("sh", "-ec", script)
