@@ -101,7 +101,7 @@ def test_an_arena_gets_its_pages_next_to_its_gpu(begin: Begin) -> None:
     _, own, session = begin(2 << 20, 2 << 20)
     session.pin(MINUTE)
     assert [os.fstat(arena.fd).st_blocks * 512 for arena in own] == [2 << 20] * 2
-    (worker,) = procfs.children(session._process.pid)
+    (worker,) = procfs.children(session._helper.pid)
     mapped = [line.split() for line in Path(f"/proc/{worker}/numa_maps").read_text().splitlines()]
     assert sorted(words[1] for words in mapped if "cw-arena" in str(words)) == ["default", "prefer:0"]
 

@@ -238,7 +238,7 @@ def test_two_takes_of_one_tree(node: GpuNodes) -> None:
 def test_a_job_that_somebody_stops_on_the_way_back(node: GpuNodes) -> None:
     """It is told as stopped, not as lost, and goes on when it may, also when we are gone."""
     taking = stopped(node)
-    taking._gpu.close(timedelta(seconds=10))
+    taking._driver.close(timedelta(seconds=10))
     TreeTake.go(taking)
     os.kill(node.pids[0], signal.SIGSTOP)
     taking.release()
@@ -313,7 +313,7 @@ def test_both_are_killed(node: GpuNodes, steps: Sequence[str]) -> None:
 
 
 def kill_both(taking: Take) -> None:
-    holder, taking._gpu = taking._gpu, NoGpu()
+    holder, taking._driver = taking._driver, NoGpu()
     taking.end()
     kill_cw_gpu()
     holder.end()
@@ -348,7 +348,7 @@ def test_a_rescue_that_is_not_needed(node: GpuNodes) -> None:
     root = procfs.read_stat(node.pids[0]).ppid
     done = documented_rescue(root)
     assert done.returncode == ExitCode.REFUSED
-    assert f"pid {node.pids[0]} is traced by pid {hold._process.pid}" in done.stderr
+    assert f"pid {node.pids[0]} is traced by pid {hold._helper.pid}" in done.stderr
     hold.end(done=False)
     node.trains_on(range(RANKS))
 
@@ -365,7 +365,7 @@ def test_a_signal_before_calls_go_on(node: GpuNodes, monkeypatch: pytest.MonkeyP
         raise InterruptedBySignalError(name="SIGINT")
 
     taking = stopped(node)
-    taking._gpu.set_guard(os.getpid())
+    taking._driver.set_guard(os.getpid())
     monkeypatch.setattr(CudaBackend, "_try_step", interrupted)
     with pytest.raises(InterruptedBySignalError):
         taking.go()
