@@ -111,13 +111,14 @@ def findings(init: int, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
             continue
         segments = [mapping.name for mapping in process.mappings if mapping.name.startswith("/SYSV")]
         if segments:
-            yield Finding(
+            finding = Finding(
                 "sysv-shm",
                 Severity.REFUSAL,
                 "the job uses SysV shared memory, which stays behind in its container's ipc namespace",
                 f"{process.who} {segments[0]}",
                 "use POSIX shared memory (UCX_TLS=tcp,self,posix)",
             )
+            yield as_variant("in-container", finding)
 
 
 def _check_sysv_ipc(pid: int) -> list[Finding]:

@@ -11,11 +11,16 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 
 from cw_snapshot._system.libc import LIBC
+from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel.procfs import OpenDescriptor, copy_descriptor
 
 _MPTCP = 262
 _TCP_CLOSE = 7
+_OBSTACLES = {
+    "connection": "criu can't dump a Multipath TCP connection",
+    "ipv6-only": "this kernel does not report whether a Multipath TCP socket is for IPv6 only",
+}
 
 
 def findings(who: str, pid: int, descriptors: Sequence[OpenDescriptor]) -> Iterator[Finding]:
@@ -25,20 +30,21 @@ def findings(who: str, pid: int, descriptors: Sequence[OpenDescriptor]) -> Itera
     for descriptor in descriptors:
         if not descriptor.target.startswith("socket:["):
             continue
-        why = _obstacle(pid, descriptor.fd)
-        if why:
-            yield Finding(
+        obstacle = _obstacle(pid, descriptor.fd)
+        if obstacle:
+            finding = Finding(
                 "mptcp",
                 Severity.REFUSAL,
-                why,
+                _OBSTACLES[obstacle],
                 f"{who} fd {descriptor.fd}",
                 "have the program use plain TCP: start a Go program with GODEBUG=multipathtcp=0, and "
                 "other programs after `sysctl net.mptcp.enabled=0`",
             )
+            yield as_variant(obstacle, finding)
 
 
 def _obstacle(pid: int, fd: int) -> str:
-    """Return why a socket can't be dumped; empty if it can, or is no Multipath TCP socket."""
+    """Return a socket's key in `_OBSTACLES`; empty if it can be dumped, or is no Multipath TCP socket."""
     with ExitStack() as stack:
         try:
             # Accepted sockets inherit this name even when they are TCP: only the socket itself can tell.
@@ -57,10 +63,10 @@ def _obstacle_in(fd: int) -> str:
     listens = _option(fd, socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
     # The first byte of struct tcp_info is the state.
     if not listens and _option(fd, socket.SOL_TCP, socket.TCP_INFO, size=1) != _TCP_CLOSE:
-        return "criu can't dump a Multipath TCP connection"
+        return "connection"
     ipv6 = _option(fd, socket.SOL_SOCKET, socket.SO_DOMAIN) == socket.AF_INET6
     if ipv6 and _option(fd, socket.IPPROTO_IPV6, socket.IPV6_V6ONLY) is None:
-        return "this kernel does not report whether a Multipath TCP socket is for IPv6 only"
+        return "ipv6-only"
     return ""
 
 

@@ -140,6 +140,7 @@ input()
 if hasattr(handlers, "ROUTES"):  # since a357bd17
     for route in handlers.ROUTES.values():
         route.load()
+    import cw_snapshot.snapshot.preflight.start.gpu  # at the first `run --gpu`
     raise SystemExit
 for module in (checkup, containers, probes, same_step, topics):
     for topic in vars(module).values():

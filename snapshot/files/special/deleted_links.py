@@ -38,6 +38,7 @@ from cw_snapshot.snapshot.files.special import ghosts
 from cw_snapshot.snapshot.files.special.link_search import InodeId, LinkedFile, find
 from cw_snapshot.snapshot.files.special.links_file import FIRST_COPY, LinksFile, copied_line, named_line
 from cw_snapshot.snapshot.files.special.links_file import LINKS_FILE as LINKS_FILE
+from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root, of_process
@@ -114,7 +115,7 @@ def findings(
         if _other_name_for(pid, linked_file) is not None:
             continue
         if not _can_be_copied(linked_file):
-            yield Finding(
+            finding = Finding(
                 "deleted-link",
                 Severity.REFUSAL,
                 "the name by which a file was opened is deleted. The file has another hard link, but in "
@@ -122,6 +123,7 @@ def findings(
                 f"{who} {linked_file.where}",
                 f"give the file a name in its old folder: {_link_command(pid, linked_file)}",
             )
+            yield as_variant(linked_file.deleted, finding)
         elif linked_file.has_descriptor:
             yield Finding(
                 "deleted-link",

@@ -70,13 +70,14 @@ def findings(facts: Sequence[ProcessInfo], replaced: Collection[str] = ()) -> It
                     "start the job with `cw-snapshot run`, or with `setsid` and its output in files; start "
                     "a container without a terminal (-t, `tty: true`)"
                 )
-            yield Finding(
+            finding = Finding(
                 "terminal",
                 Severity.REFUSAL,
                 "the job is attached to a terminal outside of the job, which won't exist at restore",
                 f"{process.who} -> {min(outside)}",
                 fix,
             )
+            yield as_variant("multiplexer" if job_terminals else "", finding)
     if len(job_terminals) > _MAX_INDEX_GAP:
         yield Finding(
             "too-many-terminals",

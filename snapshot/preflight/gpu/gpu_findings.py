@@ -30,7 +30,6 @@ from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.memory.shadows.memory_watch import reserve
 from cw_snapshot.snapshot.preflight.gpu import sharing_findings
-from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
 
 _NCCL_THREADS = ("pt_nccl", "NCCL")
 _UVM = "/dev/nvidia-uvm"
@@ -105,7 +104,7 @@ def findings(
         )
     all_findings.append(
         Finding(
-            GPU_CODE + "-untested",
+            "gpu-untested",
             Severity.WARNING,
             "GPU support was tested with a stand-in for the driver only; the job may be lost",
             fix="keep an earlier snapshot or a checkpoint that the job has written itself",
@@ -162,7 +161,7 @@ def check_non_cuda_processes(facts: Sequence[ProcessInfo], pids: Collection[int]
                 fix = forks.fix_for(process)
         refusals.append(
             as_variant(
-                process.comm,
+                fix,  # each cause has its own, without pids or sizes
                 refusal(
                     "gpu-inherited",
                     "a process has a GPU's device files open and does not use CUDA; "
@@ -233,12 +232,13 @@ def _check_cuda_files(process: ProcessInfo, gpus: Sequence[GpuDevice]) -> Iterat
     uvm_mappings = sum(mapping.name == _UVM for mapping in process.mappings)
     contexts = _count_contexts(process, gpus)
     if uvm_mappings > contexts:
-        yield refusal(
+        finding = refusal(
             "managed-memory",
             "the job seems to use managed memory, which the driver can't checkpoint",
             f"{who} maps {_UVM} {uvm_mappings} times; GPUs in use: {contexts}",
             "allocate with cudaMalloc; optimizers named paged use managed memory",
         )
+        yield as_variant("suspected", finding)
 
 
 def _count_contexts(process: ProcessInfo, gpus: Sequence[GpuDevice]) -> int:

@@ -123,7 +123,7 @@ def _finding(who: str, objects: SharedObjects) -> Finding:
             "allocate with cudaMalloc; optimizers named paged use managed memory",
         )
     return as_variant(
-        objects.library,
+        f"{objects.kind.name} {objects.library}",
         refusal(
             SHARED_CODE,
             "the job shares GPU memory between processes, and the driver would lose that memory in a take",

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from functools import reduce
+from types import SimpleNamespace
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity, refusal
+from cw_snapshot.snapshot.network import mptcp
 from cw_snapshot.snapshot.preflight.running import MOST_FINDINGS, CheckHistory, after_check, not_checked
 
 GRAPH = refusal("nccl-feature", "a graph", "pid 1", "turn it off")
@@ -34,6 +37,13 @@ def test_pids_and_sizes_may_change() -> None:
 
 def test_two_causes_with_one_code_do_not_confirm_each_other() -> None:
     assert after([GRAPH], [as_variant("another feature", GRAPH)]).shown == ()
+
+
+def test_both_obstacles_of_multipath_tcp_are_shown(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mptcp, "_obstacle", lambda _pid, fd: ("connection", "ipv6-only")[fd])
+    sockets = [SimpleNamespace(fd=fd, target=f"socket:[{fd}]") for fd in range(2)]
+    findings = list(mptcp.findings("pid 1", 1, sockets))
+    assert len(after(findings, findings).shown) == 2
 
 
 def test_the_words_decide_nothing() -> None:
