@@ -61,14 +61,8 @@ def find_streams(tree: Tree, init: int) -> ContainerStdio:
         mountinfo = (procfs.PROC / str(tree.root.pid) / "mountinfo").read_bytes()
     mounts = {mount.id for mount in parse_mounts(mountinfo)}
     members = [member.pid for member in tree.living]
-    # A Slurm task counts as a container, whose `init` is our wrapper process. Slurm opens a task's output
-    # file on the task's own mounts. It still counts as external: others write to it too, so a restore must
-    # never rewind it.
-    is_slurm_task = False
-    with suppress(*_GONE):
-        is_slurm_task = bool(slurm_tasks.of_pid(init))
     for pid in dict.fromkeys([init, *members]):
-        is_task_wrapper = is_slurm_task and pid == init
+        is_task_wrapper = pid == init and _is_slurm_task(init)
         for descriptor, name, file_stat in _external_descriptors(pid, mounts, outputs=is_task_wrapper):
             # stdin can be replaced only if it is a pipe: a new container's input file would start over.
             is_piped_input = descriptor.fd == 0 and stat.S_ISFIFO(file_stat.st_mode)
@@ -84,16 +78,29 @@ def find_streams(tree: Tree, init: int) -> ContainerStdio:
                         _terminal_name(file_stat.st_rdev, file_stat.st_dev), descriptor.fd
                     )
             elif is_other_file and pid in members:
-                stdio.findings.append(
-                    Finding(
-                        "outside-file",
-                        Severity.REFUSAL,
-                        "the job holds a file that was opened outside its container",
-                        f"pid {pid} fd {descriptor.fd} -> {descriptor.target}",
-                        "mount the file into the container, and open it there",
-                    )
-                )
+                stdio.findings.append(_outside_file(pid, descriptor))
     return stdio
+
+
+def _is_slurm_task(init: int) -> bool:
+    """Return whether the container is a Slurm task, whose `init` is our wrapper process.
+
+    Slurm opens a task's output file on the task's own mounts. It still counts as external: others write to it
+    too, so a restore must never rewind it.
+    """
+    with suppress(*_GONE):
+        return bool(slurm_tasks.of_pid(init))
+    return False
+
+
+def _outside_file(pid: int, descriptor: procfs.OpenDescriptor) -> Finding:
+    return Finding(
+        "outside-file",
+        Severity.REFUSAL,
+        "the job holds a file that was opened outside its container",
+        f"pid {pid} fd {descriptor.fd} -> {descriptor.target}",
+        "mount the file into the container, and open it there",
+    )
 
 
 def _terminal_name(number: int, device: int) -> str:
@@ -102,7 +109,7 @@ def _terminal_name(number: int, device: int) -> str:
 
 
 def _remove_terminals(folder: Path, streams: Mapping[str, int]) -> dict[int, str]:
-    """Remove the terminals among the streams from criu's images, and return their names by their ids."""
+    """Remove the terminals among the streams from criu's images, and return all terminals' names by id."""
     path = folder / "tty-info.img"
     if not any(name.startswith("tty[") for name in streams) or not path.exists():
         return {}
@@ -162,6 +169,18 @@ def _one_ended_pipes(entries: list[Any]) -> dict[int, tuple[str, Any]]:
     }
 
 
+def _possible_streams(entries: list[Any], terminal_names: Mapping[int, str]) -> dict[int, tuple[str, Any]]:
+    """Return criu's name and record, by file id, for each entry of files.img that may be a stream."""
+    external = {entry.id: (entry.reg.name, entry.reg) for entry in entries if entry.reg.ext}
+    fifos = {entry.id: external[entry.fifo.regf_id] for entry in entries if entry.fifo.regf_id in external}
+    terminals = {
+        entry.id: (terminal_names.get(entry.tty.tty_info_id, ""), entry.tty)
+        for entry in entries
+        if entry.HasField("tty")
+    }
+    return external | fifos | terminals | _one_ended_pipes(entries)
+
+
 def reconnect(folder: Path, streams: Mapping[str, int]) -> dict[str, int]:
     """Edit criu's images so that the job inherits the new container's stdin, stdout and stderr. Return a map
     for criu's option `inherit_fd`: from each name that the images now use to its stream (0, 1 or 2).
@@ -171,20 +190,11 @@ def reconnect(folder: Path, streams: Mapping[str, int]) -> dict[str, int]:
     the job write access to a file that the container may only read.
     """
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    # Collect what may be a stream. Each dict maps a file's id to criu's name for it, and its record.
-    external = {entry.id: (entry.reg.name, entry.reg) for entry in entries if entry.reg.ext}
-    fifos = {entry.id: external[entry.fifo.regf_id] for entry in entries if entry.fifo.regf_id in external}
     terminal_names = _remove_terminals(folder, streams)
-    terminals = {
-        entry.id: (terminal_names.get(entry.tty.tty_info_id, ""), entry.tty)
-        for entry in entries
-        if entry.HasField("tty")
-    }
-    pipes = _one_ended_pipes(entries)
 
     inherit_fds = {}
     replacements = {}
-    for file_id, (name, old) in (external | fifos | terminals | pipes).items():
+    for file_id, (name, old) in _possible_streams(entries, terminal_names).items():
         stream = streams.get(name)
         if stream is None:
             continue

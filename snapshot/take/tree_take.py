@@ -153,8 +153,7 @@ class TreeTake:
         self._stopped = False
         self._threads: list[tuple[int, int]] = []
         """(pid, tid) of the threads that we have stopped, whose interrupted system calls are restarted."""
-        self._needs_repair = False
-        """Whether an abort must run the guard's program, to undo what criu has left behind in the job."""
+        self._plugin_left_changes = False
         self._resumed_by_others: frozenset[int] = frozenset()
         """The pids to which we send no SIGCONT at the end of the pause, because cw-gpu, our helper for the
         GPU driver, resumes them.
@@ -231,9 +230,13 @@ class TreeTake:
         """
         self._namespaces = self._namespaces or hold_namespaces(self.tree, self.container)
         images.load_messages()
-        work, guard = self.claim()
+        self.claim()
         self._pid_namespace = procfs.namespace(self.tree.root.pid, "pid")
         self._images.mkdir(mode=0o700)
+        self._inspect_running_job()
+        self._start_criu(self._namespaces)
+
+    def _inspect_running_job(self) -> None:
         for member in self.tree.living:
             with suppress(procfs.ProcessGoneError):  # jobs have short-lived children
                 self._memory.inspect(member)
@@ -242,6 +245,9 @@ class TreeTake:
         self._tuning.read_before_pause(self.tree)
         repairs.prepare(self._images, self.tree.living)
         self._files.prepare(self._images, self._memory.files_written, self._root_facts, self.tree)
+
+    def _start_criu(self, namespaces: HeldNamespaces) -> None:
+        work, guard = self.claim()
         capacity = 2 * len(self.tree.members) + _SPARE_ROOM
         longest_freeze = self._limits.hold
         self._journal = ShadowJournal(work.path / "journal", capacity, hold=longest_freeze, fault=self._fault)
@@ -250,7 +256,7 @@ class TreeTake:
             self._session = DumpSession.start(
                 self.tree.root,
                 self._criu,
-                self._namespaces,
+                namespaces,
                 self._images,
                 journal=self._journal.fd,
                 flags=flags_fd,
@@ -359,7 +365,7 @@ class TreeTake:
         # DIRTY means that the plugin has changed a process to make it fork, and has not changed it back.
         left_changed = _reasons_by_pid(journal, ShadowState.DIRTY)
         if left_changed:
-            self._needs_repair = True
+            self._plugin_left_changes = True
             raise ShadowMakerFailedError(evidence=list(left_changed.values()))
 
     def _errno_against_shadows(self) -> int:
@@ -553,7 +559,6 @@ class TreeTake:
         try:
             self._abort_criu()
         finally:
-            self._note_criu_leftovers()
             try:
                 self._remove_shadows_and_repair()
             finally:
@@ -568,18 +573,21 @@ class TreeTake:
             self._journal.request_restarts(self._threads)
         self._session.abort(self._limits.give_up, self._guard.raise_if_took_over)
 
-    def _note_criu_leftovers(self) -> None:
-        """Set `_needs_repair` if criu or its plugin has left something behind in the job."""
+    def _needs_repair(self) -> bool:
+        """Return whether criu or its plugin has left something behind in the job."""
         # A dead criu leaves sockets in repair mode, a table that drops packets, changed tasks.
-        self._needs_repair |= self._session is not None and self._session.died
+        criu_died = self._session is not None and self._session.died
+        if criu_died or self._plugin_left_changes:
+            return True
         # Only the repair removes shadows that we have not taken over.
         if self._pages is None and self._journal is not None:
-            self._needs_repair |= any(entry.shadow for entry in self._journal.entries())
+            return any(entry.shadow for entry in self._journal.entries())
+        return False
 
     def _remove_shadows_and_repair(self) -> None:
         if self._stopped and self._pages is not None:
             self._pages.close()  # first: the shadows may not fit in memory beside a job that runs
-        if self._needs_repair and self._work is not None:
+        if self._work is not None and self._needs_repair():
             repair_job(self._work.path)
 
     def _resume_and_end(self) -> None:

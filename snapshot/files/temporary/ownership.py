@@ -71,7 +71,7 @@ class TemporaryFileOwnership:
         self._root = root
         self.uid = uid
         self._job_start = began
-        self._shared = shared
+        self._never_own = shared
         self._folders_to_list = {location: [location.path] for location in locations}
         """Where new entries are looked for."""
         self._foreign: set[tuple[str, int]] = set()
@@ -135,20 +135,21 @@ class TemporaryFileOwnership:
             folders[:] = [folder for folder in folders if not self.is_own(folder)]
 
     def _classify(self, entry: ListedEntry, location: TemporaryLocation) -> None:
-        """Record an entry as foreign, or as a candidate for the memory search."""
+        """Record an entry as foreign or as a candidate, and queue the folders that must be listed too."""
         path = entry.path
         mode = entry.stat.st_mode
         belongs_to_user = entry.stat.st_uid == self.uid and not stat.S_ISSOCK(mode)
         changed_during_job = belongs_to_user and entry.stat.st_ctime >= self._job_start
-        is_header = belongs_to_user and basename(dirname(path)) == _HEADERS
+        is_cached_header = belongs_to_user and basename(dirname(path)) == _HEADERS
+
         if belongs_to_user and COMPILE_CACHE.fullmatch(path):
             self._add_folder_to_list(f"{path}/{_HEADERS}", location)
         if self.is_own(path):
-            if is_header and path.endswith(".h"):
+            if is_cached_header and path.endswith(".h"):
                 self.own.add(path)  # as an entry of its own, the take lists it before the rest of the cache
             return
         is_new = changed_during_job and (not stat.S_ISDIR(mode) or self._is_new_folder(path))
-        if is_new or is_header:
+        if is_new or is_cached_header:
             self._add_candidate(entry)
             return
         self._foreign.add((path, entry.stat.st_ino))
@@ -176,7 +177,7 @@ class TemporaryFileOwnership:
         """
         with suppress(OSError), open_path(path, self._root) as folder:
             created = birth_time(folder) or (0 if needs_birth else folder.stat.st_ctime)
-            is_new = created >= self._job_start and path not in self._shared
+            is_new = created >= self._job_start and path not in self._never_own
             return is_new and folder.stat.st_uid == self.uid
         return False
 
@@ -191,16 +192,9 @@ class TemporaryFileOwnership:
         """
         entries = [entry for entry in self.candidates.values() if not self.is_own(entry.path)]
         path_by_spelling = {name: entry.path for entry in entries for name in self._spellings(entry.path)}
-        paths_complete = self._claim_if_in_memory(path_by_spelling, pids, budget, queued)
-        # Search again for files by their bare names, since shm_open(3) takes a name without a folder. Folders
-        # are left out: their bare name may be a common word, such as "datasets".
-        files = [
-            entry.path for entry in entries if stat.S_ISREG(entry.stat.st_mode) and entry.path not in self.own
-        ]
-        path_by_basename = {
-            basename(path): path for path in files if len(basename(path)) >= memory_search.DISTINCT_LENGTH
-        }
-        names_complete = self._claim_if_in_memory(
+        paths_all_searched = self._claim_if_in_memory(path_by_spelling, pids, budget, queued)
+        path_by_basename = self._unclaimed_by_basename(entries)
+        names_all_searched = self._claim_if_in_memory(
             path_by_basename, pids, min(budget, _BARE_NAMES_BYTES), queued
         )
 
@@ -213,11 +207,24 @@ class TemporaryFileOwnership:
             # pause little, so its name is searched for again there.
             gets_second_search = is_shared_block and entry.stat.st_size <= copy_selection.SMALL_BYTES
             if gets_second_search and not is_stopped:
-                continue
+                continue  # it is not marked foreign, so the next listing makes it a candidate again
             self._foreign.add((entry.path, entry.stat.st_ino))
-            fully_searched = (paths_complete and names_complete) if is_shared_block else paths_complete
+            fully_searched = (
+                (paths_all_searched and names_all_searched) if is_shared_block else paths_all_searched
+            )
             if not fully_searched:
                 self.undecided.add(entry.path)
+
+    def _unclaimed_by_basename(self, entries: Iterable[ListedEntry]) -> dict[str, str]:
+        """Return the files to search for by their bare names, since shm_open(3) takes no folder. Folders are
+        left out: their bare name may be a common word, such as "datasets".
+        """
+        files = [
+            entry.path for entry in entries if stat.S_ISREG(entry.stat.st_mode) and entry.path not in self.own
+        ]
+        return {
+            basename(path): path for path in files if len(basename(path)) >= memory_search.DISTINCT_LENGTH
+        }
 
     def _claim_if_in_memory(
         self, paths: dict[str, str], pids: Collection[int], budget: int, queued: Sequence[bytes]

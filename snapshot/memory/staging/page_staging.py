@@ -78,6 +78,9 @@ class _StagedProcess:
             self.edges += start, end
             self.targets += target, None
 
+    def buffer_all(self) -> None:
+        self.route([])
+
     def split(self, pieces: Sequence[Piece]) -> dict[_PageTarget, list[Piece]]:
         """Cut the pieces at `edges`, and group the parts by where they go."""
         parts: dict[_PageTarget, list[Piece]] = defaultdict(list)
@@ -212,15 +215,18 @@ class PageStaging:
         return partial(target.write, pieces)
 
     def _record_write_to_criu(self, target: StagingMapping, pieces: list[Piece]) -> Callable[[], None]:
-        if target.lent:  # copy on write: processes that share these pages first get the old content
-            ranges = _ranges_of(pieces)
-            for borrower, lent in list(target.lent.items()):
-                for old_pages in self._read(target, lent & ranges):
-                    self.write(borrower, old_pages)
+        if target.lent:
+            self._copy_to_borrowers(target, _ranges_of(pieces))
         # Round out to whole pages: a repository leaves out the zero parts of a larger page.
         for start, data in pieces:
             target.written.add_range(start & -PAGE_SIZE, (start + len(data) + PAGE_SIZE - 1) & -PAGE_SIZE)
         return lambda: self._criu_writer.write([(start + target.shift, data) for start, data in pieces])
+
+    def _copy_to_borrowers(self, mapping: StagingMapping, ranges: Ranges) -> None:
+        """Before these pages are overwritten, give each borrower its own copy, which ends its loan."""
+        for borrower, lent in list(mapping.lent.items()):
+            for old_pages in self._read(mapping, lent & ranges):
+                self.write(borrower, old_pages)
 
     def _end_loans(self, pid: int, ranges: Ranges) -> None:
         """End the loans of these pages to the process `pid`."""
@@ -262,7 +268,7 @@ class PageStaging:
         """
         with self._lock:
             self._raise_if_closed()
-            assert not self._sealed, "share() comes before skeleton()"
+            assert not self._sealed, "share() comes before seal()"
             child = self._processes[ns_pid]
             remaining = Ranges.of(runs)
             self._end_loans(ns_pid, remaining)
@@ -293,21 +299,22 @@ class PageStaging:
         with self._exclusive():
             self._sealed = True
             for process in self._processes.values():
-                process.route([])
+                process.buffer_all()
             sources = {pid: self._pages_in_criu(pid) for pid in layouts}
             remapped = {}
             if self._mappings:
                 remapped = remap_plan.plan_remap(folder, self.table, self._criu_writer.pid, layouts, sources)
             for pid, (layout, _) in layouts.items():
-                process = self._processes[pid]
-                mapped = remapped.get(pid, Ranges())
-                process.remapped = Ranges.union(list(sources[pid].values())) & mapped
-                not_remapped = private_ranges(layout) - mapped
-                for mapping, pages in sources[pid].items():
-                    for pieces in self._read(mapping, pages & not_remapped):
-                        # The routes are cleared, so this goes to our buffer.
-                        self.write(pid, pieces)
+                moved = remapped.get(pid, Ranges())
+                self._processes[pid].remapped = Ranges.union(list(sources[pid].values())) & moved
+                self._copy_to_buffer(pid, sources[pid], private_ranges(layout) - moved)
             self._mappings = []
+
+    def _copy_to_buffer(self, pid: int, staged: remap_plan.StagedPages, ranges: Ranges) -> None:
+        """Fetch a process's staged pages in `ranges` back from criu. Call it after `buffer_all`."""
+        for mapping, pages in staged.items():
+            for pieces in self._read(mapping, pages & ranges):
+                self.write(pid, pieces)
 
     def attach_processes(self, sinks: Mapping[int, ProcessSink]) -> None:
         """From now on, write arriving anonymous pages straight into the restored processes, which criu has

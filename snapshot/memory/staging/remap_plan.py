@@ -84,7 +84,7 @@ def plan_remap(
         start, size = areas[pid] if move_counts[pid] else (0, 0)
         # Our library counts these forks and moves, to know when the process is done.
         events = 1 + move_counts[pid] + child_counts[pid]  # 1: its own fork
-        table.add(RemapStep.TASK, pid, parent, start, size, events)
+        table.add(RemapStep.TASK, pid, source=parent, target=start, size=size, detail=events)
         for mapping in to_inherit[pid]:
             table.add(RemapStep.PASS, pid, mapping.start + mapping.shift, 0, mapping.end - mapping.start)
     table.publish()
@@ -140,16 +140,12 @@ def _choose_homes(pid: int, vmas: list[Any], sources: StagedPages) -> list[tuple
     candidates = list(sources)
     # A row for each candidate and a column for each vma: the weighted bytes that need no copy with that home.
     worth = np.zeros((len(candidates), len(vmas)), np.int64)
-    for row, staging_mapping in zip(worth, candidates, strict=True):
-        fits = (
-            (staging_mapping.start <= starts)
-            & (ends <= staging_mapping.end)
-            & (flags == staging_mapping.flags)
-        )
-        if staging_mapping.advice:  # criu can add advice, but nobody can take it back
-            fits &= advice == staging_mapping.advice
-        weight = 1 if staging_mapping.owner == pid else _SHARED_WEIGHT
-        row[:] = fits * sources[staging_mapping].bytes_in(starts, ends) * weight
+    for row, home in zip(worth, candidates, strict=True):
+        fits = (home.start <= starts) & (ends <= home.end) & (flags == home.flags)
+        if home.advice:  # criu can add advice, but nobody can take it back
+            fits &= advice == home.advice
+        weight = 1 if home.owner == pid else _SHARED_WEIGHT
+        row[:] = fits * sources[home].bytes_in(starts, ends) * weight
     best = worth.argmax(axis=0)
     return [(vmas[index], candidates[best[index]]) for index in np.flatnonzero(worth.any(axis=0))]
 
@@ -157,41 +153,33 @@ def _choose_homes(pid: int, vmas: list[Any], sources: StagedPages) -> list[tuple
 def _add_fixup_steps(
     table: RemapTable, pid: int, chosen: list[tuple[Any, StagingMapping]], sources: StagedPages, rseq: Ranges
 ) -> Ranges:
-    """Add to `table` the instructions that correct the memory which a process takes over from criu by
-    mremap(2): drop pages that are not its own, copy in those held elsewhere in criu, and zero its rseq areas.
-    Returns the address ranges that it takes over.
+    """Add the steps that correct the homes' content before they move, and return the ranges that move.
 
-    :param chosen: pairs of a mapping of the process and the mapping in criu that it is taken from.
+    :param chosen: each vma with its home.
     """
     remapped = []
-    for staging_mapping, own_pages in sources.items():
-        mapped = Ranges.between(*bounds([vma for vma, home in chosen if home is staging_mapping]))
-        table.add_each(
-            RemapStep.DROP,
-            pid,
-            (staging_mapping.written.all() & mapped) - own_pages,
-            0,
-            staging_mapping.shift,
-        )
+    for home, own_pages in sources.items():
+        mapped = Ranges.between(*bounds([vma for vma, its_home in chosen if its_home is home]))
+        foreign_pages = (home.written.all() & mapped) - own_pages
+        table.add_each(RemapStep.DROP, pid, foreign_pages, 0, home.shift)
         for other, pages in sources.items():
-            if other is not staging_mapping:
-                table.add_each(RemapStep.COPY, pid, pages & mapped, other.shift, staging_mapping.shift)
+            if other is not home:
+                table.add_each(RemapStep.COPY, pid, pages & mapped, other.shift, home.shift)
         # The kernel would follow an outdated rseq_cs pointer as soon as criu registers the area.
-        table.add_each(RemapStep.ZERO, pid, rseq & mapped, 0, staging_mapping.shift)
+        table.add_each(RemapStep.ZERO, pid, rseq & mapped, 0, home.shift)
         remapped.append(mapped)
     return Ranges.union(remapped)
 
 
 def _mark_for_remap(table: RemapTable, pid: int, mm: Any, homes: Mapping[int, StagingMapping]) -> None:
-    """Edit criu's image of a process's mappings, so that criu creates those in `homes` with mmap calls that
-    our preloaded library recognizes and answers with an mremap(2) of pages that criu already holds.
+    """Add a MOVE step for each vma that has a home, and make its entry in `mm` point at that step.
 
-    :param homes: by a mapping's start address, the mapping in criu that holds its pages.
+    :param homes: by the vma's start address.
     """
     entries = []
     for vma in mm.vmas:
-        staging_mapping = homes.get(vma.start)
-        if staging_mapping is None:
+        home = homes.get(vma.start)
+        if home is None:
             entries.append(vma)
             continue
         size = vma.end - vma.start
@@ -199,17 +187,16 @@ def _mark_for_remap(table: RemapTable, pid: int, mm: Any, homes: Mapping[int, St
         if pad:
             pad_step = table.add(RemapStep.PAD, pid, vma.start, 0, pad)
             entries += _marked_entries(vma, pad, 0, pad_step)
-        move_step = table.add(RemapStep.MOVE, pid, vma.start + staging_mapping.shift, 0, size, pad)
+        move_step = table.add(RemapStep.MOVE, pid, vma.start + home.shift, 0, size, pad)
         entries += _marked_entries(vma, size, vma.madv, move_step)
+    # Append first: `entries` refers to the old messages.
     old_count = len(mm.vmas)
     mm.vmas.extend(entries)
     del mm.vmas[:old_count]
 
 
 def _marked_entries(vma: Any, size: int, madv: int, step: int) -> list[Any]:
-    """Return two entries for criu's mm image (its list of a process's mappings) that replace the mapping
-    `vma`. They make criu create that mapping with an mmap call that our preloaded library answers by moving
-    pages in with mremap(2).
+    """Return two entries for the mm image, which make criu pass `step` to an mmap call.
 
     The first entry is empty, and the second has MAP_GROWSDOWN. criu creates such a mapping early, at a
     temporary address, if it touches the entry before it (criu/mem.c, vma_force_premap). The second also lacks

@@ -64,18 +64,25 @@ def usable_targets(targets: Mapping[str, str], arrived_at: Collection[str]) -> d
     """
     stale = {f"tcp {address} 0" for address in arrived_at}
     usable = {target: new for target, new in targets.items() if target not in stale}
-    ports_by_address: dict[str, list[str]] = {}
-    for kind, address, port in (target.split() for target in usable if " " in target):
-        if kind == "tcp" and port != "0":
-            ports_by_address.setdefault(address, []).append(port)
+    ports_by_address: dict[str, list[int]] = {}
+    for address, port, _ in _single_tcp_ports(usable):
+        ports_by_address.setdefault(address, []).append(port)
     for old, new in _whole_addresses(usable).items():
         for port in ports_by_address.get(new, ()):
             usable.setdefault(f"tcp {old} {port}", new)
     return usable
 
 
+def _single_tcp_ports(targets: Mapping[str, str]) -> Iterator[tuple[str, int, str]]:
+    """Yield the old address, the port and the new address of each TCP port that nftables redirects."""
+    for target, new in targets.items():
+        if target.startswith("tcp ") and not target.endswith(" 0"):
+            _, old, port = target.split()
+            yield old, int(port), new
+
+
 def _whole_addresses(targets: Mapping[str, str]) -> dict[str, str]:
-    """Return where all other ports of each address lead. A restore's entry comes before a migration's."""
+    """Return where all other ports of each address lead. A restore's entry overrides a migration's."""
     migrated = {target.split()[1]: new for target, new in targets.items() if target.endswith(" 0")}
     return migrated | {target: new for target, new in targets.items() if " " not in target}
 
@@ -88,13 +95,7 @@ def entries_for(targets: Mapping[str, str], own: Mapping[str, str], here: Collec
     :param here: the addresses that the tree has now.
     """
     whole_addresses = _whole_addresses(targets)
-    redirected_ports = list[tuple[str, int]]()
-    by_port_targets = dict[str, str]()
-    for target, new in targets.items():
-        if target.startswith("tcp ") and not target.endswith(" 0"):
-            _, old, port = target.split()
-            redirected_ports.append((old, int(port)))
-            by_port_targets[old] = new
+    single_ports = list(_single_tcp_ports(targets))
 
     entries = {
         (packed(old), _ANY_PORT, CONNECT): packed(new)
@@ -104,12 +105,13 @@ def entries_for(targets: Mapping[str, str], own: Mapping[str, str], here: Collec
     # nftables redirects such a port, and maybe to another tree than the rest of its address. So the program
     # must leave it alone, and its entry maps the address to itself.
     entries |= {
-        (packed(old), port, CONNECT): packed(old) for old, port in redirected_ports if old in whole_addresses
+        (packed(old), port, CONNECT): packed(old) for old, port, _ in single_ports if old in whole_addresses
     }
 
     # The tree may bind an old address that now leads to its own node. Later mappings take precedence.
     bindable: dict[str, str] = {}
-    for mapping in (by_port_targets, whole_addresses, own):
+    by_single_port = {old: new for old, _, new in single_ports}
+    for mapping in (by_single_port, whole_addresses, own):
         bindable |= {old: new for old, new in mapping.items() if new in here}
     return entries | {
         (packed(old), _ANY_PORT, BIND): packed(new) for old, new in bindable.items() if old not in here
@@ -135,14 +137,18 @@ class TreeAddresses:
             self._identity = (procfs.namespace(init, "pid"), procfs.read_stat(init).starttime & _TICKS_MASK)
             with _locked_root() as root, ExitStack() as stack:
                 table = _attach(root, stack)
-                self._entries: _Entries = {}
                 live_entries = _prune_table(table)
-                for key, value in live_entries:
-                    inode, ticks, address, port, kind = KEY.unpack(key)
-                    if (inode, ticks) == self._identity and kind != _PRESENT:
-                        new_address, _, _ = VALUE.unpack(value)
-                        self._entries[address, int.from_bytes(port), kind] = new_address
+                self._entries = self._own_entries(live_entries)
                 self._put(table, (_NO_ADDRESS, _ANY_PORT, _PRESENT), _NO_ADDRESS)
+
+    def _own_entries(self, packed_entries: list[tuple[bytes, bytes]]) -> _Entries:
+        entries: _Entries = {}
+        for key, value in packed_entries:
+            inode, ticks, address, port, kind = KEY.unpack(key)
+            if (inode, ticks) == self._identity and kind != _PRESENT:
+                new_address, _, _ = VALUE.unpack(value)
+                entries[address, int.from_bytes(port), kind] = new_address
+        return entries
 
     def update(self, entries: _Entries, *, keep_bound: bool = False) -> None:
         """Replace the tree's entries. New ones are written before old ones go.

@@ -14,7 +14,7 @@ its socket sees.
 
 A packet must be translated only once, although several tables may list its connection, and one connection's
 new address may be another's old one. So the first table that translates a packet marks it, the others skip
-marked packets, and the mark is cleared one priority later.
+marked packets, and the mark is cleared one priority later, in `left` or `arrived`.
 """
 
 from __future__ import annotations
@@ -33,6 +33,8 @@ _LATE = "0xc7700000"
 _MARK_IS = "meta mark & 0xfff00000 =="
 _SKIP_MARKED = f"meta mark & 0xffe00000 == {_DONE} accept"  # this mask matches _LATE too
 _CLEAR = "meta mark set meta mark & 0x000fffff"
+_SET_DONE = f"{_CLEAR} | {_DONE}"
+_SET_LATE = f"{_CLEAR} | {_LATE}"
 _CHAINS = {
     "untrack": ("filter hook output priority -310", ""),
     "leave": ("route hook output priority 310", _SKIP_MARKED),
@@ -121,7 +123,7 @@ class _FamilyRules:
         ]
         if fenced:
             reference = self._declare("fenced", {_key_of(flow): "" for flow in fenced})
-            self._chains["fence"].append(f"{self._incoming('tcp')} {reference} drop")
+            self._chains["fence"].append(f"{self._incoming_fields('tcp')} {reference} drop")
 
     def _add_aliases(self) -> None:
         aliases = [alias for alias in self._record.aliases if self._in_family(alias.to)]
@@ -140,7 +142,7 @@ class _FamilyRules:
     def _in_family(self, address: str) -> bool:
         return (":" in address) == (self._version == 6)
 
-    def _incoming(self, kind: str) -> str:
+    def _incoming_fields(self, kind: str) -> str:
         return f"{self._ip} daddr . {kind} dport . {self._ip} saddr . {kind} sport"
 
     def _declare(self, name: str, elements: Mapping[_Key, str]) -> str:
@@ -167,52 +169,50 @@ class _FamilyRules:
             (flow, wire) for flow, wire in self._record.flows if flow.kind == kind and self._in_family(wire)
         ]
         if flows:
-            key = f"{self._ip} saddr . {kind} sport . {self._ip} daddr . {kind} dport"
+            fields = f"{self._ip} saddr . {kind} sport . {self._ip} daddr . {kind} dport"
             reference = self._declare(name, {_key_of(flow): "" for flow, _ in flows})
-            self._chains["untrack"].append(f"{key} {reference} notrack")
-            self._translate_outgoing(name, key, {_key_of(flow): wire for flow, wire in flows})
+            self._chains["untrack"].append(f"{fields} {reference} notrack")
+            self._translate_outgoing(name, fields, {_key_of(flow): wire for flow, wire in flows})
             socket_addresses = ((_key_of(flow.to(wire)), flow.remote) for flow, wire in flows)
-            self._translate_incoming(name, self._incoming(kind), socket_addresses, "notrack")
+            self._translate_incoming(name, self._incoming_fields(kind), socket_addresses, "notrack")
 
-    def _translate_outgoing(self, name: str, key: str, wires: Mapping[_Key, str]) -> None:
+    def _translate_outgoing(self, name: str, fields: str, wires: Mapping[_Key, str]) -> None:
         """Add the rule that gives outgoing packets their real destination.
 
-        :param key: the nft expression of the packet's fields that are looked up in `wires`.
+        :param fields: the nft expression of the packet's fields that are looked up in `wires`.
         """
         reference = self._declare(f"{name}_out", wires)
-        self._chains["leave"].append(f"{self._ip} daddr set {key} map {reference} {_CLEAR} | {_DONE} accept")
+        self._chains["leave"].append(f"{self._ip} daddr set {fields} map {reference} {_SET_DONE} accept")
         # The chain must exist for its first rule, which clears the mark.
         self._chains.setdefault("left", [])
 
     def _translate_incoming(
-        self, name: str, key: str, socket_addresses: Iterable[tuple[_Key, str]], extra_statement: str = ""
+        self, name: str, fields: str, socket_addresses: Iterable[tuple[_Key, str]], extra_statement: str = ""
     ) -> None:
         """Add the rules that give incoming packets the source address which their socket expects.
 
-        :param socket_addresses: that address, for each value that `key` has on the wire.
+        :param socket_addresses: that address, for each value that `fields` have on the wire.
         """
         sources = dict(socket_addresses)
         # Routing drops a packet whose source is one of our own addresses, so those get theirs afterwards.
-        after_routing = {wire: source for wire, source in sources.items() if source in self._record.here}
-        before_routing = {wire: source for wire, source in sources.items() if wire not in after_routing}
-        rewrite = f"{self._ip} saddr set {key} map"
+        after_routing = {key: source for key, source in sources.items() if source in self._record.here}
+        before_routing = {key: source for key, source in sources.items() if key not in after_routing}
+        rewrite = f"{self._ip} saddr set {fields} map"
         if before_routing:
             reference = self._declare(f"{name}_in", before_routing)
-            self._chains["arrive"].append(
-                f"{rewrite} {reference} {extra_statement} {_CLEAR} | {_DONE} accept"
-            )
+            self._chains["arrive"].append(f"{rewrite} {reference} {extra_statement} {_SET_DONE} accept")
             self._chains.setdefault("arrived", [])
         if after_routing:
             # Conntrack would cache a checksum that nft then gets wrong for IPv6, and UDP trusts the cache
             # (net/ipv6/ip6_checksum.c, udp6_csum_init).
             extra_statement = "notrack" if self._version == 6 else extra_statement
             reference = self._declare(f"{name}_ours", dict.fromkeys(after_routing, ""))
-            self._chains["arrive"].append(f"{key} {reference} {extra_statement} {_CLEAR} | {_LATE} accept")
+            self._chains["arrive"].append(f"{fields} {reference} {extra_statement} {_SET_LATE} accept")
             reference = self._declare(f"{name}_late", after_routing)
             self._chains["late"].append(f"{_MARK_IS} {_LATE} {rewrite} {reference} {_CLEAR}")
 
-    def _add_redirects(self) -> None:
-        """Add the NAT rules for new connections to ports that have moved."""
+    def _bypass_local_aliases(self) -> list[Redirect]:
+        """Return the redirects, each led past any alias on this node. Add a rule that exempts the replies."""
         record = self._record
         redirects = [redirect for redirect in record.redirects if self._in_family(redirect.to)]
         # On loopback a packet is tracked only as it leaves, so NAT can't be undone on top of an alias.
@@ -221,7 +221,6 @@ class _FamilyRules:
             for alias in record.aliases
             if alias.to in record.here
         }
-        # So a redirection to such an alias goes directly to the alias's target.
         direct_addresses = set()
         for index, redirect in enumerate(redirects):
             target = (redirect.kind, redirect.to, redirect.port)
@@ -231,10 +230,14 @@ class _FamilyRules:
         direct = ", ".join(sorted(direct_addresses))
         if direct:
             self._chains["arrive"].append(f'iifname "lo" ct original {self._ip} daddr {{ {direct} }} accept')
+        return redirects
+
+    def _add_redirects(self) -> None:
+        """Add the NAT rules for new connections to ports that have moved."""
+        redirects = self._bypass_local_aliases()
         # Aliases need connection tracking too: it reassembles fragments, which have no ports.
-        former_addresses = {redirect.address for redirect in (*redirects, *record.aliases)} | set(
-            record.retired
-        )
+        former_addresses = {redirect.address for redirect in (*redirects, *self._record.aliases)}
+        former_addresses.update(self._record.retired)
         dialled = sorted(filter(self._in_family, former_addresses))
         if dialled:
             # Even an empty chain keeps the kernel translating connections that were redirected earlier.
