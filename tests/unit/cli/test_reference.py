@@ -17,6 +17,6 @@ def test_the_pages_are_current() -> None:
 
 
 def test_every_released_error_code_is_listed() -> None:
-    page = (FOLDER / "errors.md").read_text()
+    page = (FOLDER / "errors.md").read_text().partition("## Error codes")[2].partition("\n## ")[0]
     released = {code for release in RELEASES for code in release.golden("errors")}
     assert {code for code in released if f"\n| `{code}` | " not in page} == {"cw"}  # the base class

@@ -12,7 +12,6 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy.config.parser import parse_policy, read_policy
 from cw_snapshot.coordinator.policy.config.rules import RunningJob, assign_rules
 from cw_snapshot.coordinator.policy.fleet.expiry import KEPT
-from cw_snapshot.coordinator.policy.fleet.reasons import KUBERNETES_TEXTS
 from cw_snapshot.coordinator.policy.kubernetes import expiry, fleet
 from cw_snapshot.coordinator.policy.kubernetes.listing import KubernetesFacts, runs_among
 from cw_snapshot.coordinator.policy.kubernetes.selection import record_by_policy
@@ -132,9 +131,3 @@ def test_an_expired_snapshot_leaves_an_audit_line(tmp_path, monkeypatch):
     settings = Settings(state_dir=tmp_path, audit_file=tmp_path / "audit")
     fleet.KubernetesFleet._expire(mock.Mock(settings=settings))
     assert "team.job" in settings.audit_file.read_text()
-
-
-def test_the_reference_has_every_reason():
-    page = (PROJECT / "docs/reference/unchanged-pods.md").read_text()
-    for code, (reason, fix) in KUBERNETES_TEXTS.items():
-        assert f"| `{code}` | {reason} | {fix} |" in page

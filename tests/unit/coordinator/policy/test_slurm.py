@@ -16,7 +16,6 @@ from hypothesis import strategies as st
 from cw_snapshot.coordinator.admin.setup import slurm_plugin
 from cw_snapshot.coordinator.policy.config.parser import PolicyFileError, parse_policy
 from cw_snapshot.coordinator.policy.config.rules import RunningJob, assign_rules
-from cw_snapshot.coordinator.policy.fleet.reasons import SLURM_TEXTS
 from cw_snapshot.coordinator.policy.slurm.publishing import fleet_of
 from cw_snapshot.coordinator.policy.slurm.view import JobSnapshotStatus, by_slurms_facts, view_of
 from cw_snapshot.coordinator.records.commands import digest_of_variables, digests_of
@@ -57,10 +56,6 @@ ROW = [
 ]
 JOB = slurm_queue.parse_job(ROW)
 seeded = settings(derandomize=True, max_examples=150)
-
-
-def test_the_reference_has_every_reason():
-    assert [code for code, (text, _) in SLURM_TEXTS.items() if f"| `{code}` | {text} |" not in PAGE] == []
 
 
 def test_the_plugin_gets_the_policies_in_order_unless_slurm_signals_every_process():

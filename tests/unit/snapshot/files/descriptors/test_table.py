@@ -1,4 +1,4 @@
-"""The table of descriptor and mapping types, against criu's images and the documentation."""
+"""The table of descriptor and mapping types, against criu's images."""
 
 from __future__ import annotations
 
@@ -20,16 +20,7 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 PROJECT = Path(__file__).parents[5]
 
 
-def line(row: DescriptorType) -> str:
-    if row.refusal:
-        return f"| {row.name} | `{row.refusal.code}` | {'yes' if row.forcible else 'no'} |"
-    return f"| {row.name} | {row.need} | {', '.join(f'`{check}`' for check in row.checks)} |"
-
-
-def test_the_documentation_has_exactly_these_rows() -> None:
-    page = (PROJECT / "docs/internals/descriptors.md").read_text().splitlines()
-    rows = [one for one in page if one.startswith("| ") and not one.startswith("| type |")]
-    assert rows == [line(row) for row in table.TABLE]
+def test_the_modules_that_the_rows_name_exist() -> None:
     assert all((PROJECT / "snapshot" / check).is_file() for row in table.TABLE for check in row.checks)
 
 
