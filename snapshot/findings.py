@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
-from typing import Any, TypedDict
+from typing import TypedDict
 
 from cw_snapshot._text import first_lines
 from cw_snapshot.legacy.finding_texts import variant_from_words
@@ -95,12 +95,13 @@ class Finding:
         }
 
     @classmethod
-    def from_json(cls, document: Mapping[str, Any]) -> Finding:
+    def from_json(cls, document: FindingJson) -> Finding:
         """Parse what :meth:`to_json` wrote on another node. Fields of newer releases are ignored."""
         severity = Severity[document["severity"].upper()]
-        texts = {name: document[name] for name in ("evidence", "fix") if name in document}
-        variant = document.get("variant") or variant_from_words(document["code"], document.get("fix", ""))
-        return cls(document["code"], severity, document["what"], **texts, variant=variant)
+        evidence = document.get("evidence", "")
+        fix = document.get("fix", "")
+        variant = document.get("variant") or variant_from_words(document["code"], fix)
+        return cls(document["code"], severity, document["what"], evidence, fix, variant=variant)
 
     def at(self, place: str) -> Finding:
         """Return a copy whose evidence begins with the name of a node or container."""

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from ipaddress import ip_network
+from typing import TypedDict
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.config.cluster_file import ClusterFile
@@ -28,6 +29,11 @@ SCHEMA = "cw-snapshot/witnesses/1"
 _MANY = 5
 _FEW = 3
 """How many witnesses a lease gets. Four would survive no more deaths than three."""
+
+
+class _WitnessListJson(TypedDict):
+    schema: str
+    nodes: list[str]
 
 
 def with_witnesses_of(job: ClusterJob | None, cluster: Cluster) -> Cluster:
@@ -76,7 +82,7 @@ def _with_living(
 ) -> Document:
     listed = (old or {}).get("nodes")
     present = [name for name in listed if isinstance(name, str)] if isinstance(listed, list) else []
-    return {"schema": SCHEMA, "nodes": choose(nodes, awake, present, zones)}
+    return dict(_WitnessListJson(schema=SCHEMA, nodes=choose(nodes, awake, present, zones)))
 
 
 def choose(

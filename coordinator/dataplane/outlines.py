@@ -21,7 +21,7 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 
 if TYPE_CHECKING:
-    from cw_snapshot.snapshot.tree_metadata import TreeMetadata
+    from cw_snapshot.snapshot.tree_metadata import SocketEndsJson, TreeMetadata
 
 _log = logging.getLogger(__name__)
 _MOST_BYTES = 128 << 20
@@ -55,7 +55,7 @@ def outline_of(metadata: TreeMetadata, inner: Collection[tuple[str, str]] = ()) 
     return outline
 
 
-def sockets_in(outline: TreeOutline) -> list[dict[str, str]]:
+def sockets_in(outline: TreeOutline) -> list[SocketEndsJson]:
     """Return the sockets of an outline, in the form that they have in a tree's metadata."""
     return [
         {"kind": group["kind"], "state": group["state"], "local": local, "remote": remote}

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import TYPE_CHECKING, TypedDict
 
 if TYPE_CHECKING:
     from cw_snapshot.snapshot.process.attributes.inherited import InheritedSettings
@@ -62,6 +62,6 @@ class CallerContext:
 current: CallerContext | None = None
 
 
-def ordinary_uid(who: Mapping[str, Any] = identity) -> int | None:
+def ordinary_uid(who: RequesterJson = identity) -> int | None:
     """Return the uid of a caller who may access only their own jobs, or None for one with root's rights."""
     return int(who["uid"]) if who.get("via") == SOCKET else None

@@ -19,12 +19,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.network.addresses import AddressMap, pair_addresses
+from cw_snapshot.snapshot.tree_metadata import SocketEndsJson
 
 FIRST_EPHEMERAL_PORT = 32768
 """From here on, Linux by default picks the ports of listeners that name none, such as NCCL's (ip(7))."""
@@ -53,7 +54,7 @@ class OldTree:
 
     node: str
     interfaces: Interfaces
-    sockets: Sequence[Mapping[str, str]]
+    sockets: Sequence[SocketEndsJson]
     """The tree's sockets at the take, each with its kind, state, and local and remote address."""
     management: Interfaces = field(default_factory=dict)
     """The addresses of the old node's management interfaces (those named mgmt*). The job is not meant to use
@@ -62,7 +63,7 @@ class OldTree:
     inner_hosts: Sequence[str] = ()
     """The local addresses of the connections within the job that `sockets` leaves out."""
 
-    def hosts(self, end: str) -> set[str]:
+    def hosts(self, end: Literal["local", "remote"]) -> set[str]:
         """Return the addresses at the `local` or `remote` ends of the tree's sockets. `inner_hosts` count
         as both, since each is the remote address of a socket in some tree.
         """

@@ -26,9 +26,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.operations.placement import Interfaces, OldTree, Placement, pair_interfaces
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import SocketEndsJson
 
 
 def return_to_first_nodes(first: Sequence[str], old: Sequence[str], new: Sequence[str]) -> list[str]:
@@ -68,7 +72,7 @@ def listening_ports(listeners: Iterable[str], addresses: Iterable[str]) -> set[i
     return {int(port) for host, _, port in endpoints if host in hosts}
 
 
-def listeners_of(sockets: Iterable[Mapping[str, str]]) -> list[str]:
+def listeners_of(sockets: Iterable[SocketEndsJson]) -> list[str]:
     """Return ADDRESS:PORT of the TCP listeners among a tree's sockets."""
     return [
         socket["local"] for socket in sockets if socket["kind"] == "tcp" and socket["state"] == "listening"

@@ -59,9 +59,12 @@ runner, and the leader only prunes.
 """
 
 
-class _LeaderDocument(TypedDict):
-    schema: str
+class _TermJson(TypedDict):
     term: str
+
+
+class _LeaderDocument(_TermJson):
+    schema: str
     who: str
     policy: str
     """A digest of the parsed policy file and the repository."""
@@ -199,7 +202,7 @@ class Election:
         if is_new_term:
             self.documents = storage
             with dropping(OSError):
-                write_json(self._term_file, {"term": storage.term})
+                write_json(self._term_file, _TermJson(term=storage.term))
         elif not self._has_deleted_old_state:  # not in the first round: a job may be waiting for its recovery
             storage.delete_old()
             self._has_deleted_old_state = True
@@ -231,7 +234,8 @@ class Election:
         elif self.documents is None and self._store:
             # If this runner led before its restart, it goes on taking snapshots in that term.
             with dropping(StateDamagedError, KeyError, TypeError):
-                self.documents = SharedPolicyState(self._store, str(read_json(self._term_file)["term"]))
+                saved: _TermJson = read_json(self._term_file)
+                self.documents = SharedPolicyState(self._store, str(saved["term"]))
         if isinstance(self.documents, SharedPolicyState) and isinstance(error, ClusterStoreUnreachableError):
             self.documents.away = error
         if self.status.away:

@@ -20,7 +20,7 @@ from cw_snapshot.coordinator.host.logs.setup import set_up_logging
 from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps
 from cw_snapshot.coordinator.policy.config.model import RetentionConfig
 from cw_snapshot.coordinator.policy.config.rules import retention_policy
-from cw_snapshot.coordinator.policy.messages import RetentionRequest
+from cw_snapshot.coordinator.policy.messages import CommandReply, RetentionRequest
 from cw_snapshot.coordinator.records import audit, leader
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.catalog.pins import delete_unless_pinned
@@ -63,9 +63,9 @@ def main(arguments: Sequence[str]) -> int:
         leader.require_leader(settings)
         deleted = apply_retention(repository, arguments[0], policy, request.get("owner", ""))
     except CwError as error:
-        print(json.dumps({"code": error.code, "message": error.message, "evidence": error.evidence}))
+        print(json.dumps(CommandReply(code=error.code, message=error.message, evidence=error.evidence)))
         return int(error.exit_code)
-    print(json.dumps({"deleted": [ref.snapshot for ref in deleted]}))
+    print(json.dumps(CommandReply(deleted=[ref.snapshot for ref in deleted])))
     return int(ExitCode.OK)
 
 

@@ -1,9 +1,27 @@
-"""What the runner sends to hooks, the webhook and its helpers. docs/reference/json.md explains the events."""
+"""The runner's messages with hooks, the webhook and helpers. docs/reference/json.md explains the events."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, TypedDict
+
+from cw_snapshot.coordinator.records.operation_types import OperationResultJson
+
+
+class CommandReply(OperationResultJson, total=False):
+    """What the runner reads of the JSON that a command, or the retention helper, prints."""
+
+    # Of an error:
+    code: str
+    message: str
+    evidence: Sequence[str]
+    fix: str
+    # Of `verify`, `drill`, `repo prune` or the retention helper:
+    problems: list[str]
+    deleted: list[str]
+    skipped: bool
+    freed_bytes: int
+    behind: str | None
 
 
 class EventDetails(TypedDict, total=False):
@@ -14,7 +32,8 @@ class EventDetails(TypedDict, total=False):
     evidence: list[str]
     nodes: list[str]
     running: bool
-    # The command's `--json` output, passed on whole:
+    # The command's `--json` output, passed on whole. With a TypedDict, msgspec would drop the undeclared
+    # fields of a saved event.
     take: Mapping[str, Any]
     recover: Mapping[str, Any]
     migrate: Mapping[str, Any]

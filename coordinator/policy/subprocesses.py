@@ -11,10 +11,10 @@ import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any
 
 from cw_snapshot._system.launcher import bare_python, python_module
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.policy.messages import CommandReply
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import ExitCode
@@ -49,7 +49,7 @@ class CommandResult:
     """The exit status and output of a subprocess of the policy runner: one of our commands, or a hook."""
 
     code: int
-    document: Mapping[str, Any]
+    document: CommandReply
     """The command's --json output; empty if that was not a JSON object."""
     stderr_tail: str = ""
     """The tail of the command's stderr, or of its stdout if stderr is empty."""
@@ -165,9 +165,9 @@ async def _terminate(group: int, output: _OutputCollector, patience: timedelta) 
             return
 
 
-def _document(stdout: bytes) -> Mapping[str, Any]:
+def _document(stdout: bytes) -> CommandReply:
     with dropping(ValueError):
-        document = json.loads(stdout)
+        document: CommandReply = json.loads(stdout)
         if isinstance(document, dict):
             return document
     return {}

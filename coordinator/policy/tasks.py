@@ -15,7 +15,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
 
 from cw_snapshot._system.launcher import python_module
 from cw_snapshot.coordinator.config.settings import Settings
@@ -34,6 +33,7 @@ from cw_snapshot.coordinator.policy.schedule.due import REPEATS_IN_SAVE, URGENT_
 from cw_snapshot.coordinator.policy.subprocesses import CLI_ARGV, LOW_PRIORITY_CLI_ARGV, CommandResult
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.leader import TERM, NotLeaderError
+from cw_snapshot.coordinator.records.operation_types import OperationResultJson
 from cw_snapshot.coordinator.records.requester import VIA
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.findings import HALF_WRITTEN, Finding, label, merge_similar
@@ -192,16 +192,17 @@ class CommandTaskExecutor(TaskExecutor):
         await self._notifier.report_failure(run, completed.error, completed.message)
         return RunOutcome.HARMED if completed.code == ExitCode.HARMED else RunOutcome.FAILED
 
-    def _count_takes_in_saves(self, job: str, report: Mapping[str, Any]) -> None:
+    def _count_takes_in_saves(self, job: str, report: OperationResultJson) -> None:
         """Count a take that has caught the job with half-written files. Any other resets the count."""
         earlier_count = self._takes_in_saves.pop(job, 0)
         if any(finding["code"] == HALF_WRITTEN for finding in report.get("findings", [])):
             self._takes_in_saves[job] = earlier_count + 1
 
-    async def _after_take(self, run: PolicyTaskRun, report: Mapping[str, Any], begun: float) -> None:
+    async def _after_take(self, run: PolicyTaskRun, report: OperationResultJson, begun: float) -> None:
         stats = run.stats
         pause = report.get("pause_seconds")
         pages = report.get("pages") or {}
+        assert report["snapshot"] is not None
         stats.record_take(report["snapshot"], begun, pause, report.get("durable_seconds") or 0.0)
         phases = {
             "preflight": report.get("preflight_seconds"),
@@ -221,7 +222,7 @@ class CommandTaskExecutor(TaskExecutor):
             self._log(f"{run.job}: {hook_error}")
         await self._notifier.report_success(run, take=report)
 
-    def _warn(self, job: str, report: Mapping[str, Any]) -> None:
+    def _warn(self, job: str, report: OperationResultJson) -> None:
         """Log the preflight findings in a take's report. Those whose code the job's previous take also
         reported are left out, so that the log does not repeat them at every take.
         """

@@ -10,9 +10,9 @@ Format: docs/internals/operations.md.
 from __future__ import annotations
 
 import platform
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, cast
 
 from cw_snapshot.coordinator.host import caller_context, runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
         ListedOperation,
         OperationFigures,
         OperationRecord,
+        OperationResultJson,
         ProgressRecord,
         RecoverableTakeJson,
     )
@@ -344,7 +345,7 @@ def summary(folder: Path) -> ListedOperation:
     }
 
 
-def _figures(kind: object, result: Mapping[str, Any], waited: float | None) -> OperationFigures:
+def _figures(kind: object, result: OperationResultJson, waited: float | None) -> OperationFigures:
     """Return the few fields of an operation's result that lists of operations show.
 
     :param waited: for how many seconds a policy had seen the job down when a recovery began.
@@ -356,7 +357,7 @@ def _figures(kind: object, result: Mapping[str, Any], waited: float | None) -> O
             tree["from"]: tree["to"] for tree in result.get("trees", ()) if tree["from"] != tree["to"]
         }
     if kind == "migrate":
-        figures["migration"] = {key: result.get(key) for key in ("bytes", "wire_bytes")}
+        figures["migration"] = {"bytes": result.get("bytes"), "wire_bytes": result.get("wire_bytes")}
     if result.get("recovered"):
         outage = outage_seconds(result, waited)
         skipped = (result.get("same_step") or {}).get("skipped_steps", 0)
@@ -370,12 +371,12 @@ def _figures(kind: object, result: Mapping[str, Any], waited: float | None) -> O
     return figures
 
 
-def outage_seconds(result: Mapping[str, Any], waited: float | None) -> float | None:
+def outage_seconds(result: OperationResultJson, waited: float | None) -> float | None:
     """Return for how long a job was down, from the result of its recovery.
 
     :param waited: for how many seconds a policy had seen the job down when the recovery began.
     """
-    outage: float | None = result.get("death_to_first_step_seconds") or result.get("death_to_running_seconds")
+    outage = result.get("death_to_first_step_seconds") or result.get("death_to_running_seconds")
     # A lease dates the death by its last renewal. Without one, the date comes from the job's log, and may be
     # too late: surviving ranks may have kept writing. The policy's wait plus the recovery is a lower bound.
     if waited and result.get("death_timed_by") != "lease":

@@ -7,11 +7,54 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, TypedDict
 
-from cw_snapshot.coordinator.protocol.messages.records import ProcessIdentity
+from cw_snapshot.coordinator.protocol.messages.records import FindingJson, ProcessIdentity, WriteStatsJson
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.config.settings import SettingsJson
     from cw_snapshot.coordinator.host.caller_context import RequesterJson
+
+
+TreeMoveJson = TypedDict("TreeMoveJson", {"tree": int, "from": str, "to": str})
+
+
+class ReplayResultJson(TypedDict, total=False):
+    """What other processes read of a `SameStepReport`."""
+
+    steps_lost: int | None
+    skipped_steps: int
+    computed_steps: int
+    reason: str
+
+
+class OperationResultJson(TypedDict, total=False):
+    """What other processes read of an operation's report. docs/reference/json.md has all its fields."""
+
+    job: str
+    snapshot: str | None
+    notes: list[str]
+    findings: list[FindingJson]
+    trees: list[TreeMoveJson]
+    pause_seconds: float | None
+    phase_seconds: dict[str, float]
+    # Of a take:
+    preflight_seconds: float
+    store_seconds: float
+    durable_seconds: float
+    pages: WriteStatsJson
+    # Of a migration:
+    restarted: bool
+    bytes: int | None
+    wire_bytes: int | None
+    # Of a recovery:
+    recovered: bool
+    level: str | None
+    proofs: dict[str, str]
+    redone_seconds: float | None
+    redone_steps: int | None
+    death_timed_by: str | None
+    death_to_running_seconds: float | None
+    death_to_first_step_seconds: float | None
+    same_step: ReplayResultJson | None
 
 
 class OperationDetails(TypedDict, total=False):
@@ -55,7 +98,7 @@ class OperationRecord(OperationDetails, total=False):
     message: str | None
     evidence: list[str]
     fix: str
-    result: dict[str, Any]
+    result: OperationResultJson
     """The command's report, as `--json` prints it."""
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
 from datetime import datetime
 
 from cw_snapshot.coordinator.config.open_repository import open_repository
@@ -28,7 +27,7 @@ def record_recovery(
     :param waited: for how many seconds a policy had seen the job down when the recovery began.
     """
     now = runtime.time()
-    down_seconds = outage_seconds(asdict(report), waited) or 0.0
+    down_seconds = outage_seconds(report.to_json(), waited) or 0.0
     started_at = datetime.fromisoformat(job.first_started or job.started).timestamp()
     recovery = PastRecovery(
         at=round(now, 3),

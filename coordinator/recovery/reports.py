@@ -12,9 +12,9 @@ recovery makes another *try* with a new report, which keeps the first try's time
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from datetime import datetime
-from typing import NotRequired, TypedDict
+from typing import NotRequired, TypedDict, cast
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.host import runtime
@@ -22,6 +22,7 @@ from cw_snapshot.coordinator.operations.reports import RestoreReport
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.operation_types import OperationResultJson
 from cw_snapshot.coordinator.recovery import step_numbers
 from cw_snapshot.coordinator.recovery.failure_detector import NodeLossReport
 from cw_snapshot.coordinator.recovery.same_step import SameStepReport
@@ -59,6 +60,9 @@ class RecoverReport:
     exit_codes: dict[str, int] = field(default_factory=dict)
     same_step: SameStepReport | None = None
     since_snapshot_seconds: float | None = None
+
+    def to_json(self) -> OperationResultJson:
+        return cast(OperationResultJson, asdict(self))
 
     def add_earlier_try(self, earlier: RecoverReport) -> None:
         """Add the nodes that were replaced before a replay was given up."""

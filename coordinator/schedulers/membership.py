@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
+from typing import TypedDict
 from urllib.parse import quote
 
 from cw_snapshot._system.json_types import fits
@@ -35,6 +36,15 @@ MEMBERS_KEY = "members.json"
 _LISTED_DIFFERENCES = 10
 _MAX_HOLDS_READ = 64
 """For how many spares a listing asks who holds them. Each costs a call to the store."""
+
+
+class _DrainJson(TypedDict):
+    """A drained node's document in the cluster store."""
+
+    drained: str
+    """The reason."""
+    host: str
+    at: str
 
 
 def spare_key(node: str) -> str:
@@ -160,8 +170,8 @@ class Membership:
     def drain(self, node: str, reason: str) -> None:
         """Mark a node as drained, for all machines if there is a shared store. An earlier reason stays."""
         if self.shared:
-            drained = {"drained": reason, "host": host(), "at": now_text()}
-            self.store.update(_drain_key(node), lambda old: old or drained)
+            drained: _DrainJson = {"drained": reason, "host": host(), "at": now_text()}
+            self.store.update(_drain_key(node), lambda old: old or dict(drained))
         else:
             self.marks.drain(node, reason)
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.contents import FileContents
@@ -37,6 +37,9 @@ from cw_snapshot.snapshot.tree_metadata import (
     MetadataParts,
     TreeMetadata,
 )
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import LiveSocketJson
 
 
 class _MigrationDump(TreeTake):
@@ -197,7 +200,7 @@ class FinalDump(_MigrationDump):
 
     def image_bundle(
         self, layouts: Mapping[int, AddressSpace], first: PreCopyDump | None
-    ) -> tuple[ImageBundle, list[dict[str, Any]]]:
+    ) -> tuple[ImageBundle, list[LiveSocketJson]]:
         """Return the skeleton that the target will restore, and the tree's sockets with the addresses that
         their packets have on the network, after any NAT.
 

@@ -18,7 +18,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.errors import CwError, ExitCode
@@ -50,6 +50,9 @@ from cw_snapshot.snapshot.preflight.job.shadow_budget import ShadowBudget
 from cw_snapshot.snapshot.preflight.prediction import tree_size
 from cw_snapshot.snapshot.preflight.prediction.predict import TreeSize
 from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import LiveSocketJson
 
 _T = TypeVar("_T")
 
@@ -293,7 +296,7 @@ class MigrationSource:
     def stop(self) -> None:
         self._last.stop()
 
-    def skeleton(self) -> list[dict[str, Any]]:
+    def skeleton(self) -> list[LiveSocketJson]:
         """Dump the stopped tree and send its skeleton. Pages that changed since the pre-copy are sent in the
         background.
 

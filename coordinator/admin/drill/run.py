@@ -45,7 +45,6 @@ from cw_snapshot.coordinator.host.signals import deliver_deferred
 from cw_snapshot.coordinator.operations.containers import check_targets
 from cw_snapshot.coordinator.operations.executor import ProgressSink
 from cw_snapshot.coordinator.operations.local_executor import LocalExecutor, is_of_cluster
-from cw_snapshot.coordinator.protocol.messages.records import SocketJson
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.directory import make_private_dir
@@ -57,6 +56,7 @@ from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import TreeGoneError
 from cw_snapshot.snapshot.kernel.tree import find as find_tree
+from cw_snapshot.snapshot.tree_metadata import SocketEndsJson
 from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef
@@ -257,7 +257,7 @@ def _delete_old_drills(drills: Path) -> None:
                 shutil.rmtree(folder, ignore_errors=True)
 
 
-def _addresses(sockets: Sequence[SocketJson]) -> set[str]:
+def _addresses(sockets: Sequence[SocketEndsJson]) -> set[str]:
     """Return the local IP addresses of a job's TCP and UDP sockets, except loopback and wildcard ones. A
     drill adds them to its network namespace.
     """

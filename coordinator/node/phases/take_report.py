@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass, field
-from typing import Any, cast
+from typing import cast
 
 from cw_snapshot.coordinator.protocol.messages.records import WriteStatsJson
 from cw_snapshot.coordinator.protocol.messages.take import PredictionJson, TreeReportJson
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.memory.shadows.journal import PluginStats
 from cw_snapshot.snapshot.preflight.prediction.collapse import CollapseResult
+from cw_snapshot.snapshot.preflight.prediction.collapse_json import CollapseReportJson
 from cw_snapshot.snapshot.preflight.prediction.predict import Prediction
 from cw_snapshot.storage.write.stats import WriteStats
 
@@ -25,7 +26,7 @@ class CollapseReport:
     """The predicted pause in seconds, if the job's small pages are not merged into huge pages."""
     pause_after: float
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> CollapseReportJson:
         return {
             **self.collapse.to_json(),
             "pause_seconds_before": round(self.pause_before, 4),

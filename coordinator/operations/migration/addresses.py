@@ -7,12 +7,12 @@ from ipaddress import ip_address
 from itertools import chain
 
 from cw_snapshot.coordinator.operations.placement import Interfaces, pair_interfaces
-from cw_snapshot.coordinator.protocol.messages.records import SocketJson
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.snapshot.network.translation.real_addresses import flow_of
 from cw_snapshot.snapshot.network.translation.route_records import Flow
+from cw_snapshot.snapshot.tree_metadata import LiveSocketJson
 
-Sockets = Mapping[int, Sequence[SocketJson]]
+Sockets = Mapping[int, Sequence[LiveSocketJson]]
 """By tree number: a JSON description of each socket of a migrating tree, as
 snapshot/images/metadata/describe.py makes it.
 """
@@ -89,7 +89,7 @@ def _is_reached_at(bound_address: str, address: str) -> bool:
     return bound_address == _ANY_IPV4 and ":" not in address
 
 
-def flows_of(sockets: Sequence[SocketJson]) -> Iterator[tuple[Flow, str]]:
+def flows_of(sockets: Sequence[LiveSocketJson]) -> Iterator[tuple[Flow, str]]:
     """Yield the open TCP and UDP sockets that have a port, with their state."""
     for described in sockets:
         if described["kind"] not in ("tcp", "udp") or described["state"] == "closed":

@@ -52,7 +52,7 @@ from cw_snapshot.coordinator.protocol.messages.migration import (
     SourceInput,
 )
 from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseKey, ResultT
-from cw_snapshot.coordinator.protocol.messages.records import LeaseJson, SocketJson
+from cw_snapshot.coordinator.protocol.messages.records import LeaseJson
 from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode, MigrationOutcome
 from cw_snapshot.coordinator.protocol.nic_choice import QuiesceRounds
 from cw_snapshot.coordinator.protocol.node_requests import MigrationRole, NodeMigrationRequest
@@ -63,6 +63,7 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, OpenMigrati
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import LEFT_BEHIND, Finding, Severity, merge_similar
 from cw_snapshot.snapshot.network.translation import former_changes
+from cw_snapshot.snapshot.tree_metadata import LiveSocketJson
 
 _log = logging.getLogger(__name__)
 
@@ -349,7 +350,7 @@ class _Migration:
             return self._job_after(self._sockets) if is_committed else self._job
         return self._commit.job_after(settled) or self._executor.job(self._job.id)
 
-    def _job_after(self, sockets: Mapping[int, list[SocketJson]]) -> ClusterJob:
+    def _job_after(self, sockets: Mapping[int, list[LiveSocketJson]]) -> ClusterJob:
         job_after = self._rerouting.job_after(sockets)
         return self._containers.job_after(job_after) if self._containers else job_after
 
@@ -500,7 +501,7 @@ class _Migration:
                 source_input["resets"] = resets
         self._transport.attach_inputs({**inputs, **source_inputs})
 
-    def _migration_record(self, sockets: Mapping[int, list[SocketJson]]) -> OpenMigration:
+    def _migration_record(self, sockets: Mapping[int, list[LiveSocketJson]]) -> OpenMigration:
         """Return the record of this migration, for migrating trees with these sockets."""
         assert self._report.operation is not None
         job_after = asdict(self._job_after(sockets))
@@ -515,7 +516,7 @@ class _Migration:
         )
 
     @property
-    def _sockets(self) -> dict[int, list[SocketJson]]:
+    def _sockets(self) -> dict[int, list[LiveSocketJson]]:
         return {
             tree: facts["sockets"] for tree, facts in self._of_sources(migration_messages.SKELETON).items()
         }

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict, replace
+from collections.abc import Sequence
+from dataclasses import replace
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.healing.decisions import HealingState
@@ -14,13 +13,11 @@ from cw_snapshot.coordinator.policy.healing.outages import (
 )
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.operation_types import OperationResultJson, TreeMoveJson
 from cw_snapshot.coordinator.recovery.wording import redone_text
 from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.format.commit import snapshot_time
-
-if TYPE_CHECKING:
-    from cw_snapshot.coordinator.recovery.reports import RecoveredTree
 
 NODE_LOSS = "node loss"
 """The cause in the events and alerts about a recovery."""
@@ -29,7 +26,7 @@ NODE_LOSS = "node loss"
 def report_recovery(
     supervisor: JobSupervisor,
     state: HealingState,
-    report: Mapping[str, Any],
+    report: OperationResultJson,
     evidence: Sequence[str],
     waited: float,
 ) -> None:
@@ -40,6 +37,8 @@ def report_recovery(
     redone = report["redone_seconds"]
     steps = report["redone_steps"]
     outage_seconds = report["death_to_first_step_seconds"] or report["death_to_running_seconds"]
+    assert redone is not None
+    assert outage_seconds is not None
     qualifier = "at least " if report.get("death_timed_by") in ("command", "log") else ""
     if report.get("death_timed_by") == "command":  # the runner knew of the loss before the command did
         outage_seconds += waited
@@ -91,10 +90,10 @@ def report_unseen_recovery(supervisor: JobSupervisor, job: ClusterJob, outage: O
     parts.append("by an earlier runner's command, or by hand" if state.recovering else other_actors)
     supervisor.log(f"recovered from the snapshot {job.restored_from}: {'; '.join(parts)}")
     state = state.with_count("recover:ok") if state.recovering else state
-    supervisor.report_success(state, NODE_LOSS, outage.evidence, "recover", asdict(report))
+    supervisor.report_success(state, NODE_LOSS, outage.evidence, "recover", report.to_json())
 
 
-def _routes(trees: Sequence[RecoveredTree]) -> list[str]:
+def _routes(trees: Sequence[TreeMoveJson]) -> list[str]:
     return merge_lines(
         dict.fromkeys(f"{tree['from']} -> {tree['to']}" for tree in trees if tree["from"] != tree["to"])
     )

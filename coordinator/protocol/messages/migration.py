@@ -16,10 +16,10 @@ from cw_snapshot.coordinator.protocol.messages.records import (
     FindingJson,
     JobRecordJson,
     LeaseJson,
-    SocketJson,
 )
 from cw_snapshot.coordinator.protocol.messages.take import DumpResult
 from cw_snapshot.snapshot.network.translation.route_records import RouteChanges
+from cw_snapshot.snapshot.tree_metadata import LiveSocketJson
 
 
 class PhaseFindings(TypedDict):
@@ -35,7 +35,7 @@ class OutlineJson(TypedDict):
     """
 
     bytes: int
-    sockets: list[SocketJson]
+    sockets: list[LiveSocketJson]
 
 
 class SourcePlanResult(TypedDict):
@@ -64,7 +64,7 @@ class StayingPlanResult(TypedDict):
 
 
 class SourceDumpResult(DumpResult):
-    sockets: list[SocketJson]
+    sockets: list[LiveSocketJson]
     """The migrating tree's sockets when criu dumped it. Their remote addresses are those at which the peers
     really are, even if the job still knows them by addresses from before a migration or restore.
     """

@@ -3,18 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any, NotRequired, TypedDict, cast
+from typing import TYPE_CHECKING, NotRequired, TypedDict, cast
 
 from cw_snapshot.snapshot.findings import FindingJson as FindingJson
 from cw_snapshot.storage.catalog.owners import OwnerFields
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.protocol.lease_rules import Lease
-
-SocketJson = dict[str, Any]
-"""The JSON description of one of a tree's sockets, with its kind, state, and local and remote address.
-snapshot/images/metadata/describe.py writes it.
-"""
 
 
 class JobFields(OwnerFields, total=False):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, TypedDict, cast
+from typing import TYPE_CHECKING, TypedDict, cast
 
 from cw_snapshot.coordinator.protocol.messages.records import (
     ContainerJson,
@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.protocol.messages.records import (
     ProcessIdentity,
     WriteStatsJson,
 )
+from cw_snapshot.snapshot.preflight.prediction.collapse_json import CollapseReportJson
 from cw_snapshot.storage.catalog.owners import OwnedSummary
 
 if TYPE_CHECKING:
@@ -47,7 +48,7 @@ class TakeSummary(TypedDict, total=False):
     # On one machine:
     pause_parts_seconds: dict[str, float]
     compared: dict[str, dict[str, float | None]]
-    collapse: dict[str, Any] | None
+    collapse: CollapseReportJson | None
 
 
 class CommitSummary(OwnedSummary[JobRecordJson, JobFields], total=False):

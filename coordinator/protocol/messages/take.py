@@ -20,6 +20,11 @@ from cw_snapshot.coordinator.protocol.messages.records import (
     WriteStatsJson,
 )
 from cw_snapshot.snapshot.network.tcp.in_transit import DumpedConnections
+from cw_snapshot.snapshot.preflight.prediction.collapse_json import CollapseReportJson
+
+
+class PredictionRatesJson(TypedDict, total=False):
+    pause_factor: float
 
 
 class PredictionJson(TypedDict):
@@ -33,6 +38,11 @@ class PredictionJson(TypedDict):
     threads: int
     read_bytes: int
     extra_memory_bytes: int
+    # Later takes correct their predictions with these:
+    rates: NotRequired[PredictionRatesJson]
+    gpu_bytes: NotRequired[int]
+    arena_gpus: NotRequired[int]
+    read_in_pause_bytes: NotRequired[int]
 
 
 class OutsideEnds(TypedDict):
@@ -54,12 +64,13 @@ class TreeReportJson(OutsideEnds):
     predicted: PredictionJson | None
     compared: dict[str, dict[str, float | None]]
     preflight_seconds: float
-    collapse: dict[str, Any] | None
+    collapse: CollapseReportJson | None
     findings: list[FindingJson]
     processes: int
     without_shadow: list[str]
     extra_memory_bytes: int
     criu: dict[str, Any] | None
+    """A `PluginStats`."""
     pages: WriteStatsJson
     store_seconds: float
     durable_seconds: float

@@ -17,9 +17,8 @@ tree 0.
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 from cw_snapshot.coordinator.protocol.messages.topics import RollbackOrder
 from cw_snapshot.coordinator.records.directory import make_private_dir, read_json, write_json
@@ -32,6 +31,13 @@ _STAYED = "stayed"
 _LEFT = "left"
 _STOPPED = "stopped"
 _REPLAY = "replay.json"
+
+
+class _ReplayFileJson(TypedDict, total=False):
+    leader: str
+    report: dict[str, Any] | None
+    """With `traffic`, the fields of a `SameStepReport`."""
+    traffic: dict[str, Any] | None
 
 
 def order_rollback(record: JobRecord, order: RollbackOrder) -> None:
@@ -75,7 +81,7 @@ def is_job_stopped(record: JobRecord) -> bool:
 
 
 def save_replay_outcome(
-    state_dir: Path, job: str, report: Mapping[str, Any] | None, traffic: Mapping[str, Any] | None = None
+    state_dir: Path, job: str, report: dict[str, Any] | None, traffic: dict[str, Any] | None = None
 ) -> None:
     """Save the report of a same-step replay that this process leads, for `cw-snapshot recover` to read.
 
@@ -85,14 +91,16 @@ def save_replay_outcome(
     """
     leader = process_key(os.getpid(), procfs.read_stat(os.getpid()).starttime)
     folder = make_private_dir(tree_store(state_dir, 0).folder(job))
-    write_json(folder / _REPLAY, {"leader": leader, "report": report, "traffic": traffic}, durable=False)
+    write_json(
+        folder / _REPLAY, _ReplayFileJson(leader=leader, report=report, traffic=traffic), durable=False
+    )
 
 
 def replay_outcome(state_dir: Path, job: str) -> dict[str, Any] | None:
     """Return the report that :func:`save_replay_outcome` has saved, or None while the replay is running. If
     the replay has not begun or its leader has died, return a report with only a `reason`.
     """
-    document = read_json(tree_store(state_dir, 0).folder(job) / _REPLAY)
+    document: _ReplayFileJson | None = read_json(tree_store(state_dir, 0).folder(job) / _REPLAY)
     if document is None:
         return {"reason": "rank 0's container has not begun a same-step replay"}
     if document["report"] is None and not pid_of(document["leader"]):
@@ -101,13 +109,12 @@ def replay_outcome(state_dir: Path, job: str) -> dict[str, Any] | None:
                 "the agent of rank 0 has ended before the same-step replay was verified; see the job's log"
             )
         }
-    report: dict[str, Any] | None = document["report"]
-    return report
+    return document["report"]
 
 
 def replay_traffic(state_dir: Path, job: str) -> dict[str, Any]:
     """Return the `traffic` that :func:`save_replay_outcome` has kept."""
-    document = read_json(tree_store(state_dir, 0).folder(job) / _REPLAY) or {}
+    document: _ReplayFileJson = read_json(tree_store(state_dir, 0).folder(job) / _REPLAY) or _ReplayFileJson()
     return document.get("traffic") or {}
 
 

@@ -309,7 +309,7 @@ class StandbyRegistry:
             read_json(path) == job for path in self._folder.glob("[0-9]*.rescue") if _process_alive(path)
         )
 
-    def answer(self, key: str, answer: Mapping[str, Any]) -> None:
+    def answer(self, key: str, answer: StandbyDecision) -> None:
         """Write the file that tells a waiting standby to start its tree from the beginning, or why its job
         won't run. The node with the job's tree 0 makes that decision for all of the job's standbys.
         """

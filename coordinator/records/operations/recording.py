@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.records.operation_types import (
         OperationDetails,
         OperationRecord,
+        OperationResultJson,
         RecoverableTakeJson,
     )
 
@@ -257,7 +258,7 @@ def _write_outcome(op: Operation, record: OperationRecord) -> None:
     """
     record["ended"] = now_text()
     record["phase"] = op._progress.phase_name
-    record["result"] = op.result
+    record["result"] = cast("OperationResultJson", op.result)
     path = op.folder / RECORD
     try:
         write_json(path, record)

@@ -8,15 +8,18 @@ A GPU take's `pause_parts_seconds` says when its pause reached each of these poi
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.host.dropped_errors import log_dropped
 from cw_snapshot.coordinator.records.directory import StateDamagedError, read_json
 from cw_snapshot.snapshot.preflight.prediction.predict import MeasuredRates
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.messages.take import TreeReportJson
 
 ASSUMED_RATE_OF_CORE = 80 << 20
 """The bytes of memory per second that one core is assumed to read, hash and compress beside a busy job, until
@@ -83,7 +86,7 @@ def _past_take(record: Any) -> PastTake | None:
     try:
         if record["kind"] != "take" or record["outcome"] != "ok":
             return None
-        result = record["result"]
+        result: TreeReportJson = record["result"]
         return PastTake(
             job=record["job"],
             repository=record.get("repository", ""),  # a participant's record has none
@@ -93,14 +96,14 @@ def _past_take(record: Any) -> PastTake | None:
             pause_ratio=_pause_ratio(result),
             gpu_pace=_gpu_seconds_per_byte(result),
             nccl_seconds=_nccl_seconds(result),
-            arena_gpus=(result["predicted"] or {}).get("arena_gpus", 0),
+            arena_gpus=result["predicted"].get("arena_gpus", 0) if result["predicted"] else 0,
         )
     except (KeyError, TypeError) as error:  # written by a version that recorded less
         log_dropped(error)
         return None
 
 
-def _pause_ratio(result: Mapping[str, Any]) -> float | None:
+def _pause_ratio(result: TreeReportJson) -> float | None:
     actual = result["pause_seconds"]
     predicted = result["predicted"]
     if actual is None or predicted is None:
@@ -116,9 +119,9 @@ def _pause_ratio(result: Mapping[str, Any]) -> float | None:
     return float(actual / modelled) if modelled else None
 
 
-def _gpu_seconds_per_byte(result: Mapping[str, Any]) -> float | None:
+def _gpu_seconds_per_byte(result: TreeReportJson) -> float | None:
     times = result.get("pause_parts_seconds", {})
-    nbytes = (result["predicted"] or {}).get("gpu_bytes")
+    nbytes = result["predicted"].get("gpu_bytes") if result["predicted"] else None
     if not nbytes or not {"held", "went"} <= times.keys():
         return None
     to_host_seconds = times["held"] - times["locked"]
@@ -127,7 +130,7 @@ def _gpu_seconds_per_byte(result: Mapping[str, Any]) -> float | None:
     return float(both_ways_seconds / nbytes)
 
 
-def _nccl_seconds(result: Mapping[str, Any]) -> float | None:
+def _nccl_seconds(result: TreeReportJson) -> float | None:
     times = result.get("pause_parts_seconds", {})
     return float(times["locked"] + times["went"] - times["released"]) if "released" in times else None
 

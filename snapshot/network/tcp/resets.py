@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import socket
 import struct
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel.net.tcp_diag import RECEIVING
@@ -21,13 +21,16 @@ from cw_snapshot.snapshot.network.tcp import in_transit
 from cw_snapshot.snapshot.network.tcp.in_transit import PortPair
 from cw_snapshot.snapshot.network.translation.real_addresses import flow_of
 
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.tree_metadata import SocketEndsJson
+
 _TCP_HEADER = struct.Struct("!HHIIBBHHH")
 """Source port, target port, sequence, acknowledgement, length, flags, window, checksum and urgent pointer."""
 _RST = 0x04
 _HOPS = 64
 
 
-def external_connections(trees: Sequence[Iterable[Mapping[str, Any]]]) -> list[list[PortPair]]:
+def external_connections(trees: Sequence[Iterable[SocketEndsJson]]) -> list[list[PortPair]]:
     """Return, for each tree of a job, the connections whose other end is in none of the trees. No I/O.
 
     :param trees: their sockets, as :func:`cw_snapshot.snapshot.images.metadata.describe.sockets` writes them.

@@ -6,11 +6,11 @@ from __future__ import annotations
 
 import shutil
 import socket
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
@@ -23,7 +23,7 @@ from cw_snapshot.snapshot.network.translation import route_records
 from cw_snapshot.snapshot.network.translation.route_records import Flow
 
 if TYPE_CHECKING:
-    from cw_snapshot.snapshot.tree_metadata import LiveSocketJson
+    from cw_snapshot.snapshot.tree_metadata import LiveSocketJson, SocketEndsJson
 
 
 _KINDS: dict[int, str] = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}
@@ -103,7 +103,7 @@ class AddressResolver:
         return self._aliases.get((flow.kind, remote, flow.remote_port), remote)
 
 
-def flow_of(summary: Mapping[str, Any]) -> Flow:
+def flow_of(summary: SocketEndsJson) -> Flow:
     """Parse a TCP or UDP socket's entry in a tree's metadata (`kind`, and `local` and `remote` as
     ADDRESS:PORT) into its protocol, addresses and ports. Without a peer, the remote port is 0.
     """
@@ -135,7 +135,7 @@ def original_images(folder: Path) -> Path:
     return folder.with_name(f"{folder.name}.as-dumped")
 
 
-def rewrite_to_real(folder: Path, root_pid: int) -> list[dict[str, Any]]:
+def rewrite_to_real(folder: Path, root_pid: int) -> list[LiveSocketJson]:
     """In the images that criu has just dumped, replace each socket's remote address by the one to which its
     packets really go. They differ if nftables redirects the old address of a migrated or restored peer. Call
     it once for each dump.
@@ -155,8 +155,12 @@ def rewrite_to_real(folder: Path, root_pid: int) -> list[dict[str, Any]]:
         if local is None or kind is None:
             continue
         state = _TCP_STATES.get(sock.state, str(sock.state)) if kind == "tcp" else ""
-        summary: dict[str, Any] = {"kind": kind, "state": state, "remote": ""}
-        summary["local"] = f"{unmapped(local)}:{sock.src_port}"
+        summary: LiveSocketJson = {
+            "kind": kind,
+            "state": state,
+            "remote": "",
+            "local": f"{unmapped(local)}:{sock.src_port}",
+        }
         summary["idle"] = _queued_bytes(folder, sock.ino) < queues.TRANSFER_BYTES
         if remote is not None and sock.dst_port:
             flow = Flow(kind, str(unmapped(local)), sock.src_port, str(unmapped(remote)), sock.dst_port)

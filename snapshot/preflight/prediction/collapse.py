@@ -24,13 +24,13 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import TypedDict
 
 from cw_snapshot._system.libc import LIBC
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.pagemap import Pagemap, Runs
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, ProcessGoneError
 from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.preflight.prediction.collapse_json import CollapseJson
 from cw_snapshot.snapshot.preflight.prediction.tree_size import HUGE_BYTES, is_anonymous
 
 _PROCESS_MADVISE = 440
@@ -64,15 +64,6 @@ class CollapseCandidate:
     def growth_bytes(self) -> int:
         """The most memory that turning this range into a huge page adds."""
         return (_PAGES - self.pages) * PAGE_SIZE
-
-
-class CollapseJson(TypedDict):
-    candidate_bytes: int
-    collapsed_bytes: int
-    growth_bytes: int
-    failed: dict[str, int]
-    stopped: str
-    seconds: float
 
 
 @dataclass(slots=True)

@@ -105,7 +105,7 @@ def _snapshots(settings: Settings) -> Iterator[str]:
         if (record.get("kind"), record.get("outcome")) != ("take", "ok"):
             continue
         job = record["job"]
-        snapshot = record["result"].get("snapshot", "")
+        snapshot = record["result"].get("snapshot") or ""
         if stored is None:  # the store is not asked, so the snapshot may have been deleted since
             is_in_repository = record.get("repository") == repository
         else:
