@@ -58,7 +58,7 @@ class Readiness:
     tolerant: bool | None = None
     """Whether its proof has a tolerance. None unless it is ready and its hooks could have one."""
     blames_mirror: bool = False
-    """Whether the job is not ready because its mirror is off. The verdict then has the mirror's problem."""
+    """Whether the mirror's problem is a reason why the job is not ready, and so is part of the verdict."""
 
 
 def hook_states(
@@ -87,7 +87,8 @@ def note_refusal(jobs: ClusterJobStore, job: ClusterJob, why: str) -> None:
 
 class _NotReadyError(Exception):
     def __init__(self, node: str, why: str, *, blames_mirror: bool = False) -> None:
-        super().__init__(f"not ready on {node}: {why}")
+        self.problem = f"on {node}: {why}"
+        super().__init__(f"not ready {self.problem}")
         self.blames_mirror = blames_mirror
 
 
@@ -106,7 +107,9 @@ def _readiness(job: ClusterJob, cluster: Cluster, mirror: MirrorState | None) ->
             _check_each_tree(job, states)
             _check_state_survives(job, cluster, states, mirror)
     except _NotReadyError as error:
-        return Readiness(str(error), blames_mirror=error.blames_mirror)
+        # A node that does not answer, for example, fails the hook's question and the mirror's alike.
+        is_mirrors_too = mirror is not None and mirror.problem == error.problem
+        return Readiness(str(error), blames_mirror=error.blames_mirror or is_mirrors_too)
     for finding in job.start_findings:
         if finding.get("code") == _REFUSED:
             return Readiness(f"in doubt: {finding['what']}: {finding['evidence']}")

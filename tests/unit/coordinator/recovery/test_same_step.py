@@ -138,6 +138,13 @@ def test_ps_says_once_why_the_mirror_is_off(monkeypatch, capsys, prints):
     assert capsys.readouterr().err.count("no room") == 1
 
 
+@pytest.mark.parametrize("obstacle", ["no answer", "another obstacle"])
+def test_ps_says_once_what_hook_and_mirror_both_report(monkeypatch, capsys, obstacle):
+    monkeypatch.setattr(hook_states, "mirror_state", lambda *_: MirrorState("on n1: no answer", 1))
+    ps_cmd._note_same_step("a", readiness_of(monkeypatch, [[1], [1]], obstacle=obstacle))
+    assert capsys.readouterr().err.count("no answer") == 1
+
+
 @pytest.mark.parametrize("tolerant", [False, True, None])
 def test_ps_and_the_report_tell_of_a_tolerance(monkeypatch, capsys, tolerant):
     told = {} if tolerant is None else {"tolerant": tolerant}
