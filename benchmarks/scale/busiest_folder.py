@@ -25,7 +25,7 @@ from cw_snapshot.coordinator.dataplane.dedup.groups import GROUP_SIZE, ChunkSamp
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit, node_manifests
 from cw_snapshot.storage.maintenance.prune import PruneOptions, prune
-from cw_snapshot.storage.maintenance.prune_run import DELETERS
+from cw_snapshot.storage.maintenance.prune_deleter import DELETERS
 from cw_snapshot.storage.read.reader import load_manifest
 from cw_snapshot.storage.write.known_chunks import TreeHistory
 

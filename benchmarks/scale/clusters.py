@@ -10,7 +10,7 @@ from benchmarks.scale.large_repository import LARGE_PACK_CHUNKS, SMALL_PACK_CHUN
 from cw_snapshot.coordinator.dataplane.dedup.groups import GROUP_SIZE
 from cw_snapshot.storage.backends.backend import WHOLE_PACK
 from cw_snapshot.storage.format.chunker import MAX_NEW_AVERAGE
-from cw_snapshot.storage.maintenance.prune_run import DELETERS
+from cw_snapshot.storage.maintenance.prune_deleter import DELETERS
 from cw_snapshot.storage.write.stream_writer import LARGEST_PACK_TARGET, WriterSizes
 
 NODES = (1, 8, 128, 2048)
