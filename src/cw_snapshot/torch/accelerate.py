@@ -27,8 +27,7 @@ from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.tensors.errors import OtherBaseModelError, UnresumableScriptError
 from cw_snapshot.tensors.series import RepositoryLike, Series
-from cw_snapshot.torch._accelerate import loader_position as loaders
-from cw_snapshot.torch._accelerate import state_hooks
+from cw_snapshot.torch._accelerate import loaders, state_hooks
 from cw_snapshot.torch._accelerate.loader_position import LoaderPosition, ResumableLoader
 from cw_snapshot.torch._accelerate.rank_values import (
     AccelerateRankValues,

@@ -11,8 +11,8 @@ import torch
 
 from cw_snapshot._system.json_types import TypedDict
 from cw_snapshot.errors import UsageError
-from cw_snapshot.torch._accelerate import loader_position as loaders
-from cw_snapshot.torch._accelerate.loader_position import BatchSharding, LoaderPosition
+from cw_snapshot.torch._accelerate import loaders
+from cw_snapshot.torch._accelerate.loader_position import BatchSharding, LoaderPosition, moved
 from cw_snapshot.torch._accelerate.state import PreparedObjects
 
 
@@ -91,7 +91,7 @@ def saved_position(
         return number, LoaderPosition(epoch=position.epoch)
     loader = prepared.loaders[number]
     current_sharding = BatchSharding.of(loader, ranks)
-    return number, loaders.moved(position, BatchSharding(*sharding_fields), current_sharding, loader)
+    return number, moved(position, BatchSharding(*sharding_fields), current_sharding, loader)
 
 
 def restore_loaders(

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from cw_snapshot.torch._accelerate.loader_position import length_of, total_batch_size
+from cw_snapshot.torch._accelerate.loaders import length_of, total_batch_size
 from cw_snapshot.torch._accelerate.state import PreparedObjects
 from cw_snapshot.torch._runs import optimizer_arguments, run_arguments
 
