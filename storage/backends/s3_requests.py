@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -23,9 +23,6 @@ from cw_snapshot.storage.errors import (
     StoreUnreachableError,
 )
 from cw_snapshot.storage.pages import Bytes
-
-if TYPE_CHECKING:
-    pass
 
 _LARGE_BODY = 1 << 20
 _VIRTUAL_BY_PROFILE = (

@@ -5,7 +5,7 @@ chunks. The trees of a take form *groups*, within which a common chunk is stored
 chunk is in that tree's locations. Locations are never updated. So the repository's index objects, which list
 all packs, are still needed for chunks that a prune has moved, and for old snapshots without locations.
 
-A reader (`read/reader.py`) avoids the packs that a prune may delete within the hour. It looks in these
+A reader (`read/tree_index.py`) avoids the packs that a prune may delete within the hour. It looks in these
 places, in order, until it has found every chunk:
 
 1. the tree's locations, and then those of its group (`ChunkSearch.in_locations`);
@@ -71,7 +71,7 @@ class ChunkSearch:
     """
 
     def __init__(self, repository: Repository, manifest: Manifest, avoid: Container[str] = ()) -> None:
-        self._repository = repository
+        self._given_repository = repository
         self._manifest = manifest
         self._avoid = avoid
         self.repository = repository
@@ -102,21 +102,15 @@ class ChunkSearch:
         for digest in digests:
             if len(self.missing):
                 with suppress(IntegrityError):
-                    packs = read_locations(self._repository, digest)
+                    packs = read_locations(self._given_repository, digest)
                     read_count += 1
                     folders.update(layout.folder_of_pack(pack.digest) for pack in packs)
                     self._add(self._useful(packs))
 
-        config = self._repository.config
-        # A tree that names no folders may be from before `repo upgrade` made the repository large. Until
-        # then, a prune could move its chunks into any folder.
-        may_predate_upgrade = config.upgraded and ref.folders is None
-        stays_in_folders = config.large and not may_predate_upgrade
         has_read_all = 0 < read_count == len(digests)
-        knows_all_folders = has_read_all and stays_in_folders
-        is_whole_repository = self._repository.folders is None
-        if knows_all_folders and is_whole_repository:
-            self.repository = self._repository.in_folders(folders)
+        is_whole_repository = self._given_repository.folders is None
+        if has_read_all and is_whole_repository and self._chunks_stay_in_folders(ref):
+            self.repository = self._given_repository.in_folders(folders)
 
     def in_index(self) -> None:
         """If chunks are missing, search the index objects of `repository`, a few at a time. Damaged ones
@@ -125,25 +119,35 @@ class ChunkSearch:
         if len(self.missing):
             self._add(list(self.repository.read_indexes(lambda _: None, self._useful).values()))
 
+    def _chunks_stay_in_folders(self, ref: ManifestRef) -> bool:
+        config = self._given_repository.config
+        # A tree that names no folders may be from before `repo upgrade` made the repository large. Until
+        # then, a prune could move its chunks into any folder.
+        may_predate_upgrade = config.upgraded and ref.folders is None
+        return config.large and not may_predate_upgrade
+
     def _useful(self, packs: Iterable[IndexedPack]) -> list[IndexedPack]:
-        """Return the usable packs that seem to hold a missing chunk, judging by the first word of the ids.
-        Their entries are copied, so that the object that they came from can be freed.
+        """Return the usable packs that may hold a missing chunk. Their entries are copied, so that the
+        object that they came from can be freed.
         """
         useful = []
         for pack in packs:
-            first_words = pack.entries["id"][:, 0]
-            positions = self._missing_first_words.searchsorted(first_words)
-            has_missing = (self._missing_first_words.take(positions, mode="clip") == first_words).any()
-            if not has_missing or pack.digest in self.packs:
+            if not self._may_have_missing(pack) or pack.digest in self.packs:
                 continue
             # `avoid` is asked last, because it may have to read the marks for deletion from the store.
             if pack.digest not in self._avoid:
                 useful.append(replace(pack, entries=pack.entries.copy()))
         return useful
 
+    def _may_have_missing(self, pack: IndexedPack) -> bool:
+        """Compare only the first word of each id, by binary search. `_add` compares the whole ids."""
+        first_words = pack.entries["id"][:, 0]
+        positions = self._missing_first_words.searchsorted(first_words)
+        return bool((self._missing_first_words.take(positions, mode="clip") == first_words).any())
+
     def _add(self, packs: Sequence[IndexedPack]) -> None:
         """Add those of `packs` that exist to the result, and remove their chunks from `missing`."""
-        packs = existing_packs(self._repository.backend, packs)
+        packs = existing_packs(self._given_repository.backend, packs)
         if packs:
             index = ChunkIndex(packs)
             # This index covers all of `self.packs` only if these packs are the first.

@@ -135,18 +135,14 @@ class IndexSearch:
 
     def __init__(self, packs: StoredPacks, waiting: Sequence[WaitingTree], on_damage: OnDamage) -> None:
         self._stored_packs = packs
-        missing_entries = np.zeros(sum(len(missing) for _, _, missing in waiting), ENTRY)
-        missing_entries["id"] = np.concatenate([manifest.chunks[missing] for _, manifest, missing in waiting])
-        # An index of one made-up pack, which only serves to give each wanted id a row.
-        self._wanted = ChunkIndex([IndexedPack(digest="", size=0, entries=missing_entries, salt=b"")])
-        del missing_entries
+        self._wanted = _index_of_missing(waiting)
         self._holders: list[tuple[IndexedPack, PackHealth]] = []
         """The packs in which wanted chunks were found."""
         # For each row of `_wanted`, these arrays describe the best copy so far: its pack as a position in
         # `_holders`, its position in that pack, and the pack's health. Until a copy is found, the holder is
         # `_NO_PACK`, and the health is worse than any real one.
         self._holder_of_row = np.full(len(self._wanted), _NO_PACK, np.int32)
-        self._position_of_row = np.zeros(len(self._wanted), np.int32)
+        self._entry_of_row = np.zeros(len(self._wanted), np.int32)
         self._health_of_row = np.full(len(self._wanted), len(PackHealth), np.uint8)
         self._has_seen_all_packs: bool | None = None
         """Whether the pass has seen every pack, so that a chunk that it did not find does not exist. None
@@ -176,34 +172,34 @@ class IndexSearch:
             better = in_pack[self._health_of_row[rows[in_pack]] > health]
             if len(better):
                 self._holder_of_row[rows[better]] = len(self._holders)
-                self._position_of_row[rows[better]] = better - begins[number]
+                self._entry_of_row[rows[better]] = better - begins[number]
                 self._health_of_row[rows[better]] = health
                 self._holders.append((detached(packs[number]), health))
 
     def complete(self, tree: TreeUsage, manifest: Manifest, missing: NDArray[np.int64]) -> None:
         """Add the chunks at these positions of its manifest to a tree's uses, or to its problems."""
         rows = self._wanted.find(manifest.chunks[missing])
-        sees_all_its_folders = self._stored_packs.repository.folders in (None, tree.node.folders)
+        # In a view of other folders than the tree's, a chunk that is not found may be outside the view.
+        may_be_elsewhere = self._stored_packs.repository.folders not in (None, tree.node.folders)
         failed_reads = [error for error in self._index_errors if isinstance(error, ObjectUnreadableError)]
         for holder, positions in _by_value(self._holder_of_row[rows]):
-            exists = holder != _NO_PACK and self._holders[holder][1] is not PackHealth.LOST
-            # Another folder may have the chunks. But only a search without errors shows that this folder has
-            # no copy to keep.
-            if not exists and not sees_all_its_folders:
+            has_no_copy = holder == _NO_PACK or self._holders[holder][1] is PackHealth.LOST
+            if has_no_copy and may_be_elsewhere:
+                # That is no problem, unless an index error may have hidden a copy that must be kept.
                 tree.problems += self._index_errors
-                continue
-            # The chunks may be listed in an index object whose read has failed.
-            if not exists and failed_reads:
+            elif has_no_copy and failed_reads:
+                # The chunks may be listed in an index object whose read has failed.
                 tree.problems += failed_reads
-                continue
-            if holder == _NO_PACK:
+            elif holder == _NO_PACK:
                 tree.problems.append(self._missing_error(tree, manifest.chunks[missing[positions]]))
-                continue
-            pack, health = self._holders[holder]
-            entries = self._position_of_row[rows[positions]].astype(np.int64)
-            tree.uses.append(PackUse(pack, entries, numbers=missing[positions], locations=None))
-            if health is PackHealth.LOST:
-                tree.problems.append(self._stored_packs.repository.lost_pack_error(pack.digest, pack.size))
+            else:
+                pack, health = self._holders[holder]
+                entries = self._entry_of_row[rows[positions]].astype(np.int64)
+                tree.uses.append(PackUse(pack, entries, numbers=missing[positions], locations=None))
+                if health is PackHealth.LOST:
+                    tree.problems.append(
+                        self._stored_packs.repository.lost_pack_error(pack.digest, pack.size)
+                    )
 
     def _missing_error(self, tree: TreeUsage, ids: Ids) -> ChunkMissingError:
         if self._has_seen_all_packs is None:
@@ -212,6 +208,13 @@ class IndexSearch:
         return ChunkMissingError(
             name=name, count=len(ids), chunk=id_hex(ids[0]), nowhere=self._has_seen_all_packs
         )
+
+
+def _index_of_missing(waiting: Sequence[WaitingTree]) -> ChunkIndex:
+    """Give each chunk id that the trees lack a row, by indexing one made-up pack with all these ids."""
+    entries = np.zeros(sum(len(missing) for _, _, missing in waiting), ENTRY)
+    entries["id"] = np.concatenate([manifest.chunks[missing] for _, manifest, missing in waiting])
+    return ChunkIndex([IndexedPack(digest="", size=0, entries=entries, salt=b"")])
 
 
 def _by_value(values: NDArray[np.integer]) -> Iterator[tuple[int, NDArray[np.int64]]]:

@@ -99,12 +99,7 @@ class PruneRun:
 
         undeleted_snapshots = self._delete_snapshots()
         if undeleted_snapshots:
-            # The scan took these snapshots' data for unneeded. Add it to what is needed, and plan again.
-            problems = scan.keep(self._repository, undeleted_snapshots, options.threads)
-            if problems:
-                raise PruneRefusedError(
-                    count=len(problems), evidence=sorted({problem.message for problem in problems})
-                )
+            self._keep_data_of(undeleted_snapshots, scan)
             plan = self._plan(scan)
         if plan.delete:
             self._log(f"freeing {len(plan.delete)} packs")
@@ -112,17 +107,7 @@ class PruneRun:
         self._delete_orphans(scan)
 
         try:
-            # With `at_once`, `_delete_due` has deleted these manifests already.
-            manifests_to_mark = [] if options.at_once else self._unreferenced_manifests(scan)
-            self._mark_for_deletion(plan.mark, manifests_to_mark)
-            # Damaged trash entries can go. Their packs counted as live, so the unneeded were just marked.
-            self._deleter.delete_if_permitted(entry.name for entry in self._own_entries(scan) if entry.damage)
-            self._repack(scan, plan)
-            self._retire(scan, plan)
-            if options.at_once and result.marked:
-                deleted_packs |= self._delete_repacked()
-            with suppress(StoreFullError):  # unmerged indexes work too
-                merge_indexes(self._repository, deleted_packs | _lost_packs(self._repository, scan))
+            self._mark_and_repack(scan, plan, deleted_packs)
         except StoreFullError as error:
             result.full = error
         return result
@@ -155,6 +140,14 @@ class PruneRun:
         self._result.waiting_bytes = sum(pack.size for pack in plan.waiting)
         self._result.fresh_bytes = plan.fresh_bytes
         return plan
+
+    def _keep_data_of(self, snapshots: list[SnapshotRef], scan: RepositoryScan) -> None:
+        """Add to `scan` what these snapshots need. It had left them out, expecting their deletion."""
+        problems = scan.keep(self._repository, snapshots, self._options.threads)
+        if problems:
+            raise PruneRefusedError(
+                count=len(problems), evidence=sorted({problem.message for problem in problems})
+            )
 
     def _own_entries(self, scan: RepositoryScan) -> list[TrashEntry]:
         """Return the trash entries that this prune may delete, and whose manifests it may delete: here, all.
@@ -212,12 +205,21 @@ class PruneRun:
             for entry in self._own_entries(scan)
             if entry.damage is None and _is_due(self._options, entry, scan.now)
         ]
-        manifests_to_delete = (
-            frozenset[str]().union(*(entry.manifests for entry in due_entries)) - scan.manifests
-        )
+        manifests_to_delete = _marked_manifests(due_entries) - scan.manifests
         if self._options.at_once:
             manifests_to_delete |= set(self._unreferenced_manifests(scan))
-        digests_by_name = {layout.pack_name(pack.digest): pack.digest for pack in plan.delete}
+        deleted_packs = self._delete_data(scan, plan.delete, manifests_to_delete)
+
+        # An entry goes only after all that it names: otherwise a take would see a marked pack as live.
+        has_deleted_all = not (result.interrupted or result.retained)
+        if has_deleted_all:
+            self._delete_emptied_entries(due_entries, remaining_packs=scan.sizes.keys() - deleted_packs)
+        return deleted_packs
+
+    def _delete_data(self, scan: RepositoryScan, packs: Sequence[PackInfo], manifests: Set[str]) -> set[str]:
+        """Delete packs and manifests, and count the packs in the result. Return those that are gone."""
+        result = self._result
+        digests_by_name = {layout.pack_name(pack.digest): pack.digest for pack in packs}
         needed_live_packs = {
             pack.digest
             for pack in _pack_infos(self._options, scan)
@@ -231,17 +233,12 @@ class PruneRun:
                 deleted_packs.add(digests_by_name[name])
                 pace.count_deletion()
 
-        names = [*digests_by_name, *map(layout.manifest_name, manifests_to_delete)]
+        names = [*digests_by_name, *map(layout.manifest_name, manifests)]
         self._deleter.delete_while_safe(names, scan, needed_live_packs, note_deleted)
         result.seconds_for_an_hour = max(result.seconds_for_an_hour, pace.seconds_for_an_hour())
-        count, size = _total(pack for pack in plan.delete if pack.digest in deleted_packs)
+        count, size = _total(pack for pack in packs if pack.digest in deleted_packs)
         result.deleted += count
         result.deleted_bytes += size
-
-        # An entry goes only after all that it names: otherwise a take would see a marked pack as live.
-        has_deleted_all = not (result.interrupted or result.retained)
-        if has_deleted_all:
-            self._delete_emptied_entries(due_entries, remaining_packs=scan.sizes.keys() - deleted_packs)
         return deleted_packs
 
     def _delete_emptied_entries(self, due_entries: Sequence[TrashEntry], remaining_packs: Set[str]) -> None:
@@ -263,6 +260,20 @@ class PruneRun:
         return deleted_packs
 
     # --- marking ----------------------------------------------------------------------------
+
+    def _mark_and_repack(self, scan: RepositoryScan, plan: PrunePlan, deleted_packs: set[str]) -> None:
+        """Carry out steps 4 to 7, which need room in the store."""
+        # With `at_once`, `_delete_due` has deleted these manifests already.
+        manifests_to_mark = [] if self._options.at_once else self._unreferenced_manifests(scan)
+        self._mark_for_deletion(plan.mark, manifests_to_mark)
+        # A damaged trash entry can go now: the plan has ignored it, so its unneeded packs have a new mark.
+        self._deleter.delete_if_permitted(entry.name for entry in self._own_entries(scan) if entry.damage)
+        self._repack(scan, plan)
+        self._retire(scan, plan)
+        if self._options.at_once and self._result.marked:
+            deleted_packs = deleted_packs | self._delete_repacked()
+        with suppress(StoreFullError):  # unmerged indexes work too
+            merge_indexes(self._repository, deleted_packs | _lost_packs(self._repository, scan))
 
     def _repack(self, scan: RepositoryScan, plan: PrunePlan) -> None:
         """Copy the needed chunks to new packs, and mark the old packs for deletion. Works in batches, so that
@@ -323,9 +334,7 @@ class PruneRun:
         """Return the digests of the manifests that no kept snapshot uses, that are too old to belong to a
         running take, and that are not yet marked for deletion.
         """
-        marked_or_needed = (
-            frozenset[str]().union(*(entry.manifests for entry in scan.entries)) | scan.manifests
-        )
+        marked_or_needed = _marked_manifests(scan.entries) | scan.manifests
         digests = (layout.digest_of(listed.name) for listed in self._older_than_grace(scan, layout.MANIFESTS))
         return [digest for digest in digests if digest is not None and digest not in marked_or_needed]
 
@@ -414,6 +423,10 @@ def _lost_packs(repository: Repository, scan: RepositoryScan) -> set[str]:
             layout.digest_of(listed.name) for listed in repository.list_objects(layout.PACKS)
         )
     return lost
+
+
+def _marked_manifests(entries: Iterable[TrashEntry]) -> set[str]:
+    return {digest for entry in entries for digest in entry.manifests}
 
 
 def _live(packs: Iterable[PackInfo]) -> list[PackInfo]:

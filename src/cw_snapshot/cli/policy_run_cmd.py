@@ -29,6 +29,7 @@ from cw_snapshot.errors import CwError, ExitCode
 if TYPE_CHECKING:
     from prometheus_client import Metric
 
+    from cw_snapshot.coordinator.policy.kubernetes.fleet import KubernetesFleet
     from cw_snapshot.coordinator.policy.slurm.fleet import SlurmFleet
 
 
@@ -86,8 +87,6 @@ def run_command(
     from cw_snapshot.coordinator.policy.config.parser import read_policy
     from cw_snapshot.coordinator.policy.config.settings import settings_of
     from cw_snapshot.coordinator.policy.election import Election
-    from cw_snapshot.coordinator.policy.fleet.metrics import fleet_families
-    from cw_snapshot.coordinator.policy.fleet.view import combined
     from cw_snapshot.coordinator.policy.healing.healer import Healer
     from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
     from cw_snapshot.coordinator.policy.healing.supervisor import HealingContext
@@ -119,12 +118,6 @@ def run_command(
     wants_metrics = metrics or metrics_file
     watched_cluster = settings.cluster if wants_metrics else None
     node_metrics = _node_metrics(settings, lambda: election.leads, slurm_fleet) if watched_cluster else None
-
-    def node_and_fleet_metrics() -> list[Metric]:
-        node_families = node_metrics() if node_metrics else []
-        fleet = combined(slurm_fleet.view(), kubernetes_fleet.view() if kubernetes_fleet else None)
-        return [*node_families, *fleet_families(fleet)]
-
     expiries = _expiries(watched_cluster) if watched_cluster else dict
     policy_metrics = PolicyMetrics(
         metrics_file,
@@ -133,7 +126,7 @@ def run_command(
         expiries,
         election,
         fabric,
-        node_and_fleet_metrics,
+        _with_fleet_metrics(node_metrics, slurm_fleet, kubernetes_fleet),
     )
     # The server is started at the end, under the runner's lock. `apply_policy` is first called after that.
     server: PageServer | None = None
@@ -208,6 +201,21 @@ def _node_metrics(
     nodes = NodeMetrics(lambda: read_nodes(settings, fleet.queue()), leads, note)
     nodes.start()
     return nodes.families
+
+
+def _with_fleet_metrics(
+    node_metrics: Callable[[], list[Metric]] | None, slurm: SlurmFleet, kubernetes: KubernetesFleet | None
+) -> Callable[[], list[Metric]]:
+    """Return a function that gives the metrics of the nodes, and then those of both fleets together."""
+    from cw_snapshot.coordinator.policy.fleet.metrics import fleet_families
+    from cw_snapshot.coordinator.policy.fleet.view import combined
+
+    def collect() -> list[Metric]:
+        node_families = node_metrics() if node_metrics else []
+        fleet = combined(slurm.view(), kubernetes.view() if kubernetes else None)
+        return [*node_families, *fleet_families(fleet)]
+
+    return collect
 
 
 def _try_repository(settings: Settings) -> None:

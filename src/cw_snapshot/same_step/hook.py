@@ -175,7 +175,6 @@ class RankHook:
         """
         log = self.log
         state = self.state
-        agreed_number = 0
         record = self._finish_record(optimizer)
         if not log.ban:
             with log.guard:
@@ -183,13 +182,14 @@ class RankHook:
         if self.mirror:
             record = record._replace(token=secrets.randbits(_TOKEN_BITS) + 1)
 
-        def finish() -> None:
+        def finish_for_rescue() -> None:
             update()
             state.begin_step()
 
+        is_request_agreed = False
         if not log.skipping:
-            self.pending_update = finish
-            agreed_number = self._pass_gate(record, optimizer)
+            self.pending_update = finish_for_rescue
+            is_request_agreed = bool(self._pass_gate(record, optimizer))
 
         with state.lock:
             self.pending_update = None
@@ -207,16 +207,21 @@ class RankHook:
                 state.begin_step()
                 self._make_version(record.token)
 
-            holding_comparison = self._advance_request(is_agreed=bool(agreed_number))
-            log.next_step()
-            self.kept.step = log.step
-            log.stop = "" if log.skipping else next_steps_stop
-            with log.guard:
-                self._note_counters()
+            holding_comparison = self._advance_request(is_agreed=is_request_agreed)
+            self._begin_next_step(next_steps_stop)
         if log.ban and not self._is_off:
             self._turn_off()
         if holding_comparison:  # outside of the lock, which the rescue needs
             holding_comparison.stand_still()
+
+    def _begin_next_step(self, stop: str) -> None:
+        """Move the log on by a step. `stop` says why the last update makes that step a stop, or is ""."""
+        log = self.log
+        log.next_step()
+        self.kept.step = log.step
+        log.stop = "" if log.skipping else stop
+        with log.guard:
+            self._note_counters()
 
     def _advance_request(self, *, is_agreed: bool) -> RunningComparison | None:
         """Go on with the agent's request after a step. Return a comparison for which to stand still.

@@ -79,7 +79,10 @@ class _Patches:
 
     @contextmanager
     def region(self, kind: str) -> Iterator[None]:
-        """Run the body as a region, without our dispatch mode: it would change torch's choice of kernels."""
+        """Run the body as a region, without our dispatch mode: it would change torch's choice of kernels.
+
+        The end of a region is also where journaling begins after the first gate, and ends after a ban.
+        """
         if self.journals:
             self._set_mode(active=False)
         self.running = kind
@@ -123,6 +126,8 @@ class _Patches:
             if hook.ban or not self.journals:
                 return original(*args, **kwargs)
             return hook.regions.run(kind, functools.partial(original, *args, **kwargs), (args, kwargs))
+
+    # --- regions and `torch.compile` ------------------------------------------------------------
 
     def as_region(self, kind: str, original: Callable[..., Any]) -> Any:
         @self._wraps(original)
@@ -203,6 +208,8 @@ class _Patches:
         if getattr(call, "__code__", None) in self._wrapper_codes:
             torch.nn.Module.__call__ = call.__wrapped__
 
+    # --- the optimizer's step -------------------------------------------------------------------
+
     def as_step(self, original: Callable[..., Any]) -> Any:
         @self._wraps(original)
         def patched(optimizer: Any, *args: Any, **kwargs: Any) -> Any:
@@ -247,7 +254,11 @@ class _Patches:
     def _step_with_closure(
         self, closure: Callable[[], Any], optimizer: Any, step: Callable[[Any], Any]
     ) -> Any:
-        """Run a closure, with its forward and backward passes, as glue. The gate follows when it returns."""
+        """Run a closure, with its forward and backward passes, as glue. The gate follows when it returns.
+
+        The optimizer calls the closure from within its step. So the step's region is entered there, and
+        `rest_of_step` keeps it open until the optimizer returns. A skipped step calls only the closure.
+        """
         hook = self.hook
         has_passed_gate = False
         with ExitStack() as rest_of_step:
@@ -275,6 +286,8 @@ class _Patches:
                 rest_of_step.enter_context(hook.stepping(optimizer, update=lambda: None))
             return result
 
+    # --- reads of values that pass no operator --------------------------------------------------
+
     def as_reader(self, name: str) -> Any:
         """Wrap one of `_READERS`, whose reads the dispatch mode does not see."""
         original = getattr(torch.Tensor, name)
@@ -290,11 +303,9 @@ class _Patches:
                 if in_other_thread or retains_gradient:  # a replay can supply the values for neither
                     level = marks.TAINTED if name == "retain_grad" else marks.level_of(tensor)
                     self.hook.glue.note_read(level, f"Tensor.{name}")
-                else:
-                    is_tainted_read = self.in_glue and marks.level_of(tensor)
-                    if is_tainted_read and not compares_addresses(sys._getframe(1)):
-                        read = functools.partial(original, tensor, *args, **kwargs)
-                        return self.hook.glue.read(tensor, name, read)
+                elif self.in_glue and marks.level_of(tensor) and not compares_addresses(sys._getframe(1)):
+                    read = functools.partial(original, tensor, *args, **kwargs)
+                    return self.hook.glue.read(tensor, name, read)
             return original(tensor, *args, **kwargs)
 
         return patched
@@ -320,6 +331,8 @@ class _Patches:
             return original(*args, **kwargs)
 
         return patched
+
+    # --- libraries' calls that are one region ---------------------------------------------------
 
     def as_generate(self, original: Callable[..., Any]) -> Any:
         """Wrap transformers' `generate` as one region, in place of one for each token.
@@ -374,6 +387,8 @@ class _Patches:
         with hook.log.guard:
             pipelines.mark_outputs(schedule, hook.log.step, skipped=hook.log.skipping)
         return outputs
+
+    # --- other functions of torch ---------------------------------------------------------------
 
     def as_data(self, original: Any) -> property:
         """Wrap `Tensor.data`, which gives an alias whose writes leave the tensor's version as it is."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import signal
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 from click.shell_completion import CompletionItem
@@ -13,9 +13,6 @@ from click.shell_completion import CompletionItem
 from cw_snapshot.cli.base.parameters import RenamedOption, SettingOption
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.errors.base import EXIT_MEANING
-
-if TYPE_CHECKING:
-    pass
 
 
 class CliCommand(click.Command):

@@ -4,17 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from cw_snapshot.cli.base.parameters import Decorator, SettingOption
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.storage.format.compression import Compression
-
-if TYPE_CHECKING:
-    pass
-
 
 _option = partial(click.option, cls=SettingOption)
 _OPTION_BY_SETTING: dict[str, Decorator] = {
