@@ -27,20 +27,19 @@ class TerminalInUseError(CwError):
 
 
 def repeat_if_unread(dumps: Iterable[DumpResult], attempt: Attempt, *, gpu: bool, ends_job: bool) -> None:
-    """Raise :class:`TerminalInUseError` if a dump lacks a terminal's bytes, and a new attempt may help.
+    """Abort this attempt with :class:`TerminalInUseError` if a dump lacks a terminal's bytes.
 
-    Otherwise the operation goes on, and warns. Bytes that are unread in two attempts may never be
-    read, like keys that somebody has typed into a training's window. A second pause of GPUs costs too much
-    for the same guess.
+    If another attempt is not worth its pause, the operation goes on instead, and warns. That is so in the
+    last attempt; with GPUs, whose pause is long; and if an earlier attempt found unread bytes too. The job
+    may never read those, like keys that somebody has typed into a training's window.
 
     :param ends_job: only the dump would be left of the tree, so the operation must never go on.
     """
     terminals = [terminal for dump in dumps for terminal in dump.get("unread_terminals", ())]
     repeated = any(earlier["code"] == TerminalInUseError.code for earlier in attempt.earlier)
     is_last = len(attempt.earlier) + 1 == ATTEMPTS
-    may_repeat = not (gpu or repeated or is_last)
-    must_abort = may_repeat or ends_job
-    if terminals and must_abort:
+    is_worth_repeating = not (gpu or repeated or is_last)
+    if terminals and (is_worth_repeating or ends_job):
         error = TerminalInUseError(evidence=terminals)
         if gpu:
             error.retry = Retry.AFTER_FIX

@@ -66,6 +66,12 @@ def send(connection: socket.socket, message: str) -> None:
         connection.send(message.encode(errors="replace")[:MAX_MESSAGE_BYTES])
 
 
+def _environment_of(pid: int) -> dict[str, str]:
+    variables = os.fsdecode((procfs.PROC / str(pid) / "environ").read_bytes()).split("\0")
+    assignments = (variable.partition("=") for variable in variables)
+    return {name: text for name, _, text in assignments}
+
+
 class StandbyClient:
     """A connected cw-standby: its container, its request and the records of its job.
 
@@ -80,24 +86,14 @@ class StandbyClient:
         self.peer = peer
         self.key = process_key(peer.pid, peer.starttime)
         self.container = container_of(peer.pid)
-        variables = os.fsdecode((procfs.PROC / str(peer.pid) / "environ").read_bytes()).split("\0")
-        assignments = (variable.partition("=") for variable in variables)
-        self.environment = {name: text for name, _, text in assignments}
+        self.environment = _environment_of(peer.pid)
         peer.confirm()  # what /proc has shown counts only if the pid is still the peer's
 
         settings = with_jobs_gpu_features(settings, self.environment)
         self.settings = with_container_strictness(settings, self.environment)
-        # The request, and the job that it names.
         request = parse(message, self.environment)
         self.request = request
-        namespace = self.container.namespace  # it has no dots, so two namespaces never share a job id
-        claims_wrapped_pod = request.run or request.kind == "adopt"
-        is_pod_with_run = request.run and namespace
-        if claims_wrapped_pod and not is_pod_with_run:
-            raise UsageError(what="only the driver of a pod gives cw-standby a run")
-        self.job = check_name(
-            "job id", shorten_id(f"{namespace}.{request.job}") if namespace else request.job
-        )
+        self.job = self._checked_job_id()
 
         # Where the job and this standby's tree are recorded.
         self.records = JobRecords.of(settings)
@@ -123,10 +119,20 @@ class StandbyClient:
         if request.stay or request.run:
             self._return_to_stayed_tree()
 
+    def _checked_job_id(self) -> str:
+        """Return the id of the job that the request names. In a pod, it begins with the namespace."""
+        request = self.request
+        namespace = self.container.namespace  # it has no dots, so two namespaces never share a job id
+        claims_wrapped_pod = request.run or request.kind == "adopt"
+        is_pod_with_run = request.run and namespace
+        if claims_wrapped_pod and not is_pod_with_run:
+            raise UsageError(what="only the driver of a pod gives cw-standby a run")
+        return check_name("job id", shorten_id(f"{namespace}.{request.job}") if namespace else request.job)
+
     def _return_to_stayed_tree(self) -> None:
         """If this standby has stayed, have it wait for the same tree again, even if it began as a spare."""
         request = self.request
-        for tree, store, view in self._records():
+        for tree, store, view in self._recorded_trees():
             if has_stayed(view.record):
                 self.stayed = view
                 self.tree = tree
@@ -223,7 +229,7 @@ class StandbyClient:
 
         If there is one, this also points `self.tree` and `self.store` to it.
         """
-        for tree, store, view in self._records():
+        for tree, store, view in self._recorded_trees():
             if is_arriving(view.record):
                 continue
             # An aborted migration removes first the record, and then its `ARRIVING` file. So that file's
@@ -267,11 +273,13 @@ class StandbyClient:
         state_dir = self.settings.state_dir
         if self.alone:
             return [(0, self.records), (0, tree_store(state_dir, 0))]
-        if self.tree < self.request.trees:
-            return [(self.tree, self.store)]
-        return [(tree, store) for tree, store in tree_stores(state_dir).items() if tree < self.request.trees]
+        tree_count = self.request.trees
+        is_spare = self.tree >= tree_count
+        if is_spare:
+            return [(tree, store) for tree, store in tree_stores(state_dir).items() if tree < tree_count]
+        return [(self.tree, self.store)]
 
-    def _records(self) -> list[tuple[int, JobStore, JobView]]:
+    def _recorded_trees(self) -> list[tuple[int, JobStore, JobView]]:
         """Return each tree that this standby has had, with its folder and record, the newest first."""
         records = []
         for tree, store in self._possible_trees():

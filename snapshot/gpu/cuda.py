@@ -79,6 +79,7 @@ FIRST_FUTURE_PID = 1 << 22
 """From here on, pids stand for processes that a restore has yet to make (cuda_ckpt_c/session.h)."""
 _QUERY_LIMIT = timedelta(seconds=60)
 _RESUME_STEPS = ("close", "restore", "back")
+_RESUME_AT_ONCE = "guard 0"
 _IN_A_COPY = ("checkpointing", "restoring")
 
 
@@ -197,6 +198,7 @@ class CudaBackend(GpuBackend):
 
         :param arenas: those of the Nth process, counted from 0, have the pid FIRST_FUTURE_PID + N.
         """
+        # Even an empty `replaced` marks a restore. But there are no processes to kill until `adopt`.
         backend = cls(range(FIRST_FUTURE_PID, FIRST_FUTURE_PID + count), log, replaced={}, arenas=arenas)
         backend.dismiss()
         return backend
@@ -283,8 +285,7 @@ class CudaBackend(GpuBackend):
         """Have the driver do one step, such as lock or restore, in all processes. Return lines of evidence if
         it failed, else an empty list.
 
-        If cw-gpu has died, a step that resumes the job is repeated with a new cw-gpu. The answer updates our
-        record of the processes' states, the times of the calls, and the arenas' sizes.
+        If cw-gpu has died, a step that resumes the job is repeated with a new cw-gpu.
         """
         if name == "prepare":
             self._only_prepared = True
@@ -302,6 +303,13 @@ class CudaBackend(GpuBackend):
             if answer["ok"] and self._exited:
                 return list(map(describe, self._exited))
 
+        self._record_answer(name, answer)
+        if answer["ok"]:
+            return []
+        return [text for text in [answer["why"], *map(describe, answer.get("processes", []))] if text]
+
+    def _record_answer(self, name: str, answer: GpuStepAnswer) -> None:
+        """Update the processes' states, the times of the calls and the arenas' sizes after a step."""
         processes = answer.get("processes", [])
         self._outcomes = processes or self._outcomes
         if name in _RESUME_STEPS and not answer["ok"]:
@@ -310,8 +318,6 @@ class CudaBackend(GpuBackend):
         if answer["ok"]:
             for arena, size in zip(self._arenas, answer.get("arena_bytes", ()), strict=True):
                 arena.size = size
-            return []
-        return [text for text in [answer["why"], *map(describe, processes)] if text]
 
     def _request(self, name: str, limit: timedelta) -> GpuStepAnswer:
         """Send a step to cw-gpu, and return its answer. That is `waits` if a stopped process blocks it."""
@@ -390,9 +396,9 @@ class CudaBackend(GpuBackend):
             self._arena_guard.send(line)
 
     def leave(self) -> None:
-        self._send("guard 0")
+        self._send(_RESUME_AT_ONCE)
         self._helper.close_stdin()
-        self._end_arena_guard("guard 0", wait=False)
+        self._end_arena_guard(_RESUME_AT_ONCE, wait=False)
 
     def _end_arena_guard(self, line: str, *, wait: bool) -> None:
         """Send a last line to the arenas' guard, if there is one, and close its stdin."""
@@ -410,7 +416,7 @@ class CudaBackend(GpuBackend):
         self._end_helper(done=done)
         if self._arena_guard and all(state == "running" for state in self.state().values()):
             gpu_arenas.forget(self.state())
-        self._end_arena_guard("done" if done else "guard 0", wait=True)
+        self._end_arena_guard("done" if done else _RESUME_AT_ONCE, wait=True)
 
     def _end_helper(self, *, done: bool) -> None:
         if done:

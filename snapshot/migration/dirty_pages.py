@@ -32,6 +32,9 @@ from cw_snapshot.snapshot.memory.shadows.keeper import ShadowDiedError
 from cw_snapshot.snapshot.migration.address_space import AddressSpace, PageSet, within
 from cw_snapshot.snapshot.migration.batches import BatchKind, ControlMessage, pack_runs
 
+_UNSHARED_FRAME = 0
+"""What `Pagemap.shared_frames` gives for a page that no other process maps, not even the shadow."""
+_IMPOSSIBLE_FRAME = np.iinfo(np.uint64).max
 _SAMPLES = 2048
 """How many random pages of each process we read twice to estimate how fast a running job changes
 its memory.
@@ -135,20 +138,16 @@ class PreCopyBaseline:
         with Pagemap(pid) as pagemap:
             runs = copy_round.runs[ns_pid] = layout.private_pages(pagemap)
             addresses = addresses_of(runs)
-            # The frame is 0 for a page that no other process maps, not even the shadow.
             frames = pagemap.shared_frames(addresses)
         # A write may take a page of hugetlbfs away from the shadow, so none was pre-copied. An impossible
         # frame number makes them all count as changed.
         huge = [(start, end - start) for (start, end), text in layout.flags.items() if "ht" in text]
         if huge:
-            frames[within(addresses, huge)] = np.iinfo(np.uint64).max
+            frames[within(addresses, huge)] = _IMPOSSIBLE_FRAME
         if ns_pid in self._pagemaps:
             changed = ~self._unchanged(ns_pid, addresses, frames)
         else:  # forked since the pre-copy, such as a data loader's worker in a new epoch
-            pre_copied = {
-                process.pid: process.ns_pid for process in tree.living if process.ns_pid in self._pagemaps
-            }
-            ancestor = next((pre_copied[above] for above in procfs.ancestors(pid) if above in pre_copied), 0)
+            ancestor = self._pre_copied_ancestor(tree, pid)
             changed = np.ones(len(addresses), bool)
             if ancestor:
                 same = self._unchanged(ancestor, addresses, frames)
@@ -157,18 +156,24 @@ class PreCopyBaseline:
         # Group the changed pages by how they are read: code after the dump, and unshared pages by a faster
         # call.
         addresses = addresses[changed]
-        exclusive = frames[changed] == 0
+        exclusive = frames[changed] == _UNSHARED_FRAME
         code = within(addresses, layout.executable)
         copy_round.code.append(PageSet(pid, ns_pid, addresses[code]))
         copy_round.pages.append(PageSet(pid, ns_pid, addresses[~code & exclusive], exclusive=True))
         copy_round.pages.append(PageSet(pid, ns_pid, addresses[~code & ~exclusive]))
+
+    def _pre_copied_ancestor(self, tree: Tree, pid: int) -> int:
+        """Return the `ns_pid` of a process's nearest ancestor that was pre-copied; 0 if none was."""
+        pre_copied = {member.pid: member.ns_pid for member in tree.living if member.ns_pid in self._pagemaps}
+        return next((pre_copied[above] for above in procfs.ancestors(pid) if above in pre_copied), 0)
 
     def shares_message(self, copy_round: CopyRound, kind: BatchKind) -> ControlMessage:
         """Return the message that tells a migration's target which pages each process shares with an ancestor
         after a fork. The target takes those from the ancestor's pre-copied memory.
 
         Call it only after the pre-copy's pages are sent. Sending reveals which pages hold only zeros; those
-        are never sent, so the message must leave them out.
+        are never sent, so the message must leave them out. This also records them as the process's own
+        zeros, because its children may share them in turn.
         """
         parts = []
         for ns_pid, ancestor, addresses in copy_round.shares:
@@ -192,7 +197,7 @@ class PreCopyBaseline:
         """
         with _needing_shadow(ns_pid):
             shadow_frames = self._pagemaps[ns_pid].shared_frames(addresses)
-        same: npt.NDArray[np.bool_] = (frames == shadow_frames) & (frames != 0)
+        same: npt.NDArray[np.bool_] = (frames == shadow_frames) & (frames != _UNSHARED_FRAME)
         return same
 
 

@@ -86,15 +86,11 @@ def _read_records(facts: StatusFacts, settings: Settings, *, on_nodes: bool = Tr
         with facts.noting_errors("the leading policy runner"):
             facts.has_leader = bool(leaders_documents and current_leader(cluster_store))
 
+    # The order matters. Operations add their jobs to `facts.jobs`. A job's record may then put the job into
+    # `facts.leaders_jobs` and `facts.healable`, which decide what policy state is read for it.
     _read_operations(facts, settings)
-    jobs_with_operations = filter(None, facts.jobs)  # an operation may name no job
-    names = {*job_records.index.jobs(), *job_records.index.recent(), *jobs_with_operations}
-    active = set[str]()
-    if on_nodes:
-        with facts.noting_errors("jobs on nodes"):
-            active = {job.id for job in job_records.cluster.active()}
-            names |= active | set(job_records.cluster.recent())
-    for name in sorted(name for name in names if _has_record(facts, job_records, name, on_nodes=on_nodes)):
+    names, active = _job_names(facts, job_records, on_nodes=on_nodes)
+    for name in names:
         job = facts.find_or_add_job(name)
         with facts.noting_errors(f"job {name}"):
             _read_job_record(facts, job_records, job, active=name in active)
@@ -110,6 +106,18 @@ def _read_records(facts: StatusFacts, settings: Settings, *, on_nodes: bool = Tr
     with facts.noting_errors("history of prunes"):
         facts.prune_failure = read_stats(leaders_documents or local_documents, REPOSITORY).message
     return facts
+
+
+def _job_names(facts: StatusFacts, job_records: JobRecords, *, on_nodes: bool) -> tuple[list[str], set[str]]:
+    """Return the jobs whose records are to be read, and the jobs that may be running on nodes."""
+    jobs_with_operations = filter(None, facts.jobs)  # an operation may name no job
+    names = {*job_records.index.jobs(), *job_records.index.recent(), *jobs_with_operations}
+    active = set[str]()
+    if on_nodes:
+        with facts.noting_errors("jobs on nodes"):
+            active = {job.id for job in job_records.cluster.active()}
+            names |= active | set(job_records.cluster.recent())
+    return sorted(name for name in names if _has_record(facts, job_records, name, on_nodes=on_nodes)), active
 
 
 def _has_record(facts: StatusFacts, job_records: JobRecords, name: str, *, on_nodes: bool) -> bool:

@@ -63,8 +63,10 @@ class RankMirror:
         self._channel: socket.socket | None = None
 
         # Making versions.
-        self._stamps: list[VersionStamp | None] = [None, None]
-        """The version that this process has put into each slot."""
+        self._versions: list[VersionStamp | None] = [None, None]
+        """The version that this process has put into each slot. The slot itself gets that stamp only once
+        the copy has ended (`_finish`).
+        """
         self._acknowledged: deque[VersionStamp | None] = deque(maxlen=2)
         self._copy_thread: threading.Thread | None = None
         """Stamps a slot once its copy from a GPU has ended."""
@@ -92,7 +94,7 @@ class RankMirror:
             for descriptor in slots:
                 mapped_slots.append(MappedSlot(descriptor, devices.gpu_of(self._state.parameters)))
                 on_failure.callback(mapped_slots[-1].close)
-            has_both_slots = len(mapped_slots) == len(self._stamps)
+            has_both_slots = len(mapped_slots) == len(self._versions)
             if not (has_both_slots and 0 < self._slot_bytes <= min(slot.size for slot in mapped_slots)):
                 raise ValueError(f"the mirror needs two slots of {self._slot_bytes} bytes")
             self.detach()
@@ -106,12 +108,12 @@ class RankMirror:
     def _adopt_slots(self) -> None:
         """Keep the versions that this process has made, and have the agent acknowledge them again."""
         for slot_number, slot in enumerate(self._slots):
-            if slot.stamp != self._stamps[slot_number]:
+            if slot.stamp != self._versions[slot_number]:
                 slot.set_stamp(None)
-                self._stamps[slot_number] = None
-        if not any(stamp and stamp.step == self._safe_step for stamp in self._stamps):
+                self._versions[slot_number] = None
+        if not any(stamp and stamp.step == self._safe_step for stamp in self._versions):
             self._safe_step = 0
-        oldest_first = sorted((stamp.step, index) for index, stamp in enumerate(self._stamps) if stamp)
+        oldest_first = sorted((stamp.step, index) for index, stamp in enumerate(self._versions) if stamp)
         for _, slot_number in oldest_first:
             self._announce(slot_number)
 
@@ -148,7 +150,7 @@ class RankMirror:
             self._stalls[-1] += time.perf_counter() - started_at
         with self._lock:
             self._read_channel()
-            newest = max(filter(None, self._stamps), key=lambda stamp: stamp.step, default=None)
+            newest = max(filter(None, self._versions), key=lambda stamp: stamp.step, default=None)
             if self._stopped or not self._slots:
                 return NOT_READY
             if not newest:
@@ -158,7 +160,7 @@ class RankMirror:
     def end_step(self, stamp: VersionStamp, vote: int, *, overlap: bool) -> None:
         """Make the version with this stamp, unless a rank was not ready. Call this right after the update.
 
-        :param vote: the lowest vote of all ranks.
+        :param vote: the lowest vote of all ranks: `NOT_READY`, or the step of the safe version (0 if none).
         :param overlap: whether a GPU may copy behind the next forward pass.
         """
         try:
@@ -170,17 +172,17 @@ class RankMirror:
             self._error = f"its state can't be mirrored: {str(error) or type(error).__name__}"
             self.detach()
 
-    def status(self, step: int, last_stop: tuple[int, str]) -> HookMirrorStatus:
+    def status(self, step: int, last_unskippable: tuple[int, str]) -> HookMirrorStatus:
         """Return what `ps` says of the mirror after `step`.
 
-        :param last_stop: the newest step that a recovery can't skip, and why. Only later versions are of use.
+        :param last_unskippable: the newest step that a recovery can't skip, and why. Only later versions
+            are of use.
         """
         steps = list(self._saved_steps)
-        stop_step, why_stop = last_stop
         # How many steps would a death have cost? A recovery uses version A until the next version B is safe,
         # and B is known to be safe when C is made. So count the steps between A and C.
         recomputed_steps = [later - 1 - earlier for earlier, later in zip(steps, steps[2:])]
-        problem = self._problem(stop_step, why_stop)
+        problem = self._problem(*last_unskippable)
         return {
             "attached": bool(self._slots),
             "slot_bytes": self._slot_bytes,
@@ -192,20 +194,20 @@ class RankMirror:
             "problem": problem,
         }
 
-    def _problem(self, stop_step: int, why_stop: str) -> str:
+    def _problem(self, unskippable_step: int, why: str) -> str:
         """Return why a recovery could not use the mirror now, or ""."""
         error = self._error  # read once, since the main thread may clear it
         if error:
             return error
         if not self._safe_step:
             return "no version of its state is on a second node yet"
-        if self._safe_step <= stop_step:
-            return f"no version is newer than step {stop_step}, which can't be skipped: {why_stop}"
+        if self._safe_step <= unskippable_step:
+            return f"no version is newer than step {unskippable_step}, which can't be skipped: {why}"
         return ""
 
     def _slot_to_overwrite(self, safe_step: int) -> int:
         """Choose the slot for a new version. The other keeps the safe version, or else the newest."""
-        steps = [stamp.step if stamp else -1 for stamp in self._stamps]
+        steps = [stamp.step if stamp else -1 for stamp in self._versions]
         slot_to_keep = steps.index(safe_step if safe_step in steps else max(steps))
         return 1 - slot_to_keep
 
@@ -223,11 +225,11 @@ class RankMirror:
                 return
 
             slot_number = self._slot_to_overwrite(safe_step)
-            self._stamps[slot_number] = None
+            self._versions[slot_number] = None
             tensors = [tensor for entry in entries for tensor in entry.tensors]
             with devices.copying(tensors) as copy_events:
                 self._slots[slot_number].fill(entries)
-            self._stamps[slot_number] = stamp
+            self._versions[slot_number] = stamp
             self._state.copied = copy_events
             if copy_events and overlap:
                 self._copy_thread = threading.Thread(
