@@ -448,6 +448,7 @@ class WaitsQuestion(TreeQuestion):
 
 class CollectiveMarkJson(TypedDict):
     before: int
+    """The number of the collective before which the two times were noted."""
     at_us: int
     inside_us: int
 
@@ -458,10 +459,14 @@ class CommunicatorWaits(TypedDict):
     rank: int
     sent_to_itself: NotRequired[bool]
     marks: list[CollectiveMarkJson]
+    """The finest series that covers the question's period."""
 
 
 class LaneWaits(TypedDict):
+    """A lane has waited for `waited_us` within `span_us`. `rate` and `chunk_us` are medians."""
+
     id: str
+    """The same at both ends."""
     role: str
     nic: str
     samples: int
@@ -472,9 +477,7 @@ class LaneWaits(TypedDict):
 
 
 class PluginWaits(TypedDict, total=False):
-    """How long one process has waited in NCCL, as our profiler and net plugins report it;
-    docs/internals/stragglers.md has the fields.
-    """
+    """How long one process has waited in NCCL, as our profiler and net plugins report it."""
 
     communicators: list[CommunicatorWaits]
     lanes: list[LaneWaits]
