@@ -114,7 +114,7 @@ def incomplete_communicators(statuses: Iterable[RankStatus]) -> dict[str, str]:
     }
 
 
-class _TreeKeys:
+class _TreeCountReader:
     """Maps the flat list of call counts in one tree's brief statuses back to processes and keys.
 
     :param relevant: for each process, the keys whose targets it must reach.
@@ -186,12 +186,11 @@ class _JobLayout:
         keys = dict.fromkeys(chain(earlier_keys, self.incomplete, *(status["counts"] for status in statuses)))
         self.zero_targets = dict.fromkeys(map(sys.intern, keys), 0)
         # Targets that nobody can have reached show which keys are relevant to each process.
-        relevant = iter(unreached_targets(dict.fromkeys(keys, _UNREACHABLE), statuses))
-        # `relevant` has one element for each process. Each tree consumes those of its own processes.
-        self.keys = {
-            name: _TreeKeys(tree_statuses, islice(relevant, len(tree_statuses)))
-            for name, tree_statuses in self.trees.items()
-        }
+        relevant_by_process = iter(unreached_targets(dict.fromkeys(keys, _UNREACHABLE), statuses))
+        self.count_readers: dict[str, _TreeCountReader] = {}
+        for name, tree_statuses in self.trees.items():
+            relevant = [next(relevant_by_process) for _ in tree_statuses]
+            self.count_readers[name] = _TreeCountReader(tree_statuses, relevant)
 
 
 class QuiesceSearch:
@@ -207,11 +206,11 @@ class QuiesceSearch:
         self._patience = patience.total_seconds()
         self._longest = longest.total_seconds()
         self._tries = 1
-        self._take = 1 + secrets.randbelow((1 << 32) - 1)
+        self._take_id = 1 + secrets.randbelow((1 << 32) - 1)
         """A random 32-bit number other than 0 that identifies this take; see `keeping.arm_arguments`."""
         self._targets: CallCounts = {}
         self._layout = _JobLayout({})
-        self._last: dict[str, BriefStatuses] = {}
+        self._briefs: dict[str, BriefStatuses] = {}
         """The reports of this try's last round."""
         self._try_began_at = 0.0
         self._last_progress_at = 0.0
@@ -246,11 +245,11 @@ class QuiesceSearch:
             return dict.fromkeys(layout.trees, FailureReply(step="refuse", why=layout.not_kept))
 
         briefs = {name: reports[name].get("brief") or brief_of(whole_statuses[name]) for name in layout.trees}
-        self._note_round(briefs, now, has_changed=is_new or briefs != self._last)
+        self._note_round(briefs, now, has_changed=is_new or briefs != self._briefs)
         all_at_targets = self._all_at_targets()
         if not all_at_targets:
             for name, brief in briefs.items():
-                layout.keys[name].raise_targets(self._targets, brief["counts"])
+                layout.count_readers[name].raise_targets(self._targets, brief["counts"])
             all_at_targets = self._all_at_targets()
 
         is_stuck = now - self._last_progress_at > self._patience
@@ -275,33 +274,37 @@ class QuiesceSearch:
             self._last_nudge_at = now
 
     def _note_round(self, briefs: dict[str, BriefStatuses], now: float, *, has_changed: bool) -> None:
-        is_first_round_of_try = not self._last
+        is_first_round_of_try = not self._briefs
         if is_first_round_of_try:
             self._try_began_at = now
             self._last_progress_at = now
             self._last_nudge_at = now
         elif has_changed and not self._layout.incomplete:  # or our own nudges would count as progress
             self._last_progress_at = now
-        self._last = briefs
+        self._briefs = briefs
 
     def _unreached(self, participant: str) -> list[CallCounts]:
-        return self._layout.keys[participant].unreached(self._targets, self._last[participant]["counts"])
+        return self._layout.count_readers[participant].unreached(
+            self._targets, self._briefs[participant]["counts"]
+        )
 
     def _all_at_targets(self) -> bool:
         """Return whether every process is at its targets, and outside any NCCL call."""
         return all(
-            not brief["busy"] and self._layout.keys[name].stands_at(self._targets, brief["counts"])
-            for name, brief in self._last.items()
+            not brief["busy"] and self._layout.count_readers[name].stands_at(self._targets, brief["counts"])
+            for name, brief in self._briefs.items()
         )
 
     def _prepare_or_arm(self, reports: Mapping[str, QuiesceReport]) -> dict[str, RankReply]:
         layout = self._layout
         if layout.recreation is None:
             return {
-                name: RankReply(step="arm", values=keeping.arm_arguments(self._take, statuses))
+                name: RankReply(step="arm", values=keeping.arm_arguments(self._take_id, statuses))
                 for name, statuses in layout.trees.items()
             }
-        replies = layout.recreation.prepare_or_arm(chain(*(brief["fresh"] for brief in self._last.values())))
+        replies = layout.recreation.prepare_or_arm(
+            chain(*(brief["fresh"] for brief in self._briefs.values()))
+        )
         for name, reply in replies.items():
             # An older agent needs the ids within each process's arguments.
             if "ids" in reply and not reports[name].get("joins_ids"):
@@ -320,7 +323,7 @@ class QuiesceSearch:
         self._tries += 1
         self._patience *= 2
         self._targets = dict(self._layout.zero_targets)
-        self._last = {}
+        self._briefs = {}
         return {
             name: RankReply(step="retry", values=[{}] * len(statuses)) for name, statuses in trees.items()
         }
@@ -328,11 +331,11 @@ class QuiesceSearch:
     def _failure_reasons(self) -> Iterator[str]:
         layout = self._layout
         yield from layout.incomplete.values()
-        for name, brief in self._last.items():
+        for name, brief in self._briefs.items():
             for process, unreached in enumerate(self._unreached(name)):
                 who = f"{name} pid {layout.trees[name][process]['pid']}".strip()
                 for key, target in unreached.items():
-                    count = layout.keys[name].count_of(process, key, brief["counts"])
+                    count = layout.count_readers[name].count_of(process, key, brief["counts"])
                     yield f"{who} made {count} of {target} calls on communicator {key}"
                 if process in brief["busy"]:
                     yield f"{who} is inside an NCCL call or group, or a graph's capture"

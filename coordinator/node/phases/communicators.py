@@ -28,6 +28,7 @@ from cw_snapshot.coordinator.protocol.messages.quiesce import (
     QuiesceReply,
     QuiesceReport,
     RankGroupJson,
+    RankReply,
     wants_between_steps,
 )
 from cw_snapshot.coordinator.protocol.nic_choice import BUSY_REPORT, QuiesceRounds
@@ -149,14 +150,7 @@ class TreeCommunicators:
         """How long the ranks may take to come up. :meth:`quiesce` adds the time for their GPU memory."""
         self._lease = deadlines.nccl_lease(limit)
         self._is_whole_job = confer is None
-        rounds = QuiesceRounds(QuiesceSearch(*deadlines.quiesce_limits(limit)), step_wait)
-
-        def confer_locally(report: QuiesceReport) -> QuiesceReply:
-            """Act as the coordinator of a job whose only tree has the name ""."""
-            replies = rounds({"": report}, runtime.monotonic())
-            return replies[""]
-
-        self._confer = confer or confer_locally
+        self._confer = confer or _local_coordinator(limit, step_wait)
         self.ranks = NcclRanks(())
         """The ranks whose NCCL calls we hold back."""
         self.marks: dict[str, float] = {}
@@ -172,7 +166,7 @@ class TreeCommunicators:
         self._findings_if_destroyed: list[Finding] = []
         """Preflight's findings that apply only if the communicators turn out not to be kept."""
         self._step_end = TreeStepEnd()
-        self._destroying = False
+        self._has_sent_down = False
         self._lost_error: NcclLostError | None = None
         self._cause_evidence: list[str] = []
         self._lease_renewal = ExitStack()
@@ -245,10 +239,10 @@ class TreeCommunicators:
         self.ranks = self._find_ranks()
         self.marks = {"frozen": runtime.monotonic()}
         statuses = self.ranks.send(f"freeze {_ms(self._lease)}")
-        self._keep_frozen()
+        self._start_renewing()
         return statuses
 
-    def _keep_frozen(self) -> None:
+    def _start_renewing(self) -> None:
         self._lease_renewal.close()
         self._lease_renewal.enter_context(self.ranks.lease_renewed(self._lease / 5))
 
@@ -256,34 +250,9 @@ class TreeCommunicators:
         """Hold back the ranks' calls at a quiesce point, and give them what they need to come up again.
         Ranks that stand at the end of a step then free their caches, and the findings say so.
 
-        Rounds repeat until the coordinator replies `arm`: the point is reached. Its `target` and `prepare`
-        are passed on to the ranks. At `retry` they run freely for a moment, and the search begins anew.
         :param gpu_bytes: the GPU memory that a tree may have to get back before its ranks can come up.
         """
-        reporter = StatusReporter(self._step_end.known_to_coordinator)
-        statuses = self._freeze()
-        # Ranks that wait at the end of a step were paused before this freeze.
-        self.marks["frozen"] = self._step_end.stands_since or self.marks["frozen"]
-        while True:
-            _expect(statuses, "frozen")
-            reply = self._confer(reporter.report(for_coordinator(statuses)))
-            if reply["step"] == "fail":
-                raise NoQuiescePointError(evidence=reply["why"])
-            if reply["step"] == "refuse":
-                raise NcclNotKeptError(evidence=reply["why"])
-            if reply["step"] == "arm":
-                break
-            if reply["step"] == "retry":
-                self.ranks.send("thaw")
-                runtime.sleep(deadlines.QUIESCE_RETRY.total_seconds())
-                statuses = self._freeze()
-            elif reply["step"] == "target" or reply["step"] == "prepare":
-                self.ranks.send(reply["step"], reply["values"])
-                runtime.sleep(POLL_SECONDS)
-                statuses = self.ranks.send("status")
-            else:
-                raise ValueError(f"the coordinator sent the unexpected step {reply['step']!r}")
-
+        statuses, reply = self._reach_quiesce_point()
         self.keeps = any("keep" in arguments for arguments in reply["values"])
         if any(status["comms"] for status in statuses):
             self.treatment = KEPT if self.keeps else RECREATED
@@ -298,12 +267,42 @@ class TreeCommunicators:
         self.marks["cut"] = runtime.monotonic()
         return [*findings, *self._step_end.trim(self.ranks, self._limit)]
 
+    def _reach_quiesce_point(self) -> tuple[list[NcclStatus], RankReply]:
+        """Freeze the ranks and follow the coordinator. Return their last statuses, and its last reply.
+
+        Rounds repeat until the coordinator replies `arm`: the point is reached. Its `target` and `prepare`
+        are passed on to the ranks. At `retry` they run freely for a moment, and the search begins anew.
+        """
+        reporter = StatusReporter(self._step_end.known_to_coordinator)
+        statuses = self._freeze()
+        # Ranks that wait at the end of a step were paused before this freeze.
+        self.marks["frozen"] = self._step_end.stands_since or self.marks["frozen"]
+        while True:
+            _expect(statuses, "frozen")
+            reply = self._confer(reporter.report(for_coordinator(statuses)))
+            if reply["step"] == "fail":
+                raise NoQuiescePointError(evidence=reply["why"])
+            if reply["step"] == "refuse":
+                raise NcclNotKeptError(evidence=reply["why"])
+            if reply["step"] == "arm":
+                return statuses, reply
+            if reply["step"] == "retry":
+                self.ranks.send("thaw")
+                runtime.sleep(deadlines.QUIESCE_RETRY.total_seconds())
+                statuses = self._freeze()
+            elif reply["step"] == "target" or reply["step"] == "prepare":
+                self.ranks.send(reply["step"], reply["values"])
+                runtime.sleep(POLL_SECONDS)
+                statuses = self.ranks.send("status")
+            else:
+                raise ValueError(f"the coordinator sent the unexpected step {reply['step']!r}")
+
     def down(self, *, verify: bool = True, force: bool = False) -> None:
         """Destroy the communicators. Ranks that keep them only finish their GPU work.
 
         :param verify: prove that nothing of them is left that would keep the tree from being dumped.
         """
-        self._destroying = True
+        self._has_sent_down = True
         statuses = self._send_until_down("down")
         new_pids = set(self._find_ranks().pids) - set(self.ranks.pids)
         if new_pids:
@@ -385,19 +384,19 @@ class TreeCommunicators:
         # The ranks can simply go on only if no rank of the job has begun to destroy its communicators.
         has_reached_cut = "cut" in self.marks
         others_may_be_down = has_reached_cut and not self._is_whole_job and not aborted
-        any_may_be_down = self._destroying or others_may_be_down
+        any_may_be_down = self._has_sent_down or others_may_be_down
         if not any_may_be_down:
             self.ranks.try_send("thaw")
         not_up = self.ranks.resume(deadlines.nccl_resumed(self._up_limit))
         notes = []
         if any(status["state"] == "lost" for status in not_up):
-            self._keep_frozen()  # a job that learns of the loss exits, and takes its shadows along
+            self._start_renewing()  # a job that learns of the loss exits, and takes its shadows along
             self._lost_error = NcclLostError(job=self._job, evidence=describe_statuses(not_up))
         elif not_up:
             what = "ranks have not confirmed that NCCL works again"
             fix = "check that the job makes steps"
             notes = [Finding("nccl-waits", Severity.WARNING, what, "; ".join(describe_statuses(not_up)), fix)]
-        self.ranks = NcclRanks(())
+        self.ranks = NcclRanks(())  # so a second call has nobody to resume
         return notes
 
     def conclude(self, *, aborted: bool) -> list[Finding]:
@@ -417,6 +416,13 @@ class TreeCommunicators:
             lost.evidence += self._cause_evidence
             raise lost
         return notes
+
+
+def _local_coordinator(limit: timedelta, step_wait: timedelta) -> Callable[[QuiesceReport], QuiesceReply]:
+    """Return a function that answers the reports of a job's only tree."""
+    rounds = QuiesceRounds(QuiesceSearch(*deadlines.quiesce_limits(limit)), step_wait)
+    tree_name = ""
+    return lambda report: rounds({tree_name: report}, runtime.monotonic())[tree_name]
 
 
 def _ms(duration: timedelta) -> int:

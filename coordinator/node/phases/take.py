@@ -287,9 +287,8 @@ class TakeParticipant(Participant):
                 evidence = [
                     f"{collapsed * tree_size.HUGE_BYTES >> 20} MiB were already turned into huge pages"
                 ]
-            tree_take, predicted = self._examine_and_predict(
-                predictor
-            )  # again, since collapsing may have taken long
+            # Again, since collapsing may have taken long.
+            tree_take, predicted = self._examine_and_predict(predictor)
         if not self._request.stop:
             refuse_if_too_long(
                 predicted, self._settings.pause_limit, [*evidence, *self._why_stored_in_pause()]

@@ -8,7 +8,7 @@ growing intervals, and meanwhile keeps its last answer. Linux answers each host 
 of 6. So the flows of a NIC share those answers, and the traces that matter most go first.
 
 `FlowTracer` keeps one flow's route and the hops that it still wants to ask for. `NicTracer` chooses among the
-wishes of a NIC's flows, in this order:
+due traces of a NIC's flows, in this order:
 
 1. Urgent: the coordinator suspects a link on the flow's route, and its *verdict* on that link waits.
 2. Unknown: the hop has never answered, or is *in doubt* because another flow has moved off the same router.
@@ -59,9 +59,10 @@ class _Need(IntEnum):
 
 @dataclass(slots=True)
 class _Question:
-    answers: int
-    """How many more are wanted."""
-    tries: int = 0
+    """A hop that the present pass still has to trace."""
+
+    missing_answers: int
+    silent_tries: int = 0
     due: float = 0.0
     urgent: bool = False
 
@@ -109,7 +110,7 @@ class FlowTracer:
     def untried(self) -> bool:
         """Whether the pass still has a hop to ask for that has not been silent."""
         questions = (question for ttl, question in self._open_questions() if ttl > 1 or not self.assumed)
-        return self._pending_ttl != 0 or any(question.tries == 0 for question in questions)
+        return self._pending_ttl != 0 or any(question.silent_tries == 0 for question in questions)
 
     @property
     def urgent(self) -> bool:
@@ -122,7 +123,7 @@ class FlowTracer:
             (ttl, question) for ttl, question in self._questions.items() if ttl == 1 or ttl - 1 in self.hops
         )
 
-    def wishes(self, now: float) -> Iterator[tuple[_Need, float, int]]:
+    def due_traces(self, now: float) -> Iterator[tuple[_Need, float, int]]:
         """Yield for each hop that is due why it is needed, when it was last asked for, and its TTL."""
         for ttl, question in self._open_questions():
             if question.due <= now:
@@ -145,7 +146,7 @@ class FlowTracer:
             return
         if self.hops.get(ttl) == address:
             self._doubted.add(ttl)
-            self._questions.setdefault(ttl, _Question(answers=1))
+            self._questions.setdefault(ttl, _Question(missing_answers=1))
 
     def note(self, address: str | None, now: float) -> None:
         """Take the answer to the last trace, or None if there is none."""
@@ -166,7 +167,7 @@ class FlowTracer:
             self.assumed = True
             # `_learn` may have closed the question, but the flow's own answer is still wanted.
             reopened_question = self._questions.setdefault(1, question)
-            reopened_question.answers = 1
+            reopened_question.missing_answers = 1
         elif self.hops[1] == address and not self.assumed:
             self._learn(1, address, now)
 
@@ -176,10 +177,10 @@ class FlowTracer:
         if question is None:
             return
         if address is None:
-            question.due = now + min(_LONGEST_RETRY, _FIRST_RETRY * 2**question.tries)
-            question.tries += 1
+            question.due = now + min(_LONGEST_RETRY, _FIRST_RETRY * 2**question.silent_tries)
+            question.silent_tries += 1
         elif ttl not in self.hops or self.hops[ttl] == address:
-            question.answers -= 1
+            question.missing_answers -= 1
             question.urgent = False
             self._doubted.discard(ttl)
             if ttl not in self.hops:
@@ -189,7 +190,7 @@ class FlowTracer:
         else:
             self._begin_new_route(ttl, address, now)
             return
-        if not question.answers or question.tries == _TRIES:
+        if not question.missing_answers or question.silent_tries == _TRIES:
             del self._questions[ttl]
 
     def _begin_new_route(self, ttl: int, address: str, now: float) -> None:
@@ -215,7 +216,7 @@ class NicTracer:
 
     def __init__(self, flows: int) -> None:
         self.flows = [FlowTracer() for _ in range(flows)]
-        self._asked = [0] * flows
+        self._pending_ttls = [0] * flows
         """For each flow, the TTL of its trace that is under way, or 0."""
         self._credit: dict[int, float] = defaultdict(lambda: _BURST)
         """By TTL, how many more traces may stay unanswered: a token bucket."""
@@ -230,25 +231,25 @@ class NicTracer:
         for ttl, credit in self._credit.items():
             self._credit[ttl] = min(_BURST, credit + _SILENT_PER_SECOND * (now - self._credited_at))
         self._credited_at = now
-        self._asked = [0] * len(self.flows)
+        self._pending_ttls = [0] * len(self.flows)
 
-        wishes: list[tuple[_Need, float, int, int]] = []
+        due_traces: list[tuple[_Need, float, int, int]] = []
         for index, flow in enumerate(self.flows):
             if not muted[index]:
-                wishes.extend((*wish, index) for wish in flow.wishes(now))
+                due_traces.extend((*trace, index) for trace in flow.due_traces(now))
 
-        for need, _, ttl, index in sorted(wishes):
-            if self._asked[index]:  # a flow sends one trace at a time
+        for need, _, ttl, index in sorted(due_traces):
+            if self._pending_ttls[index]:  # a flow sends one trace at a time
                 continue
             if self._credit[ttl] < 1 or self._must_wait(need, ttl, now):
                 continue
-            repeats_first_hop = ttl == 1 and 1 in self._asked
+            repeats_first_hop = ttl == 1 and 1 in self._pending_ttls
             if repeats_first_hop and self._shares_first_hop():  # one answer then serves all flows
                 continue
             self._credit[ttl] -= 1
-            self._asked[index] = ttl
+            self._pending_ttls[index] = ttl
             self.flows[index].ask(ttl, now)
-        return list(self._asked)
+        return list(self._pending_ttls)
 
     def _must_wait(self, need: _Need, ttl: int, now: float) -> bool:
         """Return whether a trace must leave the routers' few answers to hops that are still unknown."""
@@ -260,7 +261,7 @@ class NicTracer:
         """Take each flow's answer to the last traces."""
         abandoned_hops = set()
         first_hop = None
-        for flow, ttl, address in zip(self.flows, self._asked, addresses, strict=True):
+        for flow, ttl, address in zip(self.flows, self._pending_ttls, addresses, strict=True):
             previous_address = flow.hops.get(ttl)
             flow.note(address, now)
             if not ttl or address is None:
@@ -275,15 +276,21 @@ class NicTracer:
             if ttl == 1:
                 first_hop = address
                 self._first_hops.append(address)
-        # Routes change for many flows at once, and a router may take a minute to answer for all of them.
         for ttl, address in abandoned_hops:
-            for flow, asked_ttl, answer in zip(self.flows, self._asked, addresses, strict=True):
-                if (asked_ttl, answer) != (ttl, address):
-                    flow.doubt(ttl, address)
+            self._doubt_hop(ttl, address, addresses)
         if first_hop and self._shares_first_hop():
             for flow in self.flows:
                 flow.assume(first_hop, now)
-        self._asked = [0] * len(self.flows)
+        self._pending_ttls = [0] * len(self.flows)
+
+    def _doubt_hop(self, ttl: int, address: str, answers: Sequence[str | None]) -> None:
+        """Doubt a hop that some flow has left, in all flows for which it has not just answered.
+
+        Routes change for many flows at once, and a router may take a minute to answer for all of them.
+        """
+        for flow, asked_ttl, answer in zip(self.flows, self._pending_ttls, answers, strict=True):
+            if (asked_ttl, answer) != (ttl, address):
+                flow.doubt(ttl, address)
 
     def _shares_first_hop(self) -> bool:
         return len(self._first_hops) >= _LEAST_AGREEING and len(set(self._first_hops)) == 1

@@ -39,6 +39,12 @@ class PortRedirects:
         self._listeners: dict[int, Sequence[str]] = {}
         """By tree: ADDRESS:PORT of the listeners given to :meth:`keep_ports`. Older agents report none."""
 
+    def _staying_trees(self) -> Iterator[tuple[int, list[str]]]:
+        """Yield each tree that does not migrate, with its node's addresses."""
+        for tree, node in enumerate(self._job.nodes):
+            if node not in self._change.moves:
+                yield tree, self._change.addresses[node]
+
     @property
     def displaced(self) -> dict[str, int]:
         """Maps a destination's addresses to the tree that was started on that node, and now stays elsewhere.
@@ -47,16 +53,17 @@ class PortRedirects:
         tree has to be reachable there.
         """
         job = self._job
-        # Reversed, so that the lowest-numbered tree of a node gets its addresses.
-        staying = reversed(
-            [(tree, node) for tree, node in enumerate(job.nodes) if node not in self._change.moves]
-        )
-        tree_at = {address: tree for tree, node in staying for address in self._change.addresses[node]}
+        tree_at: dict[str, int] = {}  # the lowest-numbered tree at each address
+        for tree, addresses in self._staying_trees():
+            for address in addresses:
+                tree_at.setdefault(address, tree)
+
         displaced = {}
         for address in self._change.retired:
-            tree = tree_at.get(job.former_addresses[address])
-            if tree is None:
+            target = job.former_addresses[address]
+            if target not in tree_at:
                 continue
+            tree = tree_at[target]
             # Older releases did not record `first_nodes`. Without them, any earlier node may be the first.
             if not job.first_nodes or address in self._change.addresses.get(job.first_nodes[tree], ()):
                 displaced[address] = tree
@@ -69,9 +76,8 @@ class PortRedirects:
         redirect_targets = {
             to for _, address, _, to in job.redirects if address in self._change.destination_addresses
         }
-        staying = (tree for tree, node in enumerate(job.nodes) if node not in self._change.moves)
         redirected = {
-            tree for tree in staying if redirect_targets.intersection(self._change.addresses[job.nodes[tree]])
+            tree for tree, addresses in self._staying_trees() if redirect_targets.intersection(addresses)
         }
         return redirected | set(self.displaced.values())
 
@@ -128,7 +134,7 @@ class PortRedirects:
     def after_migration(self, sockets: Sockets) -> tuple[list[list[Any]], list[list[Any]]]:
         """Return the job's redirects and its aliases, as its record stores them."""
         ports = list(self._change.ports(sockets))
-        redirects = chain(self._redirects(ports), self.kept_ports(sockets), self._other_ports())
+        redirects = chain(self._single_ports(ports), self.kept_ports(sockets), self._other_ports())
         return _redirects_json(redirects), _redirects_json(self._aliases(ports))
 
     def _addresses_returned_to(self) -> set[str]:
@@ -137,8 +143,8 @@ class PortRedirects:
         nodes_returned_to = (first for first, present in pairs if self._change.moves.get(present) == first)
         return self._change.addresses_of(nodes_returned_to)
 
-    def _redirects(self, ports: Sequence[ReachablePort]) -> Iterator[Redirect]:
-        """Yield the job's redirects of single ports after the migration, oldest first.
+    def _single_ports(self, ports: Sequence[ReachablePort]) -> list[Redirect]:
+        """Return the job's redirects of single ports after the migration, oldest first.
 
         They are the old redirects that stay as they are, then the old ones that follow a migrating listener,
         and last the new ones. The order matters: of two redirects of one address and port, the first wins.
@@ -147,8 +153,9 @@ class PortRedirects:
         """
         all_redirects = map(Redirect._make, self._job.redirects)
         old_redirects = [redirect for redirect in all_redirects if redirect.port != _ALL_OTHER_PORTS]
-        yield from (redirect for redirect in old_redirects if self._stays_unchanged(redirect))
+        unchanged = [redirect for redirect in old_redirects if self._stays_unchanged(redirect)]
 
+        following = []
         new_redirects = []
         first_node_addresses = self._addresses_returned_to()
         for kind, address, port in ports:
@@ -168,14 +175,14 @@ class PortRedirects:
             is_back_at_oldest_address = earlier_addresses[:1] == [target]
             if is_back_at_oldest_address and may_be_first_node:
                 continue
-            yield from (Redirect(kind, earlier, port, target) for earlier in earlier_addresses)
+            following += [Redirect(kind, earlier, port, target) for earlier in earlier_addresses]
             new_redirects += [
                 Redirect(kind, former, port, target)
                 for former in former_addresses
                 if former in self._change.retired
             ]
             new_redirects.append(Redirect(kind, address, port, target))
-        yield from new_redirects
+        return [*unchanged, *following, *new_redirects]
 
     def _stays_unchanged(self, redirect: Redirect) -> bool:
         # A UDP redirect leads to the port's alias, which never changes.

@@ -117,9 +117,11 @@ class MigrationParticipant(Participant):
         self._decisions = DecisionLog(context.settings.state_dir)
 
         self._findings: list[Finding] = []
+        """Those of the running phase. `run_phase` sends and clears them."""
         self._state: PreparedState | None = None
         """None until the phase YIELD."""
         self._guard_dismissed = False
+        """Once this is set, only `_state` may undo the changes to the tree and its routes."""
         self.pause_limit = context.settings.pause_limit.total_seconds()
         self._pause_timer: runtime.Timer | None = None
         self._paused_at = 0.0
@@ -145,9 +147,7 @@ class MigrationParticipant(Participant):
 
     @abstractmethod
     def _handlers(self) -> PhaseHandlers:
-        """Return a table from phase to the function that this kind of participant (source, destination or
-        staying tree) runs in it. In each phase, the work common to all kinds runs first.
-        """
+        """Return this role's own work in each phase. It runs after that of `_common_handlers`."""
 
     def _fail_waits(self, error: Exception) -> None:
         """Make a phase that waits for another node raise `error`. Any thread may call this."""
@@ -184,7 +184,7 @@ class MigrationParticipant(Participant):
     def interrupt(self, why: str) -> None:
         self._fail_waits(MigrationCancelledError(why=why))
 
-    def run_phase(self, phase: Phase) -> JsonObject:
+    def _common_handlers(self) -> PhaseHandlers:
         common: PhaseHandlers = {
             Phase.PLAN: self._open_decision_log,
             Phase.YIELD: self._prepare,
@@ -202,8 +202,11 @@ class MigrationParticipant(Participant):
             }
         else:
             common |= {Phase.OPEN: self._warn_if_decider_unreachable, Phase.STOP: self._begin_pause}
+        return common
+
+    def run_phase(self, phase: Phase) -> JsonObject:
         phase_result: dict[str, object] = {}
-        for handlers in (common, self._handlers()):
+        for handlers in (self._common_handlers(), self._handlers()):
             if phase in handlers:
                 phase_result.update(handlers[phase]() or {})
         findings = self._findings
@@ -361,13 +364,17 @@ class MigrationParticipant(Participant):
                 if self._guarded_tree is not None and not self._guard_dismissed:
                     self._guarded_tree.abort()
             finally:
-                if self._state is not None:
-                    self._state.apply(MigrationOutcome.ENDED)
-                    self._end()
-                elif not self._request.plan_only:
-                    # We have not voted for the commit. The agent records that too, but it may be dead.
-                    with dropping(OSError, CwError):
-                        self._decisions.write(self._request.operation, MigrationOutcome.ENDED)
+                self._record_abort()
+
+    def _record_abort(self) -> None:
+        """Record the outcome ENDED, and apply it to the tree if that is prepared."""
+        if self._state is not None:
+            self._state.apply(MigrationOutcome.ENDED)
+            self._end()
+        elif not self._request.plan_only:
+            # We have not voted for the commit. The agent records that too, but it may be dead.
+            with dropping(OSError, CwError):
+                self._decisions.write(self._request.operation, MigrationOutcome.ENDED)
 
     def finish_undo(self) -> None:
         self._await_ranks()
