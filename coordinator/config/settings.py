@@ -82,112 +82,147 @@ class SettingsJson(TypedDict):
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """All settings of cw-snapshot. docs/reference/settings.md describes them for users."""
+    """All settings of cw-snapshot. docs/reference/all-settings.md is generated from the docstrings."""
 
     state_dir: Path = Path("/var/lib/cw-snapshot")
     """The folder for the records of jobs and operations, and for logs; mode 0700."""
     repository: str | None = None
-    """Where snapshots are stored: a path, or an s3://, gs:// or az:// URL."""
+    """Where snapshots are stored: a path, or an s3://, gs:// or az:// URL. See docs/guides/repositories.md.
+    """
     passphrase_file: Path | None = None
-    """File with a passphrase of an encrypted repository."""
+    """The file with a passphrase of an encrypted repository; empty for none."""
     key_file: Path | None = None
-    """Key file of an encrypted repository."""
+    """A key of an encrypted repository; empty for none. See docs/guides/repositories.md#encryption."""
     cluster: Path | None = None
-    """The cluster file, which lists the nodes and names our TLS certificate."""
+    """The cluster file, which lists the nodes and names our TLS certificate. See docs/guides/cluster.md."""
     max_pause: timedelta | None = None
-    """The longest pause allowed. A take aborts if its predicted or actual pause is longer; the job continues.
-    With None, the coordinator sets a limit for each operation that grows with the job's number of sockets.
+    """A take aborts if its predicted or actual pause is longer; the job continues. See
+    docs/reference/files.md#the-pause. Default: `5s`, more with many sockets.
     """
     carry_size: int = 32 << 20
     """How many bytes of a tree's large files (above 1 MiB, and written by the tree) a take may copy into the
-    snapshot during the pause.
+    snapshot during the pause. It applies on all nodes. See docs/reference/files.md#large-written-files.
     """
     gpu_custom_storage: bool = False
-    """Whether a take copies GPU memory itself, into pinned memory outside the job. It needs driver 615."""
+    """Whether a take copies GPU memory itself, into pinned memory outside the job. It needs driver 615. It is
+    on if the node or the coordinator has it. See docs/reference/gpu.md#custom-storage.
+    """
     gpu_features: tuple[str, ...] | None = None
-    """The features that `--gpu` turns on, whatever the nodes' verdicts say; None to choose by those."""
+    """The features that `--gpu` turns on, whatever the nodes' verdicts say: `none`, or a list of
+    `keep-communicators` and `between-steps`. See docs/reference/gpu.md#what---gpu-chooses. Default: `auto`,
+    by the verdicts.
+    """
     ignore_nvlink_domains: bool = False
-    """Restore and migrate ranks that shared a domain of multi-node NVLink onto nodes that share none."""
+    """Restore and migrate ranks that shared a domain of multi-node NVLink onto nodes that share none. See
+    docs/reference/gpu.md#multi-node-nvlink.
+    """
     nccl_timeout: timedelta = timedelta(seconds=60)
-    """The time limit for each of: one attempt to quiesce NCCL, destroying its communicators,
-    recreating them.
+    """The time limit for each of: one attempt to quiesce NCCL, destroying its communicators, recreating them.
+    A snapshot keeps it for its restores. See docs/internals/nccl.md.
     """
     step_wait: timedelta | None = None
-    """How long a take or migration of a job with `--between-steps` waits at most for the end of a step; None
-    for the default. With 0 it cuts at once.
+    """How long a take or migration of a job with `--between-steps` waits at most for the end of a step. With
+    0 it cuts at once. The coordinator's value counts. See docs/reference/gpu.md#cutting-between-steps.
+    Default: `60s`; `10s` with `--stop`, and for a policy's take at a notice or time limit.
     """
     threads: int = field(default_factory=lambda: os.cpu_count() or 1)
-    """Threads that read, compress and store pages."""
+    """Threads that read, compress and store pages. A take compresses in at most two more than the CPUs that
+    it may use. They run at a lower priority: see docs/internals/page-workers.md#priorities. Default: one per
+    CPU.
+    """
     uploads: int | None = None
-    """The most uploads that a tree has in flight, and the most downloads of its restore; None to
-    follow the link. A coordinator's value overrides those of the nodes.
+    """1 to 1024: the most uploads that a take or copy has in flight for each tree, and the most downloads of
+    a restore. An upload needs a pack's size of `limit_memory`, and a download 8 to 40 MiB. If the command has
+    no value, each agent's applies. See docs/internals/requests.md. Default: follows the link.
     """
     page_worker_size: int | None = None
-    """The size from which the memory of a process or GPU is stored by a worker process of its own; 0 for
-    never. None for 2 GiB if there are more than 8 threads, and otherwise never.
+    """A process or GPU with this much memory is stored and restored by a worker process of its own; 0 for
+    never. See docs/internals/page-workers.md. Default: `2G` with more than 8 `threads`, else `0`.
     """
     limit_memory: int | None = None
-    """A take's buffer limit in bytes; None for a quarter of the available memory, up to 8 GiB."""
+    """Buffer memory for a take and its page workers. It also caps a restore's buffers, and the pages that it
+    decodes early. See docs/reference/limits.md#sizes-counts-and-times. Default: a quarter of the available
+    memory, up to `8G` in a take.
+    """
     compression: Compression = Compression.AUTO
-    """How much CPU time a take spends on compression."""
+    """How much CPU time a take spends on compression: `fast`, `auto` or `small`. See
+    docs/reference/repositories.md#compression.
+    """
     library_copies: int = BUDGET
-    """The limit, in bytes for each node, on the copies of the job's shared libraries that a
-    snapshot stores.
+    """How much of a job's mapped libraries a snapshot or migration copies on each node; 0 for none. See
+    docs/guides/files.md#patched-nodes.
     """
     cache_size: int = 0
-    """How many bytes of the newest snapshots an agent may cache; 0 turns the cache off."""
+    """How many bytes of the newest snapshots an agent may cache; 0 turns the cache off. See
+    docs/guides/failures.md#caches.
+    """
     cache_dir: Path | None = None
-    """The folder of the agent's cache; None for the state directory."""
+    """The folder of the agent's cache; a tmpfs keeps it in memory. Default: the state directory."""
     trust: bool = False
-    """Whether a restore treats a snapshot as trusted, and gives the restored processes and files whatever
-    uids, capabilities and file modes it records.
+    """Whether a restore gives processes and files whatever uids, capabilities and file modes the snapshot
+    records, even more than the job's owner has. See docs/reference/security.md#snapshots-are-code.
     """
     trusted_owners: tuple[str, ...] = ()
     """The owners whose containers may be taken and restored even if they are so privileged that their
-    processes could become root on this node.
+    processes could become root on this node. Each is `kubernetes:NAMESPACE` or `uid:NUMBER`. See
+    docs/guides/snapshots.md#privileged-containers.
     """
     strict_start: bool = False
-    """Refuse a start or restore that has preflight findings, instead of printing warnings."""
+    """Refuse a start or restore that has preflight findings, instead of printing warnings. See
+    docs/guides/snapshots.md#findings-at-a-jobs-start.
+    """
     require_death_proof: bool = False
-    """Serve every container as if its cw-standby had `--require-proof`."""
+    """An agent serves every container as if its cw-standby had `--require-proof`. See
+    docs/guides/containers.md#silent-nodes.
+    """
     ignore_cpu_flags: tuple[str, ...] = ()
-    """Flags of /proc/cpuinfo that this node may lack although a job's earlier node had them."""
+    """Flags of /proc/cpuinfo that this node may lack although a job's earlier node had them. A job that uses
+    such an instruction dies of SIGILL. In a cluster, each agent's value counts. See
+    docs/reference/platforms.md#other-processors.
+    """
     keep_operations: int = 1000
-    """How many of the newest operation records to keep."""
+    """How many of the newest operation records to keep. Each job's newest stay too. See
+    docs/internals/operations.md.
+    """
     keep_operations_for: timedelta = timedelta(days=180)
-    """The age after which the record of an operation is deleted from the state directory."""
+    """The age after which the record of an operation is deleted, unless the operation is running."""
     keep_ended_jobs_for: timedelta | None = None
-    """An agent or policy runner removes jobs that ended longer ago than this, with their logs; None for
-    never.
+    """An agent or policy runner removes jobs that ended longer ago than this, with their logs. Give hours or
+    days, such as `30d`. See docs/reference/files.md#removing-ended-jobs. Default: for ever.
     """
     log_level: str = "warning"
     """What is logged: `info` adds each operation, phase and decision, and `debug` each call to an agent and
-    each dropped error.
+    each dropped error. An agent's value holds for its workers, and a runner's for its commands. See
+    docs/troubleshooting.md#logs.
     """
     criu_log_level: int = LOG_LEVEL
-    """criu's log level, 0 to 4. Level 4 logs every step and makes pauses longer."""
+    """criu's log level, 0 to 4. Level 4 logs every step and adds 3 ms per process to the pause."""
     pass_env: tuple[str, ...] = ()
-    """Names or patterns of environment variables that jobs inherit although they may hold the store's
-    credentials.
+    """Names, or patterns with `*`, of variables that jobs inherit although they may hold the store's
+    credentials. See docs/reference/settings.md#what-a-job-inherits.
     """
     socket: Path = USER_SOCKET
-    """The path of the unix socket through which the commands of ordinary users reach the agent."""
-    user_nodes: bool = False
-    """Whether ordinary users may restore their jobs on any nodes of the cluster, bypassing the scheduler."""
-    user_jobs: int = 1000
-    """How many jobs an ordinary user may have running on this node."""
-    user_requests: int = 1200
-    """How many commands an ordinary user may send in a minute."""
-    ask_slurm: bool = True
-    """Ask Slurm for spare nodes and node states when a job runs in a Slurm allocation."""
-    spare_timeout: timedelta = timedelta(minutes=3)
-    """How long a request for spares may wait in the scheduler's queue."""
-    audit_file: Path | None = None
-    """The file that receives the audit trail; None for audit.jsonl in the state directory."""
-    audit_socket: str = ""
-    """The syslog socket that also receives the audit trail; empty for none. :func:`load_settings` defaults to
-    /dev/log.
+    """The path of the unix socket through which the commands of ordinary users reach the agent. See
+    docs/guides/users.md.
     """
+    user_nodes: bool = False
+    """Whether the agent lets ordinary users `restore --nodes` on any nodes, bypassing the scheduler."""
+    user_jobs: int = 1000
+    """How many running jobs an ordinary user may have on the agent's node, those in containers included."""
+    user_requests: int = 1200
+    """How many commands an ordinary user may send to the agent in a minute."""
+    ask_slurm: bool = True
+    """For a job in an allocation, ask Slurm for spares and node states (docs/guides/healing.md#slurm), and
+    whether the job has whole nodes (docs/reference/slurm-scripts.md#several-nodes).
+    """
+    spare_timeout: timedelta = timedelta(minutes=3)
+    """How long a request for spares may wait in Slurm's queue."""
+    audit_file: Path | None = None
+    """The file that receives the audit trail. See docs/guides/monitoring.md#the-audit-trail. Default:
+    `audit.jsonl` in the state directory.
+    """
+    audit_socket: str = ""  # `load_settings` supplies the default
+    """The syslog socket that also receives the audit trail; empty for none. Default: `/dev/log`."""
 
     @property
     def pause_limit(self) -> timedelta:

@@ -13,48 +13,26 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from prometheus_client import CollectorRegistry, write_to_textfile
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.core import Metric
 
 from cw_snapshot.coordinator.diagnostics.fabric.monitor import FabricMonitor, LatestVerdict
 from cw_snapshot.coordinator.policy.election import Election
 from cw_snapshot.coordinator.policy.healing.decisions import migrations_left
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
 from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyJobState, PolicyTask
+from cw_snapshot.coordinator.policy.metric_help import counter, gauge
 
-_JOB = ("job_id", "policy")
-"""The names of the Prometheus labels that identify one of our jobs. `job` is not used, because Prometheus
-sets that label itself.
-"""
-
-_GAUGES = {
-    "safe_timestamp_seconds": "Work is safe up to this time: the job's newest good snapshot or its start.",
-    "recoverable_timestamp_seconds": "Work is safe up to this time if one node is lost: caches count too.",
-    "pause_seconds": "How long the last take stopped the job.",
-    "durable_seconds": "How long the last take needed until its snapshot was durable.",
-    "seen_bytes": "Memory that the last take read.",
-    "stored_bytes": "Bytes that the last take stored, after deduplication and compression.",
-    "verified_timestamp_seconds": "When a snapshot was last verified without a problem; 0: never.",
-    "drilled_timestamp_seconds": "When a snapshot last ran in a drill; 0: never.",
-    "failures_in_a_row": "Takes that failed since the last good one.",
-}
-
-_HEALING_HELP = {
-    "recoveries_total": "Tries to recover from a node loss.",
-    "lost_nodes": "Nodes that the job has lost and not yet replaced.",
-    "recovery_tries_left": "Tries to recover the job that remain before the runner gives up.",
-    "recovery_outage_seconds": "The time from a node's death to the job's first step, in the last recovery.",
-    "recovery_redone_seconds": "Work that the last recovery rolled back.",
-    "witness_margin": "How many more witnesses may die before the job's lease ends it.",
-    "moves_total": "Attempts to migrate the job off sick nodes.",
-    "moves_left": "Migration attempts that remain in this hour.",
-    "sick_node": "1 for each sign of sickness that a node of the job shows.",
-    "straggler": "Always 1. The labels name the rank, node or link that slows the job, if any.",
-    "rail_connections": "The job's connections that use this RDMA port now.",
-    "rail_connections_away": "Connections that belong on this RDMA port, and do not use it now.",
-    "rail_disabled": "1 if an operator has taken this RDMA port out of use.",
-    "rail_switches_total": "How often a connection has left this RDMA port.",
-    "rail_bytes_total": "Bytes that the job has sent and received through this RDMA port.",
-}
+_GAUGES = (
+    "safe_timestamp_seconds",
+    "recoverable_timestamp_seconds",
+    "pause_seconds",
+    "durable_seconds",
+    "seen_bytes",
+    "stored_bytes",
+    "verified_timestamp_seconds",
+    "drilled_timestamp_seconds",
+    "failures_in_a_row",
+)
 
 _PREDECLARED_FAILURES = {"verify-failed": 0, "drill-failed": 0}
 """The error codes whose failure counters are exported as 0 before any failure has happened. Prometheus sees
@@ -123,24 +101,12 @@ class PolicyMetrics:
 def _snapshot_families(
     job_states: dict[str, PolicyJobState], recoverable: dict[str, float]
 ) -> Iterator[Metric]:
-    gauges = {
-        name: GaugeMetricFamily(f"cw_snapshot_{name}", text, labels=_JOB) for name, text in _GAUGES.items()
-    }
-    takes = CounterMetricFamily("cw_snapshot_takes", "Takes that succeeded.", labels=_JOB)
-    failures = CounterMetricFamily(
-        "cw_snapshot_failures", "Takes, verifications and drills that failed.", labels=(*_JOB, "code")
-    )
-    phases = GaugeMetricFamily(
-        "cw_snapshot_phase_seconds",
-        "Parts of the last take: preflight, pause, store.",
-        labels=(*_JOB, "phase"),
-    )
-    deleted = CounterMetricFamily("cw_snapshot_deleted", "Snapshots that retention deleted.", labels=_JOB)
-    refused = GaugeMetricFamily(
-        "cw_snapshot_cannot_take",
-        "1 for each finding that would refuse a take of the job.",
-        labels=(*_JOB, "code"),
-    )
+    gauges = {name: gauge(name) for name in _GAUGES}
+    takes = counter("takes_total")
+    failures = counter("failures_total")
+    phases = gauge("phase_seconds")
+    deleted = counter("deleted_total")
+    refused = gauge("cannot_take")
     for job, job_state in job_states.items():
         stats = job_state.stats
         labels = (job, job_state.stats.policy)
@@ -162,11 +128,7 @@ def _snapshot_families(
 
 
 def _obstacle_family(stats: dict[str, JobStats], supervisors: Iterable[JobSupervisor]) -> Metric:
-    family = GaugeMetricFamily(
-        "cw_snapshot_cannot_heal",
-        "1 for each reason why the job's policy can't recover or migrate it.",
-        labels=(*_JOB, "action", "code"),
-    )
+    family = gauge("cannot_heal")
     jobs = [(job, job_stats.policy, job_stats.obstacles) for job, job_stats in stats.items()]
     jobs += [
         (supervisor.job, supervisor.rules.policy, supervisor.obstacles)
@@ -184,42 +146,34 @@ def _obstacle_family(stats: dict[str, JobStats], supervisors: Iterable[JobSuperv
 
 def _expiry_families(expiries: dict[tuple[str, str], float]) -> Iterator[Metric]:
     if expiries:
-        name = "certificate_expiry_timestamp_seconds"
-        text = "When the first certificate of this kind expires."
-        family = GaugeMetricFamily(f"cw_snapshot_{name}", text, labels=("kind", "node"))
+        family = gauge("certificate_expiry_timestamp_seconds")
         for labels, end in expiries.items():
             family.add_metric(labels, end)
         yield family
 
 
 def _network_families(reading: LatestVerdict) -> Iterator[Metric]:
-    def gauge(name: str, text: str, *labels: str) -> GaugeMetricFamily:
-        return GaugeMetricFamily(f"cw_snapshot_network_{name}", text, labels=labels)
-
     verdict = reading.verdict
     if verdict is None and not reading.problem:
         return
-    states = gauge(
-        "verdict", "1 for the fabric probes' current verdict, and 0 for the other verdicts.", "verdict"
-    )
+    states = gauge("network_verdict")
     current_state = verdict.state if verdict else "unread"
     for state in ("clear", "unsure", "faulty", "unread"):
         states.add_metric([state], state == current_state)
     yield states
     if verdict is None:
         return
-    text = "The share of a faulty link's probes that are lost or late."
-    faults = gauge("fault_ratio", text, "source", "target", "port", "symptom")
+    faults = gauge("network_fault_ratio")
     shares = {
         (fault.link.source, fault.link.target, fault.link.port or "", fault.symptom): fault.share
         for fault in verdict.faults
     }
     for labels, share in shares.items():
         faults.add_metric(labels, share)
-    links = gauge("links", "Links that the probes have seen, and those with too few probes.", "state")
+    links = gauge("network_links")
     links.add_metric(["seen"], verdict.seen)
     links.add_metric(["unknown"], verdict.unknown_count)
-    read_at = gauge("read_timestamp_seconds", "When the fabric probes were read.")
+    read_at = gauge("network_read_timestamp_seconds")
     read_at.add_metric([], reading.at)
     yield from (faults, links, read_at)
 
@@ -240,19 +194,11 @@ def _values(job_state: PolicyJobState, stats: JobStats) -> dict[str, float]:
 
 def _election_families(election: Election) -> Iterator[Metric]:
     status = election.status
-    leads = GaugeMetricFamily(
-        "cw_snapshot_runner_leads", "1 if this runner leads; the label names the leader.", labels=["leader"]
-    )
+    leads = gauge("runner_leads")
     leads.add_metric([status.leader], election.leads)
     yield leads
-    yield GaugeMetricFamily(
-        "cw_snapshot_runner_policy_differs",
-        "1 if the leader has another policy file or repository.",
-        status.differs,
-    )
-    yield GaugeMetricFamily(
-        "cw_snapshot_cluster_store_up", "1 if this runner can use the cluster store.", not status.away
-    )
+    yield gauge("runner_policy_differs", status.differs)
+    yield gauge("cluster_store_up", not status.away)
 
 
 def _healing_families(supervisors: Iterable[JobSupervisor]) -> Iterator[Metric]:
@@ -268,10 +214,8 @@ def _healing_families(supervisors: Iterable[JobSupervisor]) -> Iterator[Metric]:
         if has_term_ended:
             continue  # another runner may export them by now
         for name, labels, value in _healing_samples(supervisor):
-            family = name.removesuffix("_total")
             if name not in families:
-                kind = "counter" if name.endswith("_total") else "gauge"
-                families[name] = Metric(f"cw_snapshot_{family}", _HEALING_HELP[name], kind)
+                families[name] = counter(name) if name.endswith("_total") else gauge(name)
             job_labels = {"job_id": supervisor.job, "policy": supervisor.rules.policy}
             families[name].add_sample(f"cw_snapshot_{name}", job_labels | labels, value)
     yield from families.values()

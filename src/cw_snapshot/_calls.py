@@ -49,7 +49,8 @@ def take(
     force: bool = False,
     **settings: Unpack[Options],
 ) -> TakeReport:
-    """Take a snapshot of a running job, like `cw-snapshot take`. Returns when it is durable.
+    """Take a snapshot of a running job, like `cw-snapshot take`. Returns a `TakeReport` when it is
+    durable.
 
     :param pid: take the tree below this process, which cw-snapshot did not start; `job` then names it.
     :param name: a name for the snapshot.
@@ -72,7 +73,7 @@ def restore(
     assume_dead: Sequence[str] = (),
     **settings: Unpack[Options],
 ) -> RestoreReport:
-    """Resume a job from a snapshot, like `cw-snapshot restore`. Returns when the job runs.
+    """Resume a job from a snapshot, like `cw-snapshot restore`. Returns a `RestoreReport` when the job runs.
 
     :param snapshot: an id or a unique prefix of one, a name, or a job (`JOB` or `latest:JOB`).
     :param nodes: restore on these nodes of the cluster; None for this machine.
@@ -94,7 +95,7 @@ def restore(
 
 
 def snapshots(job: str | Job | None = None, **settings: Unpack[Options]) -> list[Snapshot]:
-    """List all snapshots or those of one job, oldest first. A snapshot whose commit is damaged is logged and
+    """List each `Snapshot`, or those of one job, oldest first. One whose commit is damaged is logged and
     left out.
 
     :raises CwError: the repository can't be read.
@@ -109,7 +110,7 @@ def snapshots(job: str | Job | None = None, **settings: Unpack[Options]) -> list
 
 
 def jobs(*, ended: bool = False, **settings: Unpack[Options]) -> list[Job]:
-    """List the jobs of this machine, and those that it started on nodes of a cluster.
+    """List each `Job` of this machine, and those that it started on nodes of a cluster.
 
     :param ended: include jobs that have ended or are lost.
     :raises CwError: the state directory can't be read.

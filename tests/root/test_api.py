@@ -33,7 +33,7 @@ def test_the_import_is_lazy_and_every_name_is_documented() -> None:
         "cw_snapshot"
     ]
     assert Path(cw.__file__).with_name("py.typed").exists()
-    manual = (Path(__file__).parents[2] / "docs/reference/python.md").read_text()
+    manual = "".join(page.read_text() for page in Path(__file__).parents[2].glob("docs/reference/python*.md"))
     assert all(getattr(cw, name).__doc__ and f"`{name}" in manual for name in cw.__all__)
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
 
-from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.core import Metric
 
 from cw_snapshot.coordinator.admin.status.cluster_status import ask_nodes
 from cw_snapshot.coordinator.admin.status.outages import NodeOverview
@@ -18,6 +18,7 @@ from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
+from cw_snapshot.coordinator.policy.metric_help import gauge
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 
@@ -94,17 +95,13 @@ class NodeMetrics:
 
 
 def _checked_metric(could_ask: bool) -> Metric:
-    return GaugeMetricFamily(
-        "cw_snapshot_nodes_checked", "0 if the runner could not ask the nodes.", could_ask
-    )
+    return gauge("nodes_checked", could_ask)
 
 
 def _node_families(nodes: Sequence[NodeOverview]) -> Iterator[Metric]:
-    up = GaugeMetricFamily("cw_snapshot_node_up", "1 if the node's agent answers.", labels=["node"])
+    up = gauge("node_up")
     for node in nodes:
         up.add_metric([node.name], node.answers)
     yield up
     free_spares = sum(node.is_free_spare for node in nodes)
-    yield GaugeMetricFamily(
-        "cw_snapshot_free_spares", "Spares that answer, are idle and in service.", free_spares
-    )
+    yield gauge("free_spares", free_spares)

@@ -269,46 +269,83 @@ class RecoverConfig(_Section):
     """The details of `on_node_loss: recover`."""
 
     tries: Annotated[int, Field(ge=1, le=1000)] = 3
+    """The most tries to recover a job. After a failed try the runner waits 10 s, then 40 s, and so on.
+    Waiting for proof, a spare or a snapshot costs no try.
+    """
     reset_after: Interval = timedelta(minutes=10)
-    """The uptime after which a job's count of recovery attempts is reset."""
+    """A job that stays up this long gets its tries back."""
     lease: Annotated[timedelta, BeforeValidator(_lease), _duration_schema("30s")] | None = None
-    """The term of the job's lease. Without a lease, only the scheduler can prove that an unreachable node is
-    dead.
+    """Arms a lease of 2s to 1h. Without a lease, only the scheduler can prove that an unreachable node is
+    dead. A running job keeps its lease and the lease's length if you change the key. See
+    docs/guides/failures.md#proof-of-death.
     """
     files: Literal["refuse", "rewind", "set-aside", "keep"] | None = None
-    """What to do about files that have changed since the snapshot, as with `recover --files`. The
-    default is `rewind`.
+    """What to do about files that have changed since the snapshot, as with `recover --files`. Choose
+    `set-aside` for jobs that save checkpoints. See
+    docs/reference/files.md#what-the-job-made-after-its-snapshot. Default: `rewind`.
     """
     failed_gpus: bool = False
-    """If the job fails, a node whose GPU has failed counts as lost. Needs `gpu` in `migrate.on`."""
+    """If the job fails, a node whose GPU has failed counts as lost. Needs `gpu` in `migrate.on`. Such
+    recoveries use the same `tries`. See docs/guides/healing.md#a-gpu-fails.
+    """
 
 
 class MigrateConfig(_Section):
-    """When a job is migrated away from a node. docs/reference/policy-file.md explains the health signals."""
+    """When a job is migrated away from a node."""
 
     on: list[HealthSignal] = Field(min_length=1)
+    """The signs of a sick node:
+
+    - `drain`: the scheduler drains the node.
+    - `nic`: a NIC loses its carrier `nic_flaps` times or for 30 s, or has `nic_errors` errors. RDMA ports
+      count, and interfaces with an address or in a bond, except bridges and `mgmt*`.
+    - `gpu`: any GPU of the node, used by the job or not, has one of these:
+      - a pending or failed row remap;
+      - `gpu_ecc_errors` corrected ECC errors;
+      - three readings in a row at `gpu_temperature`;
+      - Xid 63, 64, 92 or 156 in the last hour;
+      - the driver's request for a drain, reset or reboot.
+    - `slow`: all other ranks wait for the node for `slow_for`, in at least three checks in a row. Slow ranks
+      migrate at most once a day.
+    - `command`: your `command` prints the node's exact name.
+    """
     per_hour: Annotated[int, Field(ge=0, le=1000)] = 2
-    """The most migration attempts in any hour. With 0, unhealthy nodes are only reported."""
+    """The most attempts for one job in any hour. Failed attempts count, and restarting the runner resets
+    nothing. With 0, sick nodes are only reported.
+    """
     cool_down: Duration = timedelta(minutes=10)
+    """The time from the end of one attempt to the next."""
     drain_source: bool = False
+    """Have the scheduler drain the node that was left."""
     every: Interval = timedelta(seconds=10)
+    """How often nodes are examined."""
     window: Interval = timedelta(minutes=10)
-    """The period over which a NIC's carrier losses, and NIC or GPU errors, are counted."""
+    """The period in which a NIC's carrier losses, and NIC or GPU errors, are counted; at most 1h. Counting
+    starts when a runner first asks the agent.
+    """
     nics: Annotated[list[str], Field(min_length=1)] | None = None
+    """Chooses among the NICs that count, such as `["eth*", "mlx5_0:1"]`. Default: all."""
     nic_flaps: Threshold = 3
+    """The limit on a NIC's carrier losses."""
     nic_errors: Threshold = 1000
+    """The limit on a NIC's errors."""
     gpu_ecc_errors: Threshold = 1000
+    """The limit on a GPU's corrected ECC errors."""
     gpu_temperature: Threshold | None = None
-    """The temperature limit in °C. By default, the temperature at which the GPU throttles itself."""
+    """The temperature limit in °C. Default: where the GPU throttles."""
     slow_for: Duration = timedelta(minutes=2)
+    """How long a node must be slow."""
     command: HookCommand | None = None
-    """A health check that prints `NODE REASON` for each unhealthy node."""
+    """A health check that prints `NODE REASON` for each unhealthy node. See
+    docs/guides/healing.md#leaving-a-sick-node.
+    """
     live_gpu: bool = False
     """Migrate jobs on GPUs live, instead of stopping and restoring them. If that loses the job, its newest
-    snapshot is restored. Needs a schedule.
+    snapshot is restored. Needs a schedule. A job without a snapshot, or whose migration is refused, is still
+    stopped and restored.
     """
     gpu_max_pause: Interval | None = None
-    """The longest pause of such a migration; by default 10m. The policy's `max_pause` does not apply."""
+    """The longest pause of a migration with `live_gpu`, in place of `max_pause`. Default: `10m`."""
 
     @model_validator(mode="after")
     def _consistent(self) -> MigrateConfig:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 
 from prometheus_client import Metric
-from prometheus_client.core import GaugeMetricFamily
 
 from cw_snapshot.coordinator.policy.fleet.view import FleetView
+from cw_snapshot.coordinator.policy.metric_help import gauge
 
 
 def fleet_families(view: FleetView | None) -> list[Metric]:
@@ -18,15 +18,7 @@ def fleet_families(view: FleetView | None) -> list[Metric]:
     for job in view.jobs:
         jobs[job.code or "protected"] += 1
         gpus[job.code or "protected"] += job.gpus
-    label_help = "by `protected`, or the reason why they are not."
-    families = [
-        GaugeMetricFamily(
-            "cw_snapshot_fleet_jobs", f"The scheduler's running jobs, {label_help}", labels=["state"]
-        ),
-        GaugeMetricFamily(
-            "cw_snapshot_fleet_gpus", f"The GPUs of those jobs, {label_help}", labels=["state"]
-        ),
-    ]
+    families = [gauge("fleet_jobs"), gauge("fleet_gpus")]
     for family, counts in zip(families, (jobs, gpus), strict=True):
         for state, number in counts.items():
             family.add_metric([state], number)

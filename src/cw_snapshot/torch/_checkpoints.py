@@ -79,6 +79,9 @@ class _RankPart(NamedTuple):
 class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
     """Saves checkpoints under `name`: `dcp.async_save(state, storage_writer=writer, checkpoint_id=label)`.
 
+    It serves `dcp.save` too. The result of both has the checkpoint's id in `storage_meta.save_id`. The end of
+    a `with` block closes the Writer.
+
     A process makes one save at a time; the next waits. If one fails in the background, the next optimizer
     step, `dcp.async_save`, load or `wait` raises `SaveFailedError`, once. If none does, the process ends with
     status 5.
@@ -88,6 +91,8 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
         stay.
     :param defer: copy parameters and optimizer state during the next forward and backward pass, and not in
         the call. With it you promise that nothing but `optimizer.step()` changes or frees them.
+        Buffers, frozen weights, and the tensors of optimizers that are `capturable` or have not stepped since
+        the Writer was created, are still copied in the call.
     :param key_file: with `passphrase`, opens an encrypted repository. The default is the commands' variables.
     """
 
@@ -120,7 +125,11 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
         saves()
 
     def wait(self) -> None:
-        """Return when this process's last save has ended. Raise its failure, unless that was done before."""
+        """Return when this process's last save has ended. Raise its failure, unless that was done before.
+
+        Call `wait` on all ranks or none: ranks may notice a failure at different steps. A step that raises
+        has changed nothing.
+        """
         saves().wait()
 
     def close(self) -> None:
@@ -265,7 +274,7 @@ def _check_subclasses(parts: list[_RankPart], planned: Mapping[str, Any]) -> Non
 class Reader(StorageReader):  # type: ignore[misc]
     """Loads a checkpoint of `name`, with any number of ranks: `dcp.load(state, storage_reader=reader)`.
 
-    DCP's `checkpoint_id` is a label or an id; the default is the latest. The arguments are a `Writer`'s.
+    DCP's `checkpoint_id` is a label, an id or "latest", the default. The arguments are a `Writer`'s.
     """
 
     def __init__(

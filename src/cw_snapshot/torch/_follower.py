@@ -25,9 +25,14 @@ _FilePath = str | os.PathLike[str]
 class Follower:
     """Fetches the versions published under `name` while a model serves. `Update.apply` changes the model.
 
+    `version` and `id` are those last applied, or None. `stage` and `newer` return an `Update`, and may run
+    in another thread.
+
     :param folder: keep the weights there, as `cw-snapshot weights follow` does, and not in this process's
-        memory. The processes of a host can share one, and it outlasts them.
+        memory. The processes of a host can share one, and it outlasts them. They then fetch each version
+        once.
     :param readers: a group, or "all", that may read the folder. By default only its owner may.
+        A folder that was opened to `readers` stays open to them.
     :param key_file: with `passphrase`, opens an encrypted repository. The default is the commands' variables.
     """
 
@@ -61,7 +66,7 @@ class Follower:
             return self._update(self._replica.stage(which))
 
     def newer(self) -> Update | None:
-        """Stage the latest version, unless it is the one staged last or there is none."""
+        """Stage the latest version. Return None if it is the one staged last or there is none."""
         with self._lock:
             staged = self._replica.stage_other_than(self._staged)
             return self._update(staged) if staged else None
@@ -74,7 +79,10 @@ class Follower:
 
 @dataclass(frozen=True)
 class Update:
-    """A version that is checked and in host memory. Without a folder, it is valid until another is staged."""
+    """A version that is checked and in host memory. Without a folder, it is valid until another is staged.
+
+    It has the fields `version` and `id`.
+    """
 
     version: int
     id: str

@@ -84,17 +84,21 @@ class Publisher:
     """Publishes versions of a model's weights under `name`, each as a lossless patch to the one before.
 
     If one fails in the background, its future has the cause, and the next optimizer step, `publish` or
-    `close` raises `PublishFailedError`, once. If none does, the process ends with status 5.
+    `close` raises `PublishFailedError`, once. If none does, the process ends with status 5. The end of a
+    `with` block closes the Publisher.
 
     :param repository: a directory or URL, as for `--repo`.
     :param dtype: the type to which floating-point tensors are cast. Narrower ones are not, nor are those that
-        the model keeps wider on purpose.
-    :param keep_dtype: patterns as in a shell, for the names of further tensors that are not cast.
+        the model keeps wider on purpose: MoE routers' biases, what transformers keeps in float32, and
+        float32 tensors of a mostly narrower model.
+    :param keep_dtype: patterns as in a shell, for the names of further tensors that are not cast, such as
+        `["*.A_log"]`.
     :param files: config.json and the tokenizer's files, for the replicas' folders: a folder, of which all
         files but weights are taken, or the contents by name.
     :param keep_last: after each version, delete all but this many, and free their space. Pinned ones stay.
+        With None, finding the latest version costs one more S3 request per 1,000 versions.
     :param group: the ranks that publish together: a gloo group that nothing else uses. By default these are
-        all ranks if the state has DTensors, and else rank 0 alone.
+        all ranks if the state has DTensors, and else rank 0 alone. A pipeline's ranks need a group.
     :param defer: as for a `Writer`, and so are `key_file` and `passphrase`.
     """
 

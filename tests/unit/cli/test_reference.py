@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import fields
 from pathlib import Path
 
 from cw_snapshot.cli.main import main
 from cw_snapshot.cli.manual.reference import pages
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.policy.config.model import MigrateConfig, RecoverConfig
 from tests.release import RELEASES
 
 FOLDER = Path(__file__).parents[3] / "docs/reference"
@@ -20,3 +23,11 @@ def test_every_released_error_code_is_listed() -> None:
     page = (FOLDER / "errors.md").read_text().partition("## Error codes")[2].partition("\n## ")[0]
     released = {code for release in RELEASES for code in release.golden("errors")}
     assert {code for code in released if f"\n| `{code}` | " not in page} == {"cw"}  # the base class
+
+
+def test_every_setting_and_key_for_healing_is_described() -> None:
+    page = (FOLDER / "all-settings.md").read_text()
+    assert [field.name for field in fields(Settings) if f"\n| `{field.name}` |" not in page] == []
+    page = (FOLDER / "healing-keys.md").read_text()
+    keys = RecoverConfig.model_fields | MigrateConfig.model_fields
+    assert [key for key in keys if f"**`{key}`**" not in page] == []
