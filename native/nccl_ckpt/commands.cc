@@ -75,6 +75,7 @@ std::vector<UniqueId> unique_ids(Text text, Text comm) {
   return ids;
 }
 
+// `prepare [ranks_per_root=N]`: rank 0, or each rank that N divides, makes a new unique id.
 void prepare_roots(Process& self, Text words) {
   int ranks_per_root = INT32_MAX;
   if (!words.empty()) {
@@ -86,6 +87,7 @@ void prepare_roots(Process& self, Text words) {
   require(self.state != State::frozen || prepare(self, ranks_per_root), kNoThread);
 }
 
+// `target KEY=N ...` raises targets, and admits captures that were held for long.
 void target(Process& self, Text words) {
   Counts raised = self.targets;
   while (!words.empty()) {
@@ -103,7 +105,8 @@ void target(Process& self, Text words) {
   self.changed.notify_all();
 }
 
-// Returns the lease.
+// `seek LEASE_MS [pass=NUMBER]`: the training's thread stops at the next end of a step. With `pass`, it first
+// leaves the end of that step. Returns the lease.
 int64_t seek(Process& self, Text words) {
   require_state(self, {State::running, State::frozen});
   const int64_t lease_ms = number(next(words, ' '), kLongestMs);
@@ -118,6 +121,7 @@ int64_t seek(Process& self, Text words) {
   return lease_ms;
 }
 
+// `trim`: the standing thread frees its allocator's cache.
 void trim(Process& self) {
   require_state(self, {State::armed});
   require(self.steps.standing, "it does not stand at the end of a step");
@@ -125,7 +129,8 @@ void trim(Process& self) {
   self.changed.notify_all();
 }
 
-// Arms for a take that keeps the communicators. It needs no new ids.
+// `arm UP_MS keep=TAKE comms=COUNT` arms for a take that keeps the communicators. It needs no new ids, and `down`
+// then only synchronizes.
 void arm_to_keep(Process& self, const std::map<uint64_t, std::vector<CommRank*>>& comms, uint32_t take) {
   require(keep::wanted(), "it was not started with --keep-communicators");
   self.plan.clear();
@@ -135,6 +140,8 @@ void arm_to_keep(Process& self, const std::map<uint64_t, std::vector<CommRank*>>
   self.enter(State::armed);
 }
 
+// `arm UP_MS [connect=1] ID=HEX ...` gives the order for DOWN and UP, and how long to wait for each communicator's
+// peers. With `connect=1`, UP connects them.
 void arm(Process& self, Text words) {
   require_state(self, {State::frozen});
   const int64_t up_ms = number(next(words, ' '), kLongestMs);
@@ -174,6 +181,7 @@ void arm(Process& self, Text words) {
   self.enter(State::armed);
 }
 
+// `move OLD=NEW OLD/PORT=NEW ...` gives this tree's new addresses, and those of its peers. Port 0 is any other.
 void move_addresses(Process& self, Text words) {
   require_state(self, {State::down});
   addresses::AddressMap moves;
@@ -188,6 +196,7 @@ void move_addresses(Process& self, Text words) {
   require(why.empty(), why);
 }
 
+// `release [imports=0]` quiesces our net plugin, and releases NCCL's imports.
 void release(Process& self, Text words) {
   require(self.keeping, "this take does not keep the communicators");
   require_state(self, {State::going_down, State::down});
@@ -282,6 +291,8 @@ void Commands::execute(Process& self, Text line) {
     arm(self, line);
   } else if (whole == "down") {
     require_state(self, {State::armed, State::going_down, State::down});
+    // Synchronize, finalize all, destroy all, close RDMA devices, release NCCL's imports. If finalizing or
+    // destroying fails, abort that communicator and set `why`.
     require(self.state != State::armed || go_down(self), kNoThread);
   } else if (command == "release") {
     release(self, line);
@@ -289,10 +300,13 @@ void Commands::execute(Process& self, Text line) {
     move_addresses(self, line);
   } else if (command == "bind") {
     require_state(self, {State::running, State::frozen});
+    // NCCL listens at the given address; without one, at its bootstrap address again.
     require(addresses::use(line.empty() ? "" : address(line)), "NCCL can't use the address ", line);
   } else if (whole == "resume") {
+    // Leads from any state to running or lost.
     require(resume(self, false), kNoThread);
   } else if (whole == "thaw") {
+    // Only safe if no rank was told `down`.
     require_state(self, {State::running, State::frozen, State::armed});
     self.enter(State::running);
   } else {

@@ -45,25 +45,31 @@ std::string Host::answer(const std::string& line) {
   std::string command;
   words >> command;
   try {
+    // The NICs, and each communicator's lanes or rails.
     if (command == "stats") return describe();
+    // `waits MS`: how long each lane kept its sender waiting in the last MS.
     if (uint32_t ms = 0; command == "waits" && words >> ms) {
       const int64_t since = now_us() - int64_t{ms} * 1000;
       std::string lanes;
       for (const Comm* comm : comms_) comm->describe_waits(since, lanes);
       return "{\"lanes\":[" + lanes + "]}";
     }
+    // `quiesce [MS]` replies when all connections are closed. Listeners stay open but silent, or the kernel would
+    // make peers think that the process had exited.
     if (command == "quiesce") {
       int64_t patience = kUsualDrain;
       if (!(words >> patience)) patience = kUsualDrain;
       quiesce(patience);
       return "";
     }
+    // `resume [NICS]`: rediscover NICs, listen and dial. An added NIC is ignored. NICS is as in CWSNAP_NET_IFNAME.
     if (command == "resume") {
       std::string interfaces;
       words >> interfaces;
       resume(interfaces);
       return describe();
     }
+    // `disable RAIL` moves this process's connections off a rail. `finalize` forgets that, unlike a mark.
     if (std::string name; rdma && (command == "disable" || command == "enable") && words >> name) {
       rdma->set_disabled(name, command == "disable");
       disabled_here_.erase(name);
@@ -71,6 +77,8 @@ std::string Host::answer(const std::string& line) {
       read_marks();
       return describe();
     }
+    // `remap OLD[/PORT] NEW[/PORT] ...`: the peers' new addresses, in one table for all ranks. The first pair that
+    // fits applies.
     if (command == "remap") {
       std::vector<AddressChange> moves;
       for (std::string from, to; words >> from >> to;) {

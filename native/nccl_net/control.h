@@ -1,5 +1,5 @@
 // The control socket of a process: an abstract unix socket in its network namespace, for its own user and
-// root. One line in, one line of JSON out. docs/internals/net-plugin.md lists the commands.
+// root. One line in, one line of JSON out. commands.cc has the commands.
 #pragma once
 
 #include <string>

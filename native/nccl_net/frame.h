@@ -1,5 +1,4 @@
 // The wire format: frames of 64 bytes, little endian, some followed by payload.
-// docs/internals/net-plugin.md describes each, byte for byte.
 #pragma once
 
 #include <cstddef>
@@ -19,14 +18,16 @@ enum class FrameKind : uint8_t {
   Offer,         // a message is ready to be sent
   Grant,         // its buffer is known: send
   Data,          // one chunk
-  Ack,           // the chunk is where it belongs
-  Down,          // a lane is dead, reported over another one
+  Ack,           // the chunk at `message` and `offset`, which `lane` has carried, is where it belongs
+  Down,          // a lane is dead, reported over another one; the generation spares a newer connection
   Rest,          // this side goes quiet; refused connections don't mean that it is dead
   Bye,           // this side has closed the communicator
   Ping,          // the kernel's ACK is the reply
   Control,       // a message of the RDMA transport; without payload, only the acknowledgement of such messages
 };
 
+// In a receiver's Bye or Gone, all messages below `message` are in their buffers, even if their acks are still on
+// the way. In Control, `message` is its number, and `offset` says how many of the peer's have arrived.
 struct Frame {
   FrameKind kind = FrameKind::Ping;
   uint8_t lane = 0;

@@ -39,7 +39,8 @@ struct Host {
   bool has_closed(uint64_t id) const;
   int nic_with(const Address& address) const;  // -1: none
   bool is_disabled(int nic) const { return disabled.count(nics[nic].name) != 0; }
-  // Called at the start, when the kernel announces a change, and where we may have come to another node.
+  // Called at the start, when the kernel announces a change, and where we may have come to another node:
+  // for each new connection, and at `resume`.
   void read_marks();
   std::string describe() const;                // JSON
   // Start nothing new. Close every connection once in-flight data has arrived, or after `patience_ms`. Throws

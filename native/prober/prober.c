@@ -48,7 +48,7 @@ struct flow_setup {
 struct probe {
 	uint32_t version, flow, epoch, number;
 	int64_t previous_sent; /* by the sender's clock; 0 if unknown */
-	uint64_t proof;
+	uint64_t proof;        /* SipHash-2-4 of the fields above, with the run's key */
 };
 
 struct flow_report {

@@ -1,5 +1,10 @@
 """Seeded faults on the stand-in for libibverbs: no wrong and no late byte, and each step of a switch is
-needed for that."""
+needed for that.
+
+Up to four faults occur at a time, and only those on a rail that carries traffic count. Every byte is checked,
+with grouped receives and readers that trust flags as LL does. Buffers that were given back are watched at
+both ends. The same faults must break a copy of the plugin that lacks either fence, or the step Ask.
+"""
 
 from __future__ import annotations
 

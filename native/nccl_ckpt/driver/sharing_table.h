@@ -1,7 +1,7 @@
 // Counts what this process holds that the driver can't checkpoint, by kind and by the library that made it.
 //
 // A take reads the table from our memory (snapshot/gpu/sharing.py). That needs no thread or descriptor here,
-// and still works when the driver has locked the process. The format is in docs/internals/gpu-sharing.md.
+// and still works when the driver has locked the process. The format is `Table` in sharing_table.cc.
 #pragma once
 
 #include <cstdint>

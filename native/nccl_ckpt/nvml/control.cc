@@ -38,6 +38,7 @@ bool listener_is_ours() {
          !memcmp(&address, &control.address, sizeof address);
 }
 
+// The answer ends with the connection. `busy` says that `release LEASE_MS` must be sent again.
 std::string answer_to(std::string_view line) {
   bool busy = false;
   if (constexpr std::string_view command = "release "; line.substr(0, command.size()) == command) {
