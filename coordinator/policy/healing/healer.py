@@ -331,7 +331,7 @@ async def _repeat(
         except Exception as error:  # not even a defect may end the watch
             log_unexpected(error)
             if supervisor.ticks - failed_at > HOUR:  # report it again
-                supervisor.reset_log_topics(topic)
+                supervisor.reset_log_and_obstacles(topic)
             blocker = blocker_from_error(error)
             failed_at = supervisor.ticks
             # Migrations, too, depend on the loop that looks for lost nodes.

@@ -128,7 +128,7 @@ class AutoMigration:
             self._sick_at = supervisor.ticks
             await self._handle_issues(job, rules)
         elif supervisor.ticks - self._sick_at > rules.window.total_seconds():  # a flapping sensor is no news
-            supervisor.reset_log_topics("issues", _REASON)
+            supervisor.reset_log_and_obstacles("issues", _REASON)
         if not namespace_of(job.owner):  # for pods, Kubernetes chooses the new node
             await supervisor.in_thread(supervisor.checker.read_spares, supervisor.rules.spares, rules)
         if supervisor.whole:
@@ -148,7 +148,7 @@ class AutoMigration:
             )
             supervisor.report_obstacle(UNEXAMINED, _REASON, "a sick node may go unnoticed", blocker)
         else:
-            supervisor.reset_log_topics(UNEXAMINED)
+            supervisor.reset_log_and_obstacles(UNEXAMINED)
 
     def _is_unchanged(self, job: ClusterJob) -> bool:
         """Return whether the job is still watched, runs on all its nodes, and has the same record. Any of
@@ -298,7 +298,7 @@ class AutoMigration:
             supervisor.failed_on |= dict.fromkeys(target_by_source.values(), supervisor.ticks)
             return Blocker(outcome.error, outcome.message, outcome.fix)
 
-        supervisor.reset_log_topics("move", _REASON)
+        supervisor.reset_log_and_obstacles("move", _REASON)
         result = _result_name(failed=bool(outcome.code), restarted=bool(outcome.document.get("restarted")))
         state = decisions.end_migration(supervisor.state, attempt, result, supervisor.ticks)
         if outcome.code:

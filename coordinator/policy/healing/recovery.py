@@ -205,7 +205,7 @@ class AutoRecovery:
             blocker = Blocker(CANNOT_STAY, what, "give all its containers `--stay` at their next start")
             supervisor.report_obstacle(CANNOT_STAY, NODE_LOSS, "it could not be recovered", blocker)
         else:
-            supervisor.reset_log_topics(CANNOT_STAY)
+            supervisor.reset_log_and_obstacles(CANNOT_STAY)
 
     def _update_obstacles(self, job: ClusterJob, liveness: Liveness, *, recovers: bool) -> None:
         """Report an obstacle if the job is in a state in which it is neither recovered nor migrated."""
@@ -230,9 +230,9 @@ class AutoRecovery:
             why = NODE_LOSS if recovers else "sick node"
             supervisor.report_obstacle("unwatched", why, "it is not watched", blocker)
         else:
-            supervisor.reset_log_topics("unwatched")
+            supervisor.reset_log_and_obstacles("unwatched")
         if liveness.ended:
-            supervisor.reset_log_topics(UNEXAMINED, CANNOT_STAY)
+            supervisor.reset_log_and_obstacles(UNEXAMINED, CANNOT_STAY)
 
     def _note_life_or_end(self, job: ClusterJob, liveness: Liveness, now: float, *, watched: bool) -> None:
         counts_as_alive = liveness.whole or (watched and not liveness.lost)
@@ -256,7 +256,7 @@ class AutoRecovery:
             state = supervisor.note_healed(state, job)
         supervisor.save_state(decisions.note_all_running(state, job.incarnation, rules, now))
         supervisor.log_once("state", f"watching {nodes_text(dict.fromkeys(job.nodes))} for a node loss")
-        supervisor.reset_log_topics("try", NODE_LOSS)
+        supervisor.reset_log_and_obstacles("try", NODE_LOSS)
 
     async def _update_gpu_faults(self, job: ClusterJob, liveness: Liveness) -> Liveness:
         """Return the job's state `liveness`, with the nodes that have a failed GPU added to its lost nodes.

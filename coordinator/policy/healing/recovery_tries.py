@@ -135,6 +135,7 @@ class RecoveryTries:
             supervisor.alert(NODE_LOSS, "not recovered", blocker, evidence)
         else:  # an old job is no reason to wake anybody
             supervisor.log_once(NODE_LOSS, f"not recovered ({blocker.code}): {blocker.text}")
+            supervisor.clear_obstacles(NODE_LOSS)
         return blocker
 
     async def _announce_loss(self, loss: ObservedLoss) -> list[str]:
@@ -270,7 +271,7 @@ class RecoveryTries:
             self._take_back_try(state_before, outcome.error)
             return blocker if is_transient and not chooses_again else None
 
-        supervisor.reset_log_topics("try", NODE_LOSS)
+        supervisor.reset_log_and_obstacles("try", NODE_LOSS)
         state = replace(supervisor.state, tried_at=supervisor.ticks)
         if not recovered:
             supervisor.save_state(state.with_count("recover:failed"))

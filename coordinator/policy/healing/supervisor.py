@@ -5,7 +5,7 @@ often, so it keeps them from repeating their reports, of which there are three k
 
 - A log line has a key, its *topic*. It is logged only if it differs from the topic's last line.
 - An *obstacle* is a `Blocker` (a reason why the job can't be recovered or migrated) that `status` and the
-  metrics show. It has a topic too, and ends when that topic is reset or gets another line.
+  metrics show. It has a topic too, and lasts until it is cleared or replaced.
 - An *event* goes to the policy's webhook. An outage begins with `lost`. It ends with `healed` after a
   recovery or migration, and otherwise with `resolved`. A failed or refused attempt is an `error`.
 """
@@ -210,7 +210,7 @@ class JobSupervisor:
 
     def log_once(self, topic: str, line: str, gist: object = None) -> bool:
         """Log a line about the job, unless it repeats the last line logged under the key `topic`. Return
-        whether it was logged. A new line also clears the topic's obstacle.
+        whether it was logged.
 
         :param gist: a value to compare instead of the line's text, to tell whether it is a repeat.
         """
@@ -218,13 +218,15 @@ class JobSupervisor:
         if is_new:
             self._logged[topic] = gist or line
             self.log(line)
-            self.clear_obstacles(topic)
         return is_new
 
     def reset_log_topics(self, *topics: str) -> None:
-        """Let the next line of each of these topics be logged, and clear their obstacles."""
+        """Let the next line of each of these topics be logged."""
         for topic in topics:
             self._logged.pop(topic, None)
+
+    def reset_log_and_obstacles(self, *topics: str) -> None:
+        self.reset_log_topics(*topics)
         self.clear_obstacles(*topics)
 
     def alert(self, why: str, what: str, blocker: Blocker, evidence: Sequence[str]) -> None:
@@ -247,7 +249,7 @@ class JobSupervisor:
     def report_obstacle(self, topic: str, why: str, what: str, blocker: Blocker) -> bool:
         """Show in the metrics, `status` and the status page that the job can't be healed.
 
-        The obstacle stays until its `topic` is cleared or reset, or another line is logged under that topic.
+        The obstacle stays until its `topic` is cleared, or gets an obstacle with another code.
         It is logged unless the topic's last line had the same code. Return whether it was logged.
 
         :param why: the cause that calls for healing, a key of `_ACTIONS`.
@@ -256,8 +258,10 @@ class JobSupervisor:
         obstacle = blocker.obstacle(_ACTIONS.get(why, MIGRATE))
         line = f"{what} ({blocker.code}): {obstacle.message.rstrip('.')}. Fix: {obstacle.fix}"
         is_new = self.log_once(topic, line, blocker.code)
-        if is_new and self.context.pods:
-            self.context.pods.report_obstacle(self.job, f"{self.job}: {line}")
+        if is_new:
+            self.clear_obstacles(topic)
+            if self.context.pods:
+                self.context.pods.report_obstacle(self.job, f"{self.job}: {line}")
         if topic not in self._obstacles:  # its details may change at every poll
             self._obstacles[topic] = obstacle
             self._save_obstacles()

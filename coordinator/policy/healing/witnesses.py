@@ -93,6 +93,7 @@ class WitnessWatch:
                 )
         else:
             supervisor.log_once("lease", "its lease is armed")
+            supervisor.clear_obstacles("lease")
 
     def _track_old_lease(self, term: float) -> bool:
         """Note when the job's earlier lease must end, and return whether that time is still ahead.
