@@ -10,7 +10,7 @@ These signals are thus in one of three modes:
     ignored    the first signal, or `ignore_signals`   is dropped
     deferred   `defer_signals` or `deferring`          is added to `_deferred`
 
-No variable holds the mode: the installed handler shows it, and `_record` means deferred. Only the main thread
+No variable holds the mode: the installed handler shows it, and `_defer` means deferred. Only the main thread
 can set handlers, so calls from other threads leave the mode as it is.
 """
 
@@ -67,108 +67,6 @@ def causing_signal(error: BaseException | None) -> str | None:
     return None
 
 
-def ignore_signals() -> None:
-    """Ignore SIGINT, SIGTERM and SIGHUP, for good or until the enclosing :func:`interruptible` context ends.
-    This is for a process whose parent acts on them, and for a command that is already obeying one.
-    """
-    if threading.current_thread() is threading.main_thread():
-        for number in INTERRUPTING:
-            signal.signal(number, signal.SIG_IGN)
-        _received.clear()
-
-
-def defer_signals() -> None:
-    """Only record SIGINT, SIGTERM and SIGHUP until the enclosing :func:`interruptible` context ends. Call
-    this when an operation starts to clean up or can no longer be undone, so that no signal interrupts it.
-    """
-    if _entered and threading.current_thread() is threading.main_thread():
-        _record_signals()
-        # Programs that the cleanup starts inherit the mask, so Ctrl-C at the terminal does not end them.
-        signal.pthread_sigmask(signal.SIG_BLOCK, INTERRUPTING)
-        _received.clear()
-
-
-def _record_signals() -> None:
-    for number in INTERRUPTING:
-        if signal.getsignal(number) is not signal.SIG_IGN:
-            signal.signal(number, _record)
-
-
-def _record(number: int, _: FrameType | None) -> None:
-    _deferred.append(number)
-
-
-@contextmanager
-def deferring() -> Iterator[None]:
-    """In this context, only record SIGINT, SIGTERM and SIGHUP. The next :func:`interruptible` context within
-    it acts on them. This closes the gaps between the operations of one command.
-    """
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    old_handlers = {number: signal.getsignal(number) for number in INTERRUPTING}
-    if _record not in old_handlers.values():
-        _deferred.clear()  # of an earlier command in this process
-    _record_signals()
-    try:
-        yield
-    finally:
-        for number, handler in old_handlers.items():
-            signal.signal(number, handler)
-
-
-def deliver_deferred() -> None:
-    """Act on the deferred signals as if they came now."""
-    while _deferred:
-        signal.raise_signal(_deferred.pop(0))
-
-
-def raise_if_interrupted() -> None:
-    """Raise `InterruptedBySignalError` again if a signal has arrived and cleanup has not started.
-
-    The handler raises wherever the main thread happens to be. The exception is lost if that is a finalizer or
-    code that tolerates errors.
-    """
-    if _received and threading.current_thread() is threading.main_thread():
-        raise _interruption(_received.pop())
-
-
-def _interruption(name: str) -> InterruptedBySignalError:
-    error = InterruptedBySignalError(name=name)
-    if _from_recovery:
-        error.message = "Interrupted by a recovery: the job has lost a node."
-    return error
-
-
-def _on_recovery_signal(number: int, _: FrameType | None) -> None:
-    if not _entered:  # the operation has just ended
-        return
-    _from_recovery.append(number)
-    if len(_from_recovery) > 1:
-        raise _interruption(signal.SIGTERM.name)
-    # A deferred SIGTERM would hit the command's next operation, but this signal is only meant for this one.
-    if signal.getsignal(signal.SIGTERM) is not _record:
-        signal.raise_signal(signal.SIGTERM)
-
-
-def recovery_signals(pid: int, patience: float) -> list[tuple[int, float]]:
-    """Return the signals with which a recovery ends the command of a take or migration, each with the seconds
-    to wait for that afterwards. A stopped command is killed sooner, and so is one of an earlier release,
-    which knows only SIGTERM.
-
-    :param patience: the seconds for an orderly abort.
-    """
-    steps: list[tuple[int, float]] = [(signal.SIGTERM, patience)]
-    with suppress(OSError), Path(f"/proc/{pid}/status").open("rb") as status:
-        fields = dict(line.split()[:2] for line in status if line.startswith((b"State:", b"SigCgt:")))
-        # SigCgt is a hexadecimal mask of the signals that have a handler, with signal 1 in bit 0 (proc(5)).
-        caught_mask = int(fields.get(b"SigCgt:", b"0"), 16)
-        has_handler = caught_mask & (1 << (_RECOVERY_SIGNAL - 1))
-        if has_handler and fields[b"State:"] != b"T":  # T is stopped
-            steps = [(_RECOVERY_SIGNAL, seconds) for seconds in (patience, *_RECOVERY_PAUSES)]
-    return [*steps, (signal.SIGKILL, _KILLED_SECONDS)]
-
-
 @contextmanager
 def interruptible(spared: signal.Signals | None = None) -> Iterator[None]:
     """In this context, the first SIGINT, SIGTERM or SIGHUP raises :class:`InterruptedBySignalError` in the
@@ -177,7 +75,7 @@ def interruptible(spared: signal.Signals | None = None) -> Iterator[None]:
 
     :param spared: a signal that keeps its present handler.
     """
-    if threading.current_thread() is not threading.main_thread():
+    if not _in_main_thread():
         yield
         return
     old_handlers = {number: signal.getsignal(number) for number in INTERRUPTING}
@@ -200,13 +98,120 @@ def interruptible(spared: signal.Signals | None = None) -> Iterator[None]:
             under_nohup = number == signal.SIGHUP and old_handlers[number] is signal.SIG_IGN
             if number != spared and not under_nohup:
                 signal.signal(number, on_first_signal)
-        if _record in old_handlers.values():  # an enclosing context has been deferring signals
+        if _defer in old_handlers.values():  # an enclosing context has been deferring signals
             deliver_deferred()
         yield
     finally:
         _entered.remove(on_first_signal)
         _received.clear()
-        # Unblock before the old handlers return, so that `_record` still gets a signal that is pending.
+        # Unblock before the old handlers return, so that `_defer` still gets a signal that is pending.
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked_before)
         for number, handler in old_handlers.items():
             signal.signal(number, handler)
+
+
+def ignore_signals() -> None:
+    """Ignore SIGINT, SIGTERM and SIGHUP, for good or until the enclosing :func:`interruptible` context ends.
+    This is for a process whose parent acts on them, and for a command that is already obeying one.
+    """
+    if _in_main_thread():
+        for number in INTERRUPTING:
+            signal.signal(number, signal.SIG_IGN)
+        _received.clear()
+
+
+def defer_signals() -> None:
+    """Defer SIGINT, SIGTERM and SIGHUP until the enclosing :func:`interruptible` context ends. Call
+    this when an operation starts to clean up or can no longer be undone, so that no signal interrupts it.
+    """
+    if _entered and _in_main_thread():
+        _install_deferring_handler()
+        # Programs that the cleanup starts inherit the mask, so Ctrl-C at the terminal does not end them.
+        signal.pthread_sigmask(signal.SIG_BLOCK, INTERRUPTING)
+        _received.clear()
+
+
+def _install_deferring_handler() -> None:
+    for number in INTERRUPTING:
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            signal.signal(number, _defer)
+
+
+def _defer(number: int, _: FrameType | None) -> None:
+    _deferred.append(number)
+
+
+@contextmanager
+def deferring() -> Iterator[None]:
+    """In this context, defer SIGINT, SIGTERM and SIGHUP. The next :func:`interruptible` context within
+    it acts on them. This closes the gaps between the operations of one command.
+    """
+    if not _in_main_thread():
+        yield
+        return
+    old_handlers = {number: signal.getsignal(number) for number in INTERRUPTING}
+    if _defer not in old_handlers.values():
+        _deferred.clear()  # of an earlier command in this process
+    _install_deferring_handler()
+    try:
+        yield
+    finally:
+        for number, handler in old_handlers.items():
+            signal.signal(number, handler)
+
+
+def deliver_deferred() -> None:
+    """Act on the deferred signals as if they came now."""
+    while _deferred:
+        signal.raise_signal(_deferred.pop(0))
+
+
+def raise_if_interrupted() -> None:
+    """Raise `InterruptedBySignalError` again if a signal has arrived and cleanup has not started.
+
+    The handler raises wherever the main thread happens to be. The exception is lost if that is a finalizer or
+    code that tolerates errors.
+    """
+    if _received and _in_main_thread():
+        raise _interruption(_received.pop())
+
+
+def _in_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
+
+
+def _interruption(name: str) -> InterruptedBySignalError:
+    error = InterruptedBySignalError(name=name)
+    if _from_recovery:
+        error.message = "Interrupted by a recovery: the job has lost a node."
+    return error
+
+
+def _on_recovery_signal(number: int, _: FrameType | None) -> None:
+    if not _entered:  # the operation has just ended
+        return
+    _from_recovery.append(number)
+    interrupts_cleanup = len(_from_recovery) > 1
+    if interrupts_cleanup:
+        raise _interruption(signal.SIGTERM.name)
+    # A deferred SIGTERM would hit the command's next operation, but this signal is only meant for this one.
+    if signal.getsignal(signal.SIGTERM) is not _defer:
+        signal.raise_signal(signal.SIGTERM)
+
+
+def recovery_signals(pid: int, patience: float) -> list[tuple[int, float]]:
+    """Return the signals with which a recovery ends the command of a take or migration, each with the seconds
+    to wait for that afterwards. A stopped command is killed sooner, and so is one of an earlier release,
+    which knows only SIGTERM.
+
+    :param patience: the seconds for an orderly abort.
+    """
+    steps: list[tuple[int, float]] = [(signal.SIGTERM, patience)]
+    with suppress(OSError), Path(f"/proc/{pid}/status").open("rb") as status:
+        fields = dict(line.split()[:2] for line in status if line.startswith((b"State:", b"SigCgt:")))
+        # SigCgt is a hexadecimal mask of the signals that have a handler, with signal 1 in bit 0 (proc(5)).
+        caught_mask = int(fields.get(b"SigCgt:", b"0"), 16)
+        has_handler = caught_mask & (1 << (_RECOVERY_SIGNAL - 1))
+        if has_handler and fields[b"State:"] != b"T":  # T is stopped
+            steps = [(_RECOVERY_SIGNAL, seconds) for seconds in (patience, *_RECOVERY_PAUSES)]
+    return [*steps, (signal.SIGKILL, _KILLED_SECONDS)]

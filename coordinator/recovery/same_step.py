@@ -181,15 +181,15 @@ class SameStepRecovery:
             }
             self._note_answers(rescue_answers, stored)
             is_new_plan = stored["number"] == rescue_number
+            save_failure = ""
             if is_new_plan:  # its tensors must still be saved
                 stored["restore_bytes"] = restore_bytes
-                self._save(rescue_answers, trees)
+                save_failure = self._save(rescue_answers, trees)
             try:
                 self._holders.require_all(stored["plan"])
             except RollbackNeededError as error:
-                # If `_save` has noted a node's failure, that explains the missing file best.
-                raise RollbackNeededError(self.report.reason or str(error)) from error
-            self.report.reason = ""
+                # A node's failure explains the missing file best.
+                raise RollbackNeededError(save_failure or str(error)) from error
         except (RollbackNeededError, CwError) as error:
             self.give_up(error)
 
@@ -228,8 +228,10 @@ class SameStepRecovery:
                 break
         return answers, new_plan
 
-    def _save(self, rescue_answers: Mapping[str, RescueAnswer], trees: Mapping[str, list[int]]) -> None:
-        """Have the nodes save the tensors that the plan needs, from surviving ranks or from the mirror."""
+    def _save(self, rescue_answers: Mapping[str, RescueAnswer], trees: Mapping[str, list[int]]) -> str:
+        """Have the nodes save the tensors that the plan needs, from surviving ranks or from the mirror.
+        Return the last failure of a node, or "".
+        """
         ranks = {}
         for node, answer in rescue_answers.items():
             surviving_ranks = [report["own"]["rank"] for report in answer["reports"]]
@@ -240,14 +242,16 @@ class SameStepRecovery:
             node: messages.SaveQuestion(job=self._job, kept=plan, trees=trees.get(node, []))
             for node, plan in plans.items()
         }
+        failure = ""
         for node, saved in self._ask(messages.SAVE, questions, _COPY_LIMIT).items():
             if isinstance(saved, CwError):  # not fatal: another node may have the same tensors
-                self.report.reason = f"{node}: {saved.message}"
+                failure = f"{node}: {saved.message}"
             else:
                 self._holders.note_offered(node, saved["files"])
                 for rank in saved.get("damaged", ()):
-                    self.report.reason = f"the mirror's copy of rank {rank} on {node} fails its checksum"
-                    warn_once(f"{self.report.reason}; test that node's memory")
+                    failure = f"the mirror's copy of rank {rank} on {node} fails its checksum"
+                    warn_once(f"{failure}; test that node's memory")
+        return failure
 
     def _plan_for(self, node: str, ranks: Iterable[int]) -> StoredReplayPlan:
         assert self._stored_plan is not None
@@ -354,17 +358,22 @@ class SameStepRecovery:
                     for node, ranks in self._ranks.items()
                 }
             )
-            plans = [self._plan_for(node, states[tree]["ranks"]) for tree, node in enumerate(job.nodes)]
-            with self._cluster.connect(list(self._ranks)) as clients:
-                orders = {
-                    tree: (clients[node], messages.ReplayQuestion(job=job.id, tree=tree, kept=plans[tree]))
-                    for tree, node in enumerate(job.nodes)
-                }
-                # The nodes first read the mirror's versions for their checksums.
-                limit = _STOP_LIMIT if stored["plan"].get("mirrored") else _QUICK_LIMIT
-                answers_of(ask_each(messages.REPLAY, orders, limit))
+            self._order_replay(job, stored, states)
         except (RollbackNeededError, CwError) as error:
             self.give_up(error)
+
+    def _order_replay(
+        self, job: ClusterJob, stored: StoredReplayPlan, states: Mapping[int, HookAnswer]
+    ) -> None:
+        plans = [self._plan_for(node, states[tree]["ranks"]) for tree, node in enumerate(job.nodes)]
+        with self._cluster.connect(list(self._ranks)) as clients:
+            orders = {
+                tree: (clients[node], messages.ReplayQuestion(job=job.id, tree=tree, kept=plans[tree]))
+                for tree, node in enumerate(job.nodes)
+            }
+            # The nodes first read the mirror's versions for their checksums.
+            limit = _STOP_LIMIT if stored["plan"].get("mirrored") else _QUICK_LIMIT
+            answers_of(ask_each(messages.REPLAY, orders, limit))
 
     def _poll_hooks(self, job: ClusterJob) -> dict[int, HookAnswer]:
         states = answers_of(hook_states(job, self._cluster))

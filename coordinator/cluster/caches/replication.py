@@ -15,6 +15,7 @@ from base64 import b64encode
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster
 from cw_snapshot.coordinator.cluster.caches.inventory import (
@@ -43,6 +44,9 @@ from cw_snapshot.legacy.index_replication import IndexReplication
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit, encode_commit
 from cw_snapshot.storage.format.index import ChunkIndex
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.cluster.caches.inventory import PinnedSnapshot
 
 _PARTNERS_ASKED = 4
 _REASONS_SHOWN = 4
@@ -85,19 +89,14 @@ class Replication:
         self._config_and_keys = config_and_keys(repository.backend)
         mark_caches_in_use(settings)
 
-        partner_candidates = self._neighbours() if len(self._nodes) == 1 else []
+        partner_candidates = self._partner_candidates() if len(self._nodes) == 1 else []
         nodes_to_ask = list(cluster.nodes) if everywhere else [*self._nodes, *partner_candidates]
         inventory = CacheInventory(
             cluster, nodes_to_ask, op.job, SHORT_TIMEOUT if partner_candidates else CALL_TIMEOUT
         )
         self._nodes_with_cache = list(inventory.limits)  # only a node with a cache reports a size limit
 
-        older = [
-            pinned
-            for pinned in inventory.pinned.values()
-            if pinned.pin.repository == repository_name(settings)
-            or is_same_repository(pinned.pin.small, self._config_and_keys)
-        ]
+        older = self._pinned_for_repository(inventory)
         self._older_entries = [*inventory.unpinned, *(pinned.entry for pinned in older)]
         cached_commits = [pinned.pin.snapshot for pinned in older]
         self.before = tuple(dict.fromkeys([*repository.predecessors(op.job), *cached_commits]))
@@ -109,13 +108,22 @@ class Replication:
         self._nodes += partners_with_cache[:1]
         self._partner_of = holders_of(self._nodes, cluster.zones)
         self._agents_know_shares = inventory.older_agents.isdisjoint(self._nodes)
-        self.why_not = _summary(self._obstacles(inventory))
+        self.why_not = _summary(self._unusable_caches(inventory))
         """Why the snapshot won't be cached; empty if it will."""
         lacks_partner = len(self._nodes) == 1
         if lacks_partner and not self.why_not:
             self.why_not = f"no other node offers a cache (asked: {', '.join(partner_candidates) or 'none'})"
 
-    def _neighbours(self) -> list[str]:
+    def _pinned_for_repository(self, inventory: CacheInventory) -> list[PinnedSnapshot]:
+        """Return the job's cached snapshots that belong to this take's repository."""
+        return [
+            pinned
+            for pinned in inventory.pinned.values()
+            if pinned.pin.repository == repository_name(self._settings)
+            or is_same_repository(pinned.pin.small, self._config_and_keys)
+        ]
+
+    def _partner_candidates(self) -> list[str]:
         """Return the nodes that could keep a one-node job's second copy, those of other zones first."""
         ring = list(self._cluster.nodes)
         position = ring.index(self._nodes[0])
@@ -124,7 +132,7 @@ class Replication:
         elsewhere = [node for node in following if self._cluster.zones.get(node, zone) != zone]
         return list(dict.fromkeys([*elsewhere[:_PARTNERS_ASKED], *following[:_PARTNERS_ASKED]]))
 
-    def _obstacles(self, inventory: CacheInventory) -> dict[str, str]:
+    def _unusable_caches(self, inventory: CacheInventory) -> dict[str, str]:
         """Return the nodes whose caches can't be used, each with a reason that names it."""
         reasons = {}
         for node in self._nodes:
@@ -173,11 +181,13 @@ class Replication:
         entry = EntryOnNodes(self._cluster, self._job, self.entry, repository_url(self._settings))
         by_shares = self._agents_know_shares and all("share" in result for result in results)
         inventory = CacheInventory(self._cluster, self._nodes, self._job, CALL_TIMEOUT, names=not by_shares)
-        self._failed_caches |= self._obstacles(inventory)
+        self._failed_caches |= self._unusable_caches(inventory)
         if by_shares:
             # From here on, each call of `entry` adds the nodes that fail to `self._failed_caches`.
             entry = replace(entry, left_out=self._failed_caches)
-            held = self._copy_shares(entry, pending, [result["share"] for result in results], inventory)
+            shares = [result["share"] for result in results]
+            self._complete_own_shares(entry, pending, shares, inventory)
+            held = self._copy_to_partners(entry, pending, shares, inventory)
             self._pin_shares(entry, pending, pin, held)
         elif not self._failed_caches:  # older agents cache a snapshot whole, or not at all
             self._replicate_for_older_agents(entry, inventory, pending, index, pin)
@@ -199,25 +209,14 @@ class Replication:
         else:
             self._pinned_on = self._nodes
 
-    def _copy_shares(
+    def _complete_own_shares(
         self, entry: EntryOnNodes, pending: Commit, shares: Sequence[Share], inventory: CacheInventory
-    ) -> dict[str, dict[str, Share]]:
-        """Have each node complete the shares of its trees, and then its partner copy them. Return the shares
-        that each node then holds, by the number of their tree.
+    ) -> None:
+        """Have each node fetch what it lacks of its own trees' shares.
 
         A node's share is incomplete at first if its tree reuses packs that the node has not cached. It looks
         for those on the nodes of the trees with which it shares chunks (`tree.peers`), and on their partners.
         """
-
-        def fetch_into_caches(shares_by_node: Mapping[str, Sequence[HeldShare]]) -> None:
-            no_locations = CacheLocations(self._job, peers={}, objects={})
-            entry.fill(
-                {
-                    node: no_locations.with_shares(node_shares, inventory.peers)
-                    for node, node_shares in shares_by_node.items()
-                }
-            )
-
         # `tree.peers` names other trees by their `locations`.
         node_of = {tree.locations: tree.node for tree in pending.nodes}
         first_copies: dict[str, list[HeldShare]] = defaultdict(list)
@@ -228,8 +227,12 @@ class Replication:
                 first_copies[tree.node].append(
                     HeldShare(share, [node for node in sources if node in inventory.peers])
                 )
-        fetch_into_caches(first_copies)
+        self._fetch_into_caches(entry, first_copies, inventory)
 
+    def _copy_to_partners(
+        self, entry: EntryOnNodes, pending: Commit, shares: Sequence[Share], inventory: CacheInventory
+    ) -> dict[str, dict[str, Share]]:
+        """Make the second copies. Return the shares that each node then holds, by their tree's number."""
         second_copies: dict[str, list[HeldShare]] = defaultdict(list)
         shares_held: dict[str, dict[str, Share]] = {node: {} for node in self._nodes}
         for number, (tree, share) in enumerate(zip(pending.nodes, shares, strict=True)):
@@ -238,12 +241,18 @@ class Replication:
                 second_copies[partner].append(HeldShare(share, [tree.node]))
                 shares_held[tree.node][str(number)] = share
                 shares_held[partner][str(number)] = share
-        fetch_into_caches(second_copies)
+        self._fetch_into_caches(entry, second_copies, inventory)
         return {
             node: node_shares
             for node, node_shares in shares_held.items()
             if node_shares and node not in self._failed_caches
         }
+
+    def _fetch_into_caches(
+        self, entry: EntryOnNodes, wanted: Mapping[str, Sequence[HeldShare]], inventory: CacheInventory
+    ) -> None:
+        empty = CacheLocations(self._job, peers={}, objects={})
+        entry.fill({node: empty.with_shares(shares, inventory.peers) for node, shares in wanted.items()})
 
     def _pin_shares(
         self, entry: EntryOnNodes, pending: Commit, pin: CachePin, held: Mapping[str, dict[str, Share]]

@@ -104,7 +104,7 @@ def find_links(flows: FlowReadings, switches: Mapping[str, str], zones: Mapping[
     builder.add_ends_of_traces()
     builder.add_groups(in_untraced_network, zones)
 
-    paths = np.where(usable[:, None], np.column_stack(builder.columns), -1)
+    paths = np.where(usable[:, None], np.column_stack(builder.path_columns), -1)
     ends, kinds, ports = (np.concatenate(parts) for parts in zip(*builder.links, strict=True))
     crossed = {flows.addresses[port] for port in np.unique(routes[routes >= 0]).tolist()}
     unused = [address for address in switches if address not in crossed]
@@ -123,6 +123,13 @@ def find_links(flows: FlowReadings, switches: Mapping[str, str], zones: Mapping[
     )
 
 
+def _first_hops(flows: FlowReadings, routes: Integers) -> Integers:
+    """Return for each NIC an address at which its flows enter a leaf, or -1."""
+    first_hop = np.full(len(flows.nics), -1)
+    np.maximum.at(first_hop, flows.source, routes[:, 0])
+    return first_hop
+
+
 def _traced_to_their_end(flows: FlowReadings, known_hops: Integers) -> Flags:
     """Return the dead flows whose traces end at the fault, and not at a router that has yet to answer.
 
@@ -136,17 +143,16 @@ def _traced_to_their_end(flows: FlowReadings, known_hops: Integers) -> Flags:
 
     # Dead flows from one NIC to one leaf port most likely end at the same fault, so the longest trace counts.
     dead = np.flatnonzero(flows.hops < 0)
-    leaf = np.full(len(flows.nics), -1)
-    np.maximum.at(leaf, flows.source, flows.routes[:, 0])
-    keys = flows.source[dead] * (len(flows.addresses) + 1) + leaf[flows.target[dead]] + 1
+    target_port = _first_hops(flows, flows.routes)[flows.target[dead]] + 1  # 0 if unknown
+    keys = flows.source[dead] * (len(flows.addresses) + 1) + target_port  # one number for each pair
     _, group = np.unique(keys, return_inverse=True)
     longest = np.zeros(len(dead), np.int64)
     np.maximum.at(longest, group, known_hops[dead])
 
     ends_at_fault = np.zeros(len(known_hops), np.bool_)
-    ends_at_fault[dead] = (known_hops[dead] == longest[group]) & ~unanswered[
-        flows.source[dead], known_hops[dead]
-    ]
+    is_longest = known_hops[dead] == longest[group]
+    may_await_answer = unanswered[flows.source[dead], known_hops[dead]]
+    ends_at_fault[dead] = is_longest & ~may_await_answer
     return ends_at_fault
 
 
@@ -202,14 +208,13 @@ class _Builder:
         self._switch_of = np.append(
             self._add_names([switches.get(address, address) for address in flows.addresses]), self._unseen
         )
-        first_hop = np.full(count, -1)
-        np.maximum.at(first_hop, flows.source, routes[:, 0])
+        first_hop = _first_hops(flows, routes)
         self._leaf = self._switch_of[first_hop]
         """For each NIC its leaf; for a bonded NIC, which is plugged into two, one of them."""
         nics = np.arange(count)
         self.links: list[tuple[Integers, Integers, Integers]] = []
         """Batches of links, each as (ends, kinds, ports)."""
-        self.columns: list[Integers] = [flows.source, count + flows.target]
+        self.path_columns: list[Integers] = [flows.source, count + flows.target]
         """The columns of `LinkTable.paths`: each has one link, or -1, for every flow."""
 
         # A bonded NIC has one link for both of its leaves, so neither leaf may be named as that link's end.
@@ -217,8 +222,8 @@ class _Builder:
         enters_other_leaf = (entered != self._unseen) & (entered != self._leaf[flows.source])
         bonded = np.isin(nics, flows.source[enters_other_leaf])
         self._only_leaf = np.where(bonded, self._unseen, self._leaf)
-        self._add(LinkKind.NIC, nics, self._only_leaf, np.where(bonded, -1, first_hop))
-        self._add(LinkKind.NIC, self._only_leaf, nics)
+        self._add_links(LinkKind.NIC, nics, self._only_leaf, np.where(bonded, -1, first_hop))
+        self._add_links(LinkKind.NIC, self._only_leaf, nics)
 
     def add_switch_links(self, is_named: Flags) -> None:
         """Add the links between consecutive hops of the routes.
@@ -233,8 +238,10 @@ class _Builder:
 
         # The address that a hop enters identifies its link. If that address answers for several ports, the
         # switch that the hop comes from is needed too. `sample` has one hop for each link.
-        shared = self._shared_addresses(from_address, to_address, is_named)
-        keys = to_address * len(self.names) + np.where(shared[to_address], self._switch_of[from_address], 0)
+        multiport = self._multiport_addresses(from_address, to_address, is_named)
+        keys = to_address * len(self.names) + np.where(
+            multiport[to_address], self._switch_of[from_address], 0
+        )
         _, sample, link = np.unique(keys, return_index=True, return_inverse=True)
         # A link's source is read from its sample. Prefer a sample whose flow has no assumed first hop.
         flow_of_hop, _ = np.nonzero(crossed)
@@ -244,29 +251,29 @@ class _Builder:
 
         columns = np.full(crossed.shape, -1)
         port = to_address[sample]
-        first_link = self._add(
+        first_link = self._add_links(
             LinkKind.SWITCHES, self._switch_of[from_address[sample]], self._switch_of[port], port
         )
         columns[crossed] = first_link + link
-        self.columns += list(columns.T)
+        self.path_columns += list(columns.T)
 
-    def _shared_addresses(self, from_address: Integers, to_address: Integers, is_named: Flags) -> Flags:
+    def _multiport_addresses(self, from_address: Integers, to_address: Integers, is_named: Flags) -> Flags:
         """Return which addresses answer for several ports: those reached from a NIC and from a switch, or
         from two switches that are known to differ.
         """
-        shared = np.zeros(len(is_named), np.bool_)
-        shared[to_address[np.isin(to_address, self._routes[:, 0])]] = True
-        # A shared address identifies its switch, which may show more addresses to be shared. So repeat.
+        multiport = np.zeros(len(is_named), np.bool_)
+        multiport[to_address[np.isin(to_address, self._routes[:, 0])]] = True
+        # A multiport address identifies its switch, which may show more addresses to be multiport. So repeat.
         while True:
-            from_known_switch = (is_named | shared)[from_address]
+            from_known_switch = (is_named | multiport)[from_address]
             any_predecessor = np.zeros(len(is_named), np.int64)
             any_predecessor[to_address[from_known_switch]] = self._switch_of[from_address[from_known_switch]]
             with_two_predecessors = to_address[
                 from_known_switch & (self._switch_of[from_address] != any_predecessor[to_address])
             ]
-            if shared[with_two_predecessors].all():
-                return shared
-            shared[with_two_predecessors] = True
+            if multiport[with_two_predecessors].all():
+                return multiport
+            multiport[with_two_predecessors] = True
 
     def add_ends_of_traces(self) -> None:
         """Add a link behind each switch at which the traces of dead flows end."""
@@ -283,11 +290,13 @@ class _Builder:
         next_switch = np.where(before_leaf, self._only_leaf[flows.target], self._unseen)[cut_off]
         targets = np.zeros(len(sources), np.int64)
         targets[link] = next_switch
-        targets[link[next_switch != targets[link]]] = self._unseen
+        disagrees = next_switch != targets[link]  # with the flow whose switch was assigned last
+        targets[link[disagrees]] = self._unseen
 
         column = np.full(len(cut_off), -1)
-        column[cut_off] = link + self._add(LinkKind.TRACES_END, sources, targets)
-        self.columns.append(column)
+        first_link = self._add_links(LinkKind.TRACES_END, sources, targets)
+        column[cut_off] = first_link + link
+        self.path_columns.append(column)
 
     def add_groups(self, in_untraced_network: Flags, zones: Mapping[str, str]) -> None:
         """Add a link out of and a link into each zone or subnet, for the flows that have no routes."""
@@ -309,8 +318,10 @@ class _Builder:
         shares_group = np.bincount(group)[group] > 1
         crossing = in_untraced_network & (group[flows.source] != group[flows.target])
         for nics, ends in ((flows.source, (groups, unseen)), (flows.target, (unseen, groups))):
-            first_link = self._add(LinkKind.GROUP, *ends)
-            self.columns.append(np.where(crossing & shares_group[nics], first_link + group[nics] - start, -1))
+            first_link = self._add_links(LinkKind.GROUP, *ends)
+            self.path_columns.append(
+                np.where(crossing & shares_group[nics], first_link + group[nics] - start, -1)
+            )
 
     def tiers(self) -> Integers:
         """Return `LinkTable.tiers`. A switch's tier is its distance from the nearer end of a route."""
@@ -333,7 +344,7 @@ class _Builder:
         self.names.extend(positions)
         return np.array([positions[name] for name in names], np.int64)
 
-    def _add(
+    def _add_links(
         self, kind: LinkKind, sources: Integers, targets: Integers, ports: Integers | None = None
     ) -> int:
         """Append links, and return the number of the first."""

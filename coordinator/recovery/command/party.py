@@ -77,6 +77,14 @@ class RecoverRequest:
     """A policy's note that the job is down: the incarnation's `started`, and since when."""
 
 
+def _was_taken_to_stop(job: ClusterJob, commit: Commit) -> bool:
+    """Return whether a snapshot is that of a `take --stop`, which has then killed the trees on purpose."""
+    if job.leaving:  # an earlier try of a recovery has killed them
+        return False
+    is_of_this_incarnation = commit.snapshot != job.restored_from and commit.incarnation == job.incarnation
+    return is_of_this_incarnation and summary_of(commit).get("stops_job", False)
+
+
 class RecoverCommand(Party):
     """One run of `cw-snapshot recover`, and what its steps have found."""
 
@@ -114,7 +122,7 @@ class RecoverCommand(Party):
         self._operation: Operation | None = None
         self._placement_notes: list[str] = []
         self._log = log
-        self._logged = ""
+        self._last_waiting_line = ""
         limit = timedelta() if request.plan_only else request.wait
         self._detector = FailureDetector(
             self.job, self.jobs, cluster, settings, request.assume_dead, request.broken, limit
@@ -127,16 +135,16 @@ class RecoverCommand(Party):
     # -- steps --------------------------------------------------------------------------
 
     def survey(self) -> Knowledge:
-        return self._learn(self._detector.survey())
+        return self._adopt_survey(self._detector.survey())
 
     def ask_again(self, knowledge: Knowledge) -> Knowledge:
         line = self._detector.waiting_line(self.latest)
-        if line != self._logged:
+        if line != self._last_waiting_line:
             self._log(line)
-        self._logged = line
-        return self._learn(self._detector.survey_again(self.latest))
+        self._last_waiting_line = line
+        return self._adopt_survey(self._detector.survey_again(self.latest))
 
-    def _learn(self, latest: NodeLossReport) -> Knowledge:
+    def _adopt_survey(self, latest: NodeLossReport) -> Knowledge:
         self.latest = latest
         return replace(latest.knowledge, role=Role.PLAN if self.request.plan_only else Role.COMMAND)
 
@@ -148,7 +156,9 @@ class RecoverCommand(Party):
         if not self.request.plan_only:
             self.jobs.mark_stop_requested(self.latest.job)
         self.timer.report = RecoverReport(self.job)
-        return self._learn(replace(self.latest, loss=replace(knowledge.loss, is_over=True, is_stopped=True)))
+        return self._adopt_survey(
+            replace(self.latest, loss=replace(knowledge.loss, is_over=True, is_stopped=True))
+        )
 
     def settle(self, knowledge: Knowledge) -> Knowledge | None:
         """Abort the job's takes and migrations, and complete or undo a migration that was interrupted.
@@ -198,12 +208,7 @@ class RecoverCommand(Party):
         self.timer.time_death(self.latest)
         self.timer.lap("choice")
 
-        # The snapshot may be that of a `take --stop`, which has then killed the trees on purpose. But with
-        # `leaving`, an earlier try of a recovery has killed them.
-        is_of_this_incarnation = (
-            newest.snapshot != job.restored_from and newest.incarnation == job.incarnation
-        )
-        stopping = is_of_this_incarnation and not job.leaving and summary_of(newest).get("stops_job", False)
+        stopping = _was_taken_to_stop(job, newest)
         # With the same-step hook, the survivors' newest state is saved (rescued) before they are killed.
         hook = has_hook(newest) if job.in_containers else wants_same_step(job.labels)
         return replace(knowledge, stopping=stopping, has_hook=hook, needs_rescue=hook)
@@ -286,23 +291,25 @@ class RecoverCommand(Party):
         policy repeats them every few seconds.
         """
         if not self._operation:  # it exists already if a same-step replay was given up
-            job = self.latest.job
-            self.lost_job = job
-            details: OperationDetails = {"owner": owner_of(job), "snapshot": self.commits[0].snapshot}
-            details["lost_nodes"] = self.report.lost_nodes
-            if self.request.outage:
-                incarnation_started, down_since = self.request.outage
-                if incarnation_started == job.started:
-                    self.waited = round(max(0.0, runtime.time() - down_since), 1)
-                    details["waited_seconds"] = self.waited
-            self.recording.enter_context(interruptible())
-            record = self.recording.enter_context(
-                operation(self.settings, "recover", job.id, details, nodes=job.nodes)
-            )
-            self._operation = record
-            self.report.operation = record.id
-            self.recording.callback(lambda: record.result.update(asdict(self.report)))
+            self._open_record(self.latest.job)
         self.phase("stop")
+
+    def _open_record(self, job: ClusterJob) -> None:
+        self.lost_job = job
+        details: OperationDetails = {"owner": owner_of(job), "snapshot": self.commits[0].snapshot}
+        details["lost_nodes"] = self.report.lost_nodes
+        if self.request.outage:
+            incarnation_started, down_since = self.request.outage
+            if incarnation_started == job.started:
+                self.waited = round(max(0.0, runtime.time() - down_since), 1)
+                details["waited_seconds"] = self.waited
+        self.recording.enter_context(interruptible())
+        record = self.recording.enter_context(
+            operation(self.settings, "recover", job.id, details, nodes=job.nodes)
+        )
+        self._operation = record
+        self.report.operation = record.id
+        self.recording.callback(lambda: record.result.update(asdict(self.report)))
 
     def phase(self, name: str) -> None:
         if self._operation:
@@ -336,7 +343,7 @@ class RecoverCommand(Party):
         ]
         self.report.notes[:] = other_notes + self._placement_notes
 
-    def _end_proof(self) -> None:
+    def _report_end_of_survey(self) -> None:
         """Report the time spent waiting for proof of death, and the `--broken` nodes that the job lacks."""
         if not self.request.plan_only:
             self.timer.lap("proof")
@@ -346,7 +353,7 @@ class RecoverCommand(Party):
     def _report_loss(self) -> None:
         latest = self.latest
         report = self.report
-        self._end_proof()
+        self._report_end_of_survey()
         report.causes = latest.causes
         # An `unfinished` node is healthy: only an earlier restore or migration did not finish there.
         report.lost_nodes = [node for node, cause in latest.causes.items() if cause != "unfinished"]
@@ -362,7 +369,7 @@ class RecoverCommand(Party):
         job = self.latest.job
         loss = self.latest.loss
         report = self.report
-        self._end_proof()
+        self._report_end_of_survey()
         if loss.is_stopped:
             report.state = "stopped"
         elif loss.exit_codes:

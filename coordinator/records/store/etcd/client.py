@@ -70,6 +70,44 @@ class EtcdAnswer(Generic[_M]):
     """Whether another attempt may have reached etcd too."""
 
 
+class _CallAttempts(Generic[_M]):
+    """The attempts of one call, at a cluster of so many `members`."""
+
+    def __init__(self, members: int) -> None:
+        self._members = members
+        self._failure_count = 0
+        self.open: dict[asyncio.Task[_M | str], str] = {}
+        """The endpoint of each attempt whose result has not been read."""
+        self.failures: dict[str, str] = {}
+        """By endpoint, the reason of its last failure."""
+        self.possible_deliveries = 0
+        """How many attempts may have reached etcd."""
+
+    def start(self, endpoint: str, attempt: Coroutine[Any, Any, _M | str]) -> None:
+        self.open[asyncio.create_task(attempt)] = endpoint
+        self.possible_deliveries += 1
+
+    def note_failure(self, endpoint: str, reason: str) -> None:
+        self.failures[endpoint] = reason
+        self._failure_count += 1
+        if _NOT_CONNECTED.search(reason):
+            self.possible_deliveries -= 1
+
+    @property
+    def all_have_failed(self) -> bool:
+        return len(self.failures) == self._members and not self.open
+
+    @property
+    def is_end_of_round(self) -> bool:
+        return self._failure_count % self._members == 0
+
+    def cancel_open(self) -> None:
+        for task in self.open:
+            was_pending = task.cancel()
+            if not was_pending:
+                task.exception()  # asyncio logs an exception that nobody has retrieved
+
+
 class EtcdClient:
     """The connections to the members of one etcd cluster. Its coroutines run through :meth:`run`."""
 
@@ -119,56 +157,42 @@ class EtcdClient:
         endpoints = self.config.endpoints
         deadline = loop.time() + DEADLINE_SECONDS
         order = cycle((*endpoints[self._preferred :], *endpoints[: self._preferred]))
-        open_attempts: dict[asyncio.Task[_M | str], str] = {}
-        failures: dict[str, str] = {}
-        possible_deliveries = 0  # the attempts that may have reached etcd
-        attempts_failed = 0
+        attempts: _CallAttempts[_M] = _CallAttempts(len(endpoints))
         try:
             while True:
                 seconds_left = deadline - loop.time()
                 if seconds_left <= 0:
                     break
                 endpoint = next(order)
-                task = asyncio.create_task(self.attempt(endpoint, method, request, answer, seconds_left))
-                open_attempts[task] = endpoint
-                possible_deliveries += 1
-
+                attempts.start(endpoint, self.attempt(endpoint, method, request, answer, seconds_left))
                 done, _ = await asyncio.wait(
-                    open_attempts,
+                    attempts.open,
                     timeout=min(seconds_left, _HEDGE_SECONDS),
                     return_when=asyncio.FIRST_COMPLETED,
                 )
                 for task in done:
-                    endpoint = open_attempts.pop(task)
+                    endpoint = attempts.open.pop(task)
                     answer_or_reason = task.result()
                     if not isinstance(answer_or_reason, str):
                         self._preferred = endpoints.index(endpoint)
                         self._last_call_failed = False
-                        return EtcdAnswer(answer_or_reason, repeated=possible_deliveries > 1)
-                    failures[endpoint] = answer_or_reason
-                    if _NOT_CONNECTED.search(answer_or_reason):
-                        possible_deliveries -= 1
-                    attempts_failed += 1
+                        return EtcdAnswer(answer_or_reason, repeated=attempts.possible_deliveries > 1)
+                    attempts.note_failure(endpoint, answer_or_reason)
 
                 # If all members fail, they may be electing a leader. That is not worth waiting for if no
                 # member could be reached, or if the last call has already waited in vain.
-                all_have_failed = len(failures) == len(endpoints) and not open_attempts
-                waiting_is_useless = self._last_call_failed or not possible_deliveries
-                if all_have_failed and waiting_is_useless:
+                waiting_is_useless = self._last_call_failed or not attempts.possible_deliveries
+                if attempts.all_have_failed and waiting_is_useless:
                     break
-                has_round_failed = done and attempts_failed % len(endpoints) == 0
-                if has_round_failed:
+                if done and attempts.is_end_of_round:
                     await asyncio.sleep(_PAUSE_SECONDS)
             # These members were silent until the deadline. Their connections may be dead.
-            for endpoint in open_attempts.values():
+            for endpoint in attempts.open.values():
                 self._disconnect(endpoint)
         finally:
-            for task in open_attempts:
-                was_pending = task.cancel()
-                if not was_pending:
-                    task.exception()  # asyncio logs an exception that nobody has retrieved
+            attempts.cancel_open()
         self._last_call_failed = True
-        raise self.outage({endpoint: failures.get(endpoint, _SILENT) for endpoint in endpoints})
+        raise self.outage({endpoint: attempts.failures.get(endpoint, _SILENT) for endpoint in endpoints})
 
     async def attempt(
         self, endpoint: str, method: str, request: Message, answer: type[_M], seconds: float
