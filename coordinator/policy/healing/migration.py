@@ -25,6 +25,7 @@ from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue
 from cw_snapshot.coordinator.policy.healing.network_signs import NetworkSigns
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.operation_types import OperationResultJson, TreeMoveJson
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import namespace_of
 from cw_snapshot.coordinator.schedulers.node_lines import merge_lines, moves_text
@@ -327,7 +328,7 @@ def report_interrupted(supervisor: JobSupervisor, job: ClusterJob, attempt: Migr
 
     Call this once no command works on the job.
     """
-    trees = [
+    trees: list[TreeMoveJson] = [
         {"tree": int(tree), "from": node, "to": job.nodes[int(tree)]} for tree, node in attempt.trees.items()
     ]
     moved = supervisor.whole and all(tree["from"] != tree["to"] for tree in trees)
@@ -341,8 +342,14 @@ def report_interrupted(supervisor: JobSupervisor, job: ClusterJob, attempt: Migr
         blocker = Blocker("interrupted", "the runner that began the migration ended before the migration did")
         supervisor.alert(_REASON, "not migrated", blocker, evidence)
         return
-    route = moves_text({str(tree["from"]): str(tree["to"]) for tree in trees})
+    route = moves_text({tree["from"]: tree["to"] for tree in trees})
     supervisor.log(f"{result} {route}; an earlier runner began this migration")
     snapshot = job.restored_from if restarted else None
-    report = {"job": job.id, "trees": trees, "restarted": restarted, "snapshot": snapshot}
-    supervisor.report_success(state, _REASON, evidence, "migrate", {**report, "pause_seconds": None})
+    report: OperationResultJson = {
+        "job": job.id,
+        "trees": trees,
+        "restarted": restarted,
+        "snapshot": snapshot,
+        "pause_seconds": None,
+    }
+    supervisor.report_success(state, _REASON, evidence, "migrate", report)

@@ -13,11 +13,11 @@ often, so it keeps them from repeating their reports, of which there are three k
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Literal, ParamSpec, TypeVar
 
 from cw_snapshot.coordinator.diagnostics.fabric.monitor import FabricMonitor
 from cw_snapshot.coordinator.host import runtime
@@ -40,6 +40,7 @@ from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.leader import NotLeaderError
+from cw_snapshot.coordinator.records.operation_types import OperationResultJson
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import CwError
@@ -327,7 +328,7 @@ class JobSupervisor:
         why: str,
         evidence: Sequence[str],
         command: Literal["recover", "migrate"],
-        report: Mapping[str, Any],
+        report: OperationResultJson,
     ) -> None:
         """Save a successful recovery or migration, and queue its event.
 
