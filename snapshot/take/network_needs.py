@@ -65,6 +65,7 @@ def with_communicators(
     findings: list[Finding] = []
     # Only a rank that was started with `--keep-communicators` reports `keep`.
     if any("keep" in status for status in statuses):
+        # Record the layout now: the job is already paused when the coordinator decides whether to keep.
         layout = kept_layout.describe(statuses, gpus, root, uses_rdma=bool(needs.rails))
         needs = replace(needs, layout=layout, may_keep=all(map(can_keep, statuses)))
         if needs.may_keep:
