@@ -3,7 +3,7 @@
 `logging.handlers.RotatingFileHandler` can't serve: it supports only one writing process.
 
 Each process opens a file for one O_APPEND write. Whoever finds it full renames it, under a flock that nobody
-waits for.
+waits for. Nothing is synced.
 """
 
 from __future__ import annotations

@@ -315,7 +315,7 @@ class RestoreParticipant(Participant):
             self._addresses_translated = True
             with self._network():
                 translate_addresses(tree_restore, self._request.addresses, self._nft_table)
-        # Record first: from now on, every query for the job must find this tree.
+        # Record first: from now on, every query for the job must find this tree, even in a restarted agent.
         self._save_record()
         log_begin = self._log.stat().st_size if self._log.is_file() else 0
         return {"pid": tree_restore.go(), "log_begin": log_begin}
