@@ -65,6 +65,7 @@ class OperationDetails(TypedDict, total=False):
     repository: str | None
     settings: SettingsJson
     options: dict[str, Any]
+    """The command's flags, such as a take's `stop` or a restore's `files`."""
     root: int
     """The pid of the root process of a take on one machine."""
     snapshot: str | None
@@ -86,6 +87,7 @@ class OperationRecord(OperationDetails, total=False):
     kind: str
     job: str
     nodes: list[str]
+    """In the order of the trees. For an operation on one machine, its host name."""
     who: RequesterJson
     begun: str
     command: ProcessIdentity

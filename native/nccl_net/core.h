@@ -18,6 +18,8 @@ int accept(void* listener, void** receiver);
 int register_memory(void* comm, void* data, size_t size, int type, uint64_t offset, int dmabuf, void** memory);
 int deregister_memory(void* comm, void* memory);
 int send(void* sender, void* data, size_t size, int tag, void* memory, void** request);
+// A receive always has a request, even if NCCL offers to go without (LL, LL128). A failover may write the
+// same bytes again, so the buffer must not be reused before `test` says so.
 template <typename Size>
 int receive(void* receiver, int count, void** data, const Size* sizes, const int* tags, void** memories,
             void** request);

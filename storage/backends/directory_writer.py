@@ -208,8 +208,10 @@ class DirectoryWriter:
     @contextmanager
     def _locked(self) -> Iterator[None]:
         """Hold an flock on the repository's lock file, so that checking for an object and creating it are
-        atomic on a file system without hard links. If it has no locks either, go on unlocked. The kernel
-        releases the lock if this process dies.
+        atomic on a file system without hard links. The kernel releases the lock if this process dies.
+
+        If there are no locks either, go on unlocked. Two machines could then both create one object. That
+        affects only `config`, because snapshot ids are random.
         """
         flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
         descriptor = os.open(self._root.path / _LOCK, flags, 0o600)

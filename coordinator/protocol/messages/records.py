@@ -90,6 +90,7 @@ class ProcessIdentity(TypedDict):
 
     pid: int
     starttime: int
+    """In clock ticks after boot."""
     boot: str
     space: NotRequired[int]
     """The inode of the pid namespace in which `pid` counts."""
