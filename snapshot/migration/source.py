@@ -136,7 +136,9 @@ class MigrationSource:
         )
         # The pages of a pre-copy would not be charged to the new container.
         self._pre_copies = pre_copies and not gpu and self._first.container is None
-        # criu must not let go by itself while we may still read pages.
+        # criu lets the tasks go by itself after `hold`, which must not happen while we may still read pages.
+        # So `hold` matches the guard's last deadline (process/guard.py): the longest pause, plus time for an
+        # abort, which is twice what criu gets to abort cleanly (`give_up`).
         final_limits = replace(limits, hold=(limits.pause or limits.hold) + 2 * limits.give_up)
         dump_class = GpuFinalDump if gpu else FinalDump
         self._last = dump_class(
@@ -204,10 +206,14 @@ class MigrationSource:
     def requirements(self, *, plan_only: bool = False) -> TreeRequirements:
         """Return what the tree needs of a target node, as JSON. Call it after :meth:`preflight`.
 
+        The processes are described first; a container and GPUs then add their needs. GPU memory passes
+        through host memory, so it counts both in `bytes`, which the target node must have free, and in
+        `charged_bytes`, which must fit into the new container's memory limit.
+
         :param plan_only: no pre-copy will follow, which would compare the tree's files.
         """
-        # A pre-copy compares the files that the job reads. Without one they are described here, for which
-        # describe_tree() needs the root folder.
+        # A pre-copy compares the files that the job reads. Without one they are described here.
+        # describe_tree() describes them if it gets the root folder, and leaves them out if it gets None.
         pre_copy_follows = self._pre_copies and not plan_only
         root = None if pre_copy_follows else self._last._root_dir
         tree = self._tree_now()
@@ -224,9 +230,9 @@ class MigrationSource:
             required = {**required, **self._last.expected_files(), "mapped": []}
             required["platform"].pop("container", None)  # that is the agent's container, not the job's
             required["charged_bytes"] += self.gpus.gpu_bytes if self.gpus else 0
-        if isinstance(self._last, GpuTreeTake):
+        if isinstance(self._last, GpuTreeTake):  # the same test as `if self.gpus`
             required = {**required, **self._last.gpu_requirements()}
-            required["bytes"] += self._last.gpu_bytes  # it passes through the target's host memory
+            required["bytes"] += self._last.gpu_bytes
         return required
 
     def whole_bytes(self, job: TreeSize) -> int:

@@ -68,7 +68,11 @@ def measure_repository(repository: Repository, *, threads: int) -> RepositorySta
     kinds: dict[str, EntryKind] = {}
 
     def add(ref: SnapshotRef, tree: TreeUsage | IntegrityError) -> None:
-        """Add one tree to the totals. A `ChunkMarks` is a set, and counts each stored chunk once."""
+        """Add one tree to the totals of its snapshot, its job and the repository.
+
+        A `ChunkMarks` is a set of stored chunks. So its `raw_bytes`, unlike those of `SpaceUsage`, are after
+        deduplication: "raw" only means uncompressed there.
+        """
         if isinstance(tree, IntegrityError):
             problems.append(tree)
             return
@@ -77,8 +81,10 @@ def measure_repository(repository: Repository, *, threads: int) -> RepositorySta
         snapshot_bytes_before = snapshot_chunks[ref].raw_bytes
         for use in tree.uses:
             for marks in (all_chunks, job_chunks[ref.job], snapshot_chunks[ref]):
-                marks.add(use.pack, use.entries)
+                marks.add(use.pack, use.entries)  # these entries are chunks of the pack
         raw_bytes, data_bytes = _sizes(tree)
+        # The first two sizes grow by the whole tree, and the third by the chunks that are new to its
+        # snapshot. The last two are read from the job's set, which is a total already.
         jobs[ref.job] = SpaceUsage(
             raw_bytes=before.raw_bytes + raw_bytes,
             data_bytes=before.data_bytes + data_bytes,
@@ -89,7 +95,9 @@ def measure_repository(repository: Repository, *, threads: int) -> RepositorySta
         # `tree.entries` are all snapshots that have this tree: `ref`, and the `sharers`.
         tree_counts.update(tree.entries)
         kinds.update((entry.job, kind_of(tree.commit)) for entry in tree.entries)
-        # Forget a snapshot's chunks after its last tree, or after a tree that other entries share.
+        # To save memory, forget a snapshot's chunks after its last tree. Versions of weights share trees, and
+        # a version's last tree may come under another's `ref`, so forget them after a shared tree too. At
+        # worst, `snapshot_bytes` then counts a chunk again that a later tree of this version also has.
         if tree.sharers or tree_counts[ref] == len(tree.commit.nodes):
             del snapshot_chunks[ref]
 

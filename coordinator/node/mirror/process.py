@@ -3,17 +3,18 @@
     python -I -m cw_snapshot.coordinator.node.mirror.process STATE_DIR FOLDER LISTENER
 
 It gives each rank two files in memory (slots) for versions of its state, and copies those versions to another
-node (the holder). It is also the holder for a third node's ranks.
+node (the holder). It is also the holder for a third node's ranks. If a node dies, same-step recovery
+gets its ranks' state from the holder: in a job without replicas, no other rank has that state.
 
-A rank's thread connects to the holder, and then *attaches* the rank: it passes it the slots and a *channel*,
-a socket on which the rank announces each new version. The rank detaches for a take, and is found and attached
-again afterwards. The agent talks to this process through files in FOLDER (`live_files.py`).
+This process runs one thread for each rank. The thread connects to the holder, and then *attaches* the rank:
+it sends the rank the slots and a *channel*, a socket on which the rank announces each new version. The rank
+detaches for a take, and is found and attached again afterwards. The agent talks to this process through files
+in FOLDER (`live_files.py`).
 
 It is not the agent, because it maps files that the job can truncate, and so may die of SIGBUS. It outlives
 the agent, and imports everything at the top, because an upgrade may replace the files while it runs.
 
-It is `cw-mirror` in `ps`, and has a thread and a connection for each rank. If it dies, the agent starts it
-again on the same port within 2 s.
+It is `cw-mirror` in `ps`. If it dies, the agent starts it again on the same port within 2 s.
 """
 
 from __future__ import annotations
@@ -178,6 +179,7 @@ def main(state_dir: str, folder: str, listener: str) -> None:
         Path("/proc/self/oom_score_adj").write_text("1000")  # before any rank
     order: MirrorSettings = read_json(Path(folder) / ORDER)
     files = SlotFiles(Path(folder), order["budget"])
+    # The holder's role: the constructor starts a server in background threads, which keep the object alive.
     VersionHolder(socket.socket(fileno=int(listener)), bytes.fromhex(order["key"]), files)
     NodeMirror(Path(state_dir), files, order["job"]).run()
     folders.remove_if_orphan(files.folder.parents[1])

@@ -3,6 +3,9 @@
 A *result* is what a participant reports after a phase, and an *input* what the coordinator sends it with one.
 A migrating tree has two participants, its *source* and its *destination*. Every other tree has one, which is
 *staying*. The `PhaseKey`s at the end tie each result to its phase. See docs/internals/migration.md.
+
+The phases named here run in this order (`barrier.py` has all): PLAN, AHEAD (the *pre-copy*, which sends
+memory while the job runs), CUT, SKELETON, REBUILD, GO, UP, COMPLETE. Only jobs with GPUs have CUT and UP.
 """
 
 from __future__ import annotations
@@ -101,17 +104,24 @@ class TreeFigures(TypedDict, total=False):
     # From the source, after the pre-copy:
     bytes: int
     changing_bytes: int
+    """How much of the tree's memory (`bytes`) was seen to change before the pause: a forecast."""
     link_bytes_per_second: int
     gpu_bytes: int
     gpu_pause: GpuPauseFigures
     # From the source, at the end:
     ahead_bytes: int
+    """The pages sent in the pre-copy."""
     changed_bytes: int
+    """The pages sent in the pause."""
     ahead_pause_seconds: float
+    """The short pause that starts the pre-copy."""
     wire_bytes: int
+    """All that was sent, after compression."""
     # From the destination, at the end:
     adopted_bytes: int
+    """The pages that the new processes got by remapping, without a copy."""
     poured_bytes: int
+    """The pages that were written into the new processes."""
     to_gpus_seconds: float
 
 
@@ -138,8 +148,8 @@ class PreCopyInput(SourcePlanResult):
     node: NotRequired[str]
     """The destination's own name in the cluster."""
     paths: NotRequired[dict[str, str]]
-    """The source's further addresses from which to fetch pages, each with the destination's own address on
-    the interface of that name, if it has one.
+    """The source's further addresses from which to fetch pages. Each maps to the destination's address on
+    the interface with the same name as the source's (eth1 for eth1), or to "" if there is none.
     """
     container: NotRequired[ContainerMigrationInfo]
 
@@ -185,7 +195,9 @@ SOURCE_RESULTS = (PLAN, PRE_COPY, SKELETON)
 STAYING_PLAN = PhaseKey[StayingPlanResult](Phase.PLAN)
 CUT = PhaseKey[CutResult](Phase.CUT)
 GO = PhaseKey[PauseResult](Phase.GO)
+"""The pause until the processes run again."""
 UP = PhaseKey[PauseResult](Phase.UP)
+"""With GPUs, the whole pause: until the NCCL communicators work again too."""
 COMPLETE = PhaseKey[MigrationCompleteResult](Phase.COMPLETE)
 RESULTS = (STAYING_PLAN, CUT, GO, UP, COMPLETE)
 

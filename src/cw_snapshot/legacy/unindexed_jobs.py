@@ -49,7 +49,8 @@ def _scan_init_processes(_period: int) -> dict[str, set[str]]:
                 words = os.fsdecode((procfs.PROC / pid / "cmdline").read_bytes()).split("\0")
                 status_option = next((word for word in words if word.startswith("--status=")), None)
                 if status_option:
-                    # cw-init cuts the file's name off in place, so the folder may be all that is left.
+                    # The path is JOBS/JOB/INCARNATION/status.json. cw-init overwrites the last slash in its
+                    # own argv with a NUL, so /proc may show only JOBS/JOB/INCARNATION.
                     job_folder = Path(
                         status_option.removeprefix("--status=").removesuffix("status.json")
                     ).parent
