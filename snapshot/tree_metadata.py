@@ -228,8 +228,8 @@ class CredentialsJson(TypedDict):
     capabilities: Count
 
 
-class LastingContainerJson(TypedDict):
-    """The lasting fields of a `Container`."""
+class StoredContainerJson(TypedDict):
+    """The fields of a `Container` that still mean something when it is gone."""
 
     runtime: _Text
     id: _Text
@@ -245,7 +245,7 @@ class LastingContainerJson(TypedDict):
     limits: NotRequired[Unchecked[dict[str, float]]]
 
 
-class TreeContainerJson(LastingContainerJson):
+class TreeContainerJson(StoredContainerJson):
     """Adds what the tree uses of its container."""
 
     interfaces: dict[str, list[_Text]]

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 if TYPE_CHECKING:
-    from cw_snapshot.snapshot.tree_metadata import LastingContainerJson
+    from cw_snapshot.snapshot.tree_metadata import StoredContainerJson
 
 
 SANDBOX = "sandbox"
@@ -77,11 +77,11 @@ class Container:
         """
         return f"kubernetes:{self.namespace}" if self.namespace else f"uid:{self.uid}"
 
-    def to_json(self) -> LastingContainerJson:
+    def to_json(self) -> StoredContainerJson:
         """Return the fields that still mean something when the container is gone."""
         lasting = {name: value for name, value in asdict(self).items() if name not in ("init", "upper")}
         lasting |= {"volumes": [asdict(volume) for volume in self.volumes], "owner": self.owner}
-        return cast("LastingContainerJson", lasting)
+        return cast("StoredContainerJson", lasting)
 
     def __str__(self) -> str:
         if self.pod:

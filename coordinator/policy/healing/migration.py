@@ -22,7 +22,7 @@ from cw_snapshot.coordinator.policy.config.model import MigrateConfig
 from cw_snapshot.coordinator.policy.healing import decisions, targets
 from cw_snapshot.coordinator.policy.healing.decisions import Blocker, MigrationAttempt
 from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue
-from cw_snapshot.coordinator.policy.healing.network_signs import NetworkSigns
+from cw_snapshot.coordinator.policy.healing.network_signs import NetworkSymptomHistory
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.operation_types import OperationResultJson, TreeMoveJson
@@ -47,7 +47,7 @@ class AutoMigration:
 
     def __init__(self, supervisor: JobSupervisor) -> None:
         self._supervisor = supervisor
-        self._network = NetworkSigns(supervisor)
+        self._network = NetworkSymptomHistory(supervisor)
         self._poll_at = 0.0
         """When the next check is due."""
         self._sick_at = 0.0

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.fabric.verdict import FabricFault
 
 
-class NetworkSigns:
-    """The history of these signs on one job's nodes."""
+class NetworkSymptomHistory:
+    """The history of slowness and of NIC errors on one job's nodes."""
 
     def __init__(self, supervisor: JobSupervisor) -> None:
         self._supervisor = supervisor

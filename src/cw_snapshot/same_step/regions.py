@@ -28,7 +28,7 @@ from .reads_after_step import ReadsAfterStep
 from .state import devices, marks, results
 from .state.call_values import ResultPickler, ResultUnpickler, flatten, plain_value
 from .state.census import first_difference, take_census
-from .state.changing_line import ChangingLines
+from .state.changing_line import ChangingLineFinder
 from .state.gradients import hollow_gradient, taint_gradients
 from .state.kept import KeptTensors
 from .state.objects import SCALARS
@@ -69,7 +69,7 @@ class RegionRunner:
         """The placeholders that skipped backward passes reuse, by the parameter's position and layout."""
         self.repeated_calls: list[tuple[Any, str, Any, Any]] = []
         """Methods of modules that the running region has called, and that a replay calls in its place."""
-        self.changing_lines = ChangingLines()
+        self.changing_lines = ChangingLineFinder()
         self._running: tuple[Any, WatchReading] | None = None
         """The key of the region that runs, and the watched state before it."""
         self._unchecked_weight_versions: list[int] | None = None

@@ -59,7 +59,7 @@ class ChangingLineTracer:
         return self._trace
 
 
-class ChangingLines:
+class ChangingLineFinder:
     """Decides which regions are traced, and remembers the lines that were found."""
 
     def __init__(self) -> None:
