@@ -1,4 +1,4 @@
-"""Which files hold the user's code, whose globals the hook watches."""
+"""Which files hold the user's code, and which objects of its globals the hook watches."""
 
 from __future__ import annotations
 
@@ -8,6 +8,11 @@ import subprocess
 import sys
 from importlib.util import find_spec
 from pathlib import Path
+
+import pytest
+import torch
+
+from cw_snapshot.same_step.state.objects import find_state
 
 ASK = """
 import json, sys, torch
@@ -23,3 +28,19 @@ def test_torch_and_installed_packages_are_libraries_wherever_they_are(tmp_path):
     environment = {**os.environ, "PYTHONPATH": str(tmp_path)}
     printed = subprocess.check_output([sys.executable, "-c", ASK, *libraries, *users], env=environment)
     assert json.loads(printed) == [f"{tmp_path}/torch/__init__.py", users]
+
+
+@pytest.mark.parametrize("value", [torch.zeros(3), torch.zeros(3).numpy(), []], ids=type)
+@pytest.mark.parametrize("name", ["training", "_modules"])
+def test_a_variable_may_be_named_as_a_part_of_every_module(name, value):
+    assert find_state([("script", {name: value})], ())[id(value)][0] == f"script.{name}"
+
+
+def test_both_kinds_of_defaults_are_watched():
+    positional = []
+    by_keyword = []
+
+    def step(history=positional, *, cache=by_keyword):
+        pass
+
+    assert {id(positional), id(by_keyword)} <= find_state([("step", step)], ()).keys()

@@ -28,7 +28,8 @@ _LIBRARIES = (
     f"{Path(torch.__file__).parent}/",  # it may be on PYTHONPATH
     f"{Path(__file__).parents[1]}/",
 )
-_OF_EVERY_MODULE = frozenset(vars(torch.nn.Module()))
+_OF_EVERY_MODULE = frozenset(vars(torch.nn.Module())) - {"training"}
+"""The private attributes of a module, such as its dicts of hooks. `training` is also a name that users give."""
 ObjectsById = dict[int, tuple[str, Any]]
 """Objects with their paths, by id."""
 
@@ -101,7 +102,9 @@ def _children(value: Any, module_ids: Container[int]) -> Iterator[tuple[Any, Any
     elif kind is types.FunctionType:
         if _is_users_module(sys.modules.get(value.__module__)):
             yield from zip(value.__code__.co_freevars, value.__closure__ or ())
-            yield from (("defaults", value.__defaults__), (None, vars(value)))
+            yield "defaults", value.__defaults__
+            yield "defaults", value.__kwdefaults__
+            yield None, vars(value)
     elif issubclass(kind, type):
         if _is_users_module(sys.modules.get(value.__module__)):
             # `vars` of a class is a proxy, whose referent is the real dict.
@@ -120,7 +123,7 @@ def is_hidden(key: Any, member: Any) -> bool:
         return False
     if key.startswith("__") or key in ("_buffers", "_parameters"):
         return True
-    return key in _OF_EVERY_MODULE and not member
+    return key in _OF_EVERY_MODULE and issubclass(type(member), (dict, set)) and not member
 
 
 def find_state(
