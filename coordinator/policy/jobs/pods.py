@@ -79,9 +79,9 @@ class PodTracker:
         # New nodes go to the front of the rotation, and each node that is read goes to its end.
         self._drains = dict.fromkeys(sorted(nodes - known_drains.keys()), frozenset[str]()) | known_drains
         for node in list(self._drains)[:_NODES_PER_POLL]:
-            drains = api.get(f"/api/v1/nodes/{node}", drain_taints)
-            del self._drains[node]
-            self._drains[node] = drains or frozenset()
+            # It moves before the request, or a node that can't be read would hold up all others.
+            self._drains[node] = self._drains.pop(node)
+            self._drains[node] = api.get(f"/api/v1/nodes/{node}", drain_taints) or frozenset()
 
     def _nodes(self, job: RunningJob) -> set[str]:
         pod = self._pods.get(_path(job))

@@ -115,6 +115,15 @@ def test_the_nodes_of_a_large_job_are_read_in_turns() -> None:
     assert notices == sorted(notices) and notices[-1], "it is remembered until that node's next turn"
 
 
+def test_an_unreadable_node_hides_no_other_nodes_drain(api: KubernetesApi, answers: dict[str, Any]) -> None:
+    drained = {"spec": {"taints": [{"key": "karpenter.sh/disrupted"}]}}
+    answers |= {PATH: pod(), "/api/v1/nodes/n1": 500, "/api/v1/nodes/n2": drained}
+    tracker = PodTracker(lambda: api)
+    job = replace(JOB, hosts=("n1", "n2"))
+    tracker.annotate([job], print)
+    assert tracker.annotate([job], print)[0].notices == {"on_drain"}
+
+
 def test_the_last_answers_apply_while_the_server_is_away(api: KubernetesApi, answers: dict[str, Any]) -> None:
     facts, told = PodTracker(lambda: api), list[str]()
     answers[PATH] = pod()
