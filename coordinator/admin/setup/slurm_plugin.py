@@ -6,6 +6,7 @@ import os
 import stat
 import subprocess
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 
 from cw_snapshot.coordinator.host.trusted_paths import check_parents
@@ -43,6 +44,9 @@ def build(target: Path, state_dir: Path) -> str:
             raise UsageError(what=f"plugstack.conf can't name {path!r}, which has a space or #")
     if not target.parent.is_dir() or target.is_dir():
         raise UsageError(what=f"{target} is not the name of a file in a folder that exists")
+    # Refuse another user's link before root writes through it. The plugin itself may not exist yet.
+    with suppress(FileNotFoundError):
+        check_parents(target)
     if target.exists() and not _is_our_plugin(target):
         raise UsageError(
             what=f"{target} exists, and is not this plugin; name a new file, such as cw-snapshot.so"

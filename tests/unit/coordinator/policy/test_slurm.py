@@ -14,6 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.admin.setup import slurm_plugin
+from cw_snapshot.coordinator.host import trusted_paths
 from cw_snapshot.coordinator.policy.config.parser import PolicyFileError, parse_policy
 from cw_snapshot.coordinator.policy.config.rules import RunningJob, assign_rules
 from cw_snapshot.coordinator.policy.slurm.publishing import fleet_of
@@ -164,6 +165,15 @@ def test_the_plugin_replaces_no_other_file(tmp_path):
     (tmp_path / "plugstack.conf").write_text("required pyxis.so")
     with pytest.raises(UsageError, match="is not this plugin"):
         slurm_plugin.build(tmp_path / "plugstack.conf", tmp_path)
+
+
+def test_the_plugin_is_not_written_through_another_users_link(tmp_path, monkeypatch):
+    (tmp_path / "folder").mkdir()
+    (tmp_path / "link").symlink_to("folder")
+    monkeypatch.setattr(trusted_paths, "is_foreign", lambda _: True)
+    with pytest.raises(trusted_paths.UntrustedPathError):
+        slurm_plugin.build(tmp_path / "link/cw-snapshot.so", tmp_path)
+    assert not any((tmp_path / "folder").iterdir())
 
 
 def test_only_a_connection_to_the_pmix_server_counts():
