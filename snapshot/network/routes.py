@@ -163,17 +163,19 @@ class TreeRoutes:
             # Two kinds of connections need no translation now: a migrated tree's own, and those whose peer is
             # back at the address that the socket sees. Conntrack tracks them again, and their first packet
             # would clash with a stale NAT entry. So those entries are deleted before the fence goes.
-            untranslated = [flow.to(old) for flow, old, new in before.fenced if new == flow.remote]
+            untranslated, translated = _fenced_wires(before)
             stale_flows.forget([*map(Flow._make, routes["own"]), *untranslated])
 
+            # The record gets only those of the coordinator's redirects that are usable, and for one port.
             targets = _targets(routes)
-            redirects = [list(redirect) for redirect in old_addresses.single_ports(targets)]
-            after = switched(before, routes | {"redirects": redirects})
+            usable_redirects = [list(redirect) for redirect in old_addresses.single_ports(targets)]
+            after = switched(before, routes | {"redirects": usable_redirects})
             route_tables.store(folder, after)
             self._reserve_ports(folder, after)
             # The other fenced connections lose their conntrack entries only now. Until the translation was
             # installed, only its entry kept a redirected connection from sending to the old address.
-            stale_flows.forget(flow.to(old) for flow, old, new in before.fenced if new != flow.remote)
+            stale_flows.forget(translated)
+            # Without redirects the table may go, and connection tracking with it. See `complete`.
             if not after.redirects:
                 self._ended_redirects |= {
                     (redirect.address, redirect.port)
@@ -255,6 +257,31 @@ class TreeRoutes:
                     route_tables.store(folder, replace(route_records.read(folder), fenced=()))
 
 
+def _fenced_wires(record: RouteRecord) -> tuple[list[Flow], list[Flow]]:
+    """Return the wires that the fenced connections have had so far, in two lists: those of the connections
+    that need no translation after the migration, and the others.
+    """
+    untranslated = []
+    translated = []
+    for flow, wire_address, new_address in record.fenced:
+        if new_address == flow.remote:
+            untranslated.append(flow.to(wire_address))
+        else:
+            translated.append(flow.to(wire_address))
+    return untranslated, translated
+
+
+def _wire_addresses(record: RouteRecord, routes: RouteChanges) -> dict[Flow, str]:
+    """Return the address to which each connection's packets must go after the migration."""
+    # A connection that is translated already follows its peer, if that moves again.
+    addresses = {flow: routes["moves"].get(address, address) for flow, address in record.flows}
+    # A fenced one goes to its peer's new node. If this migration fences none, the fence is an aborted one's.
+    if routes["connections"]:
+        addresses |= {flow: new_address for flow, _, new_address in record.fenced}
+    # The sockets of a tree that has itself migrated were restored with the real addresses.
+    return addresses | {flow: flow.remote for flow in map(Flow._make, routes["own"])}
+
+
 def _targets(routes: RouteChanges) -> dict[str, str]:
     """Return all of a job's redirections after a migration, in the form of `old_addresses.rules`."""
     ports = {f"{kind} {address} {port}": to for kind, address, port, to in routes["redirects"]}
@@ -266,18 +293,15 @@ def switched(record: RouteRecord, routes: RouteChanges) -> RouteRecord:
     idempotent.
     """
     aliases = tuple(Redirect(*fields) for fields in routes["aliases"])
-    flows = {flow: routes["moves"].get(real_remote, real_remote) for flow, real_remote in record.flows}
-    if routes["connections"]:  # otherwise any fence is an aborted migration's
-        flows |= {flow: new for flow, _, new in record.fenced}
-    flows |= {flow: flow.remote for flow in map(Flow._make, routes["own"])}
     # A connected UDP socket that has migrated sees the real address, and aliases must leave it alone.
     aliased = {
         (alias.kind, address, alias.port) for alias in aliases for address in (alias.address, alias.to)
     }
+    # So a rule is needed for such a socket, and for each whose packets go elsewhere than it believes.
     needed_flows = tuple(
-        (flow, real_remote)
-        for flow, real_remote in flows.items()
-        if flow.remote != real_remote or (flow.kind, real_remote, flow.remote_port) in aliased
+        (flow, wire_address)
+        for flow, wire_address in _wire_addresses(record, routes).items()
+        if flow.remote != wire_address or (flow.kind, wire_address, flow.remote_port) in aliased
     )
     # Port 0 stands for all other ports of an address. The BPF table handles those, and nftables does not.
     redirects = tuple(redirect for redirect in map(Redirect._make, routes["redirects"]) if redirect.port)

@@ -40,12 +40,10 @@ class ContainerEffects(Effects):
         request = command.request
         silent = {*command.cluster.nodes, *command.latest.loss.suspects} - set(command.latest.survey.awake)
         order = RollbackOrder(dead=sorted(silent), broken=[*request.broken], spares=[*request.spares])
-        self._file_choices = [FilePolicy.KEEP, FilePolicy.REWIND]
-        """The values of `--files` that the standbys' restore may have, for the early check of the files."""
         # `rewind` is what policies say by default. It leaves the standbys their own choice.
-        if request.files and request.files is not FilePolicy.REWIND:
-            self._file_choices = [request.files]
-            order["files"] = request.files.for_open_files.value
+        self._ordered_files = None if request.files is FilePolicy.REWIND else request.files
+        if self._ordered_files:
+            order["files"] = self._ordered_files.for_open_files.value
         if request.files is FilePolicy.SET_ASIDE:
             order["sets_aside"] = True
         self._rollback = ContainerRollback(
@@ -53,8 +51,12 @@ class ContainerEffects(Effects):
         )
         self._waits = StandbyWaits(self._rollback)
         self._first_survey = self._rollback.survey(without=order["dead"])
-        """What the nodes said of the job's containers before this command changed anything."""
+        """What the nodes said of the job's containers before this command changed anything. The waits
+        compare with it, to tell the restored job from the old one.
+        """
         self._latest_survey = self._first_survey
+        """The survivors are rescued and ended by this survey, since more may die while `prepare` waits."""
+        self._node_of_tree_0 = ""
         self._why_no_replay = ""
         """Why the rescue has failed; empty if it has not."""
         self._trees: list[TreeRecord] = []
@@ -82,8 +84,11 @@ class ContainerEffects(Effects):
         standby_pids = {tree: standby.target.placeholder.pid for tree, standby in replacements.items()}
         # A surviving tree has no replacement standby, and gets the pid 0.
         places = [(node, standby_pids.get(tree, 0)) for tree, node in enumerate(nodes)]
-        command.drop_refused_snapshots(partial(command.refused_files, places, self._file_choices))
-        command.note_trees(nodes, nodes)
+        # Without an order, the standbys' restore may have either value of `--files`.
+        file_choices = [self._ordered_files] if self._ordered_files else [FilePolicy.KEEP, FilePolicy.REWIND]
+        command.drop_refused_snapshots(partial(command.refused_files, places, file_choices))
+        self._node_of_tree_0 = nodes[0]
+        command.note_trees(chosen=nodes, nodes=nodes)
         command.timer.lap("spares")
         return replace(knowledge, needs_rescue=knowledge.has_hook and bool(replacements))
 
@@ -92,11 +97,12 @@ class ContainerEffects(Effects):
         if not knowledge.needs_rescue:
             return knowledge
         new_survey = self._waits.leave_rescue_to_standby(self._first_survey)
-        standby_has_rescued = new_survey is None
-        self._latest_survey = new_survey or self._first_survey
-        if standby_has_rescued:
+        if new_survey is None:
+            # A standby has rescued and ended the survivors. So the driver skips the next two steps.
             self._command.timer.lap("rescue")
-        return replace(knowledge, others_end_survivors=standby_has_rescued)
+            return replace(knowledge, others_end_survivors=True)
+        self._latest_survey = new_survey
+        return replace(knowledge, others_end_survivors=False)
 
     def rescue(self, knowledge: Knowledge) -> None:
         self._why_no_replay = self._rollback.rescue_survivors(self._latest_survey, self._command.commits[0])
@@ -109,7 +115,7 @@ class ContainerEffects(Effects):
         command = self._command
         command.timer.lap("stop")
         command.phase("restore")
-        self._trees = self._waits.await_restore(self._first_survey, command.report.trees[0]["to"])
+        self._trees = self._waits.await_restore(self._first_survey, self._node_of_tree_0)
         command.timer.time_running()
         command.timer.time_redone(self._job, command.commits[0])
         if not knowledge.has_hook:
@@ -128,7 +134,7 @@ class ContainerEffects(Effects):
         """Report where the job runs, and drain the nodes that it has left."""
         command = self._command
         nodes = [tree.node for tree in self._trees]
-        command.note_trees(nodes, nodes)
+        command.note_trees(chosen=nodes, nodes=nodes)
         command.note_snapshot(self._trees[0].restored_from)
         command.report.recovered = True
         command.report.incarnation = self._trees[0].incarnation

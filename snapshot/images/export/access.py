@@ -28,8 +28,8 @@ _PATHS_A_LINE = 256
 def lines(
     metadata: TreeMetadata, files: Sequence[FileRecord], places: Sequence[RequiredPath], owner: int
 ) -> Iterator[str]:
-    """Yield the lines of an export's `restore.sh` that check whether the job's owner may open (`may`) and
-    create (`may_make`) the job's files; none if root owns the job.
+    """Yield the lines of an export's `restore.sh` that check whether the job's owner may open and
+    create the job's files; none if root owns the job.
     """
     if not owner:
         return
@@ -49,11 +49,11 @@ def lines(
     for bit, test in _TESTS.items():
         paths = [path for path, bits in opens.items() if bits & bit and path not in exempt]
         for start in range(0, len(paths), _PATHS_A_LINE):
-            yield shlex.join(["may", str(owner), test, *paths[start : start + _PATHS_A_LINE]])
+            yield shlex.join(["require_access", str(owner), test, *paths[start : start + _PATHS_A_LINE]])
 
     above_exempt = {str(folder) for path in exempt for folder in Path(path).parents}
     for path in sorted(_to_create(files, places) - exempt - above_exempt):
-        yield shlex.join(["may_make", str(owner), path])
+        yield shlex.join(["require_creatable", str(owner), path])
 
 
 def _access_needed(metadata: TreeMetadata, files: Sequence[FileRecord]) -> dict[str, int]:

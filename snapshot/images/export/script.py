@@ -1,7 +1,7 @@
 """Generating two files of an export for plain criu: `restore.sh`, which checks and recreates the job's files
 and then runs criu, and `RESTORE.md`, which tells the user what the restore needs.
 
-templates.py defines shell functions such as `direct`, `may` and `there`, each below a comment on
+templates.py defines shell functions named `require_...` and `ensure_...`, each below a comment on
 its arguments. :func:`_file_lines` generates the calls to them, which take the place of `{files}`. All checks
 come before the first change.
 
@@ -128,7 +128,7 @@ def _owner_lines(files: Sequence[FileRecord], places: Sequence[required_paths.Re
     for uids, paths in paths_by_uids.items():
         for start in range(0, len(paths), _PATHS_A_LINE):
             quoted_paths = map(shlex.quote, paths[start : start + _PATHS_A_LINE])
-            lines.append(" \\\n    ".join([f"direct {shlex.quote(uids)}", *quoted_paths]))
+            lines.append(" \\\n    ".join([f"require_owners {shlex.quote(uids)}", *quoted_paths]))
     return lines
 
 
@@ -137,7 +137,7 @@ def _lock_lines(metadata: TreeMetadata) -> Iterator[str]:
         if lock.kind != "lease":  # criu does not wait for one
             last = lock.start + lock.length - 1 if lock.length else sys.maxsize
             access = "exclusive" if lock.write else "shared"
-            yield shlex.join(["unlocked", lock.kind, access, str(lock.start), str(last), lock.path])
+            yield shlex.join(["require_unlocked", lock.kind, access, str(lock.start), str(last), lock.path])
 
 
 def _kernel_file_lines(tree: ExportedTree) -> list[str]:
@@ -155,7 +155,7 @@ def _folder_lines(places: Sequence[required_paths.RequiredPath]) -> Iterator[str
         may_recreate = place.volatile and place.made
         if may_recreate and place.need in (PathKind.FOLDER, PathKind.ABOVE):
             permissions = (place.mode & _PERMISSIONS) or 0o700
-            yield shlex.join(["folder", f"{permissions:o}", f"{place.uid}:{place.gid}", place.path])
+            yield shlex.join(["ensure_folder", f"{permissions:o}", f"{place.uid}:{place.gid}", place.path])
 
 
 def _file_lines(tree: ExportedTree) -> list[str]:
@@ -164,11 +164,13 @@ def _file_lines(tree: ExportedTree) -> list[str]:
     """
     files = primary_records(tree.files)
     places = required_paths.from_metadata(tree.metadata)
-    checks = [shlex.join(["trusted", line]) for line in tree.privileges]
-    checks += [shlex.join(["collector", path]) for path in tree.collectors]
+    checks = [shlex.join(["require_trust", line]) for line in tree.privileges]
+    checks += [shlex.join(["require_listener", path]) for path in tree.collectors]
     checks += _owner_lines(files, places)
     checks += access.lines(tree.metadata, tree.files, places, tree.owner)
-    checks += [shlex.join(["may_make", str(tree.owner), f"{folder}/.cw-new"]) for folder in tree.remade]
+    checks += [
+        shlex.join(["require_creatable", str(tree.owner), f"{folder}/.cw-new"]) for folder in tree.remade
+    ]
     checks += _kernel_file_lines(tree)
     checks += _lock_lines(tree.metadata)
 
@@ -178,18 +180,19 @@ def _file_lines(tree: ExportedTree) -> list[str]:
         copy = f"{CARRIED}/{carried_name(record)}" if record.carried else "/dev/null"
         is_mtime_recorded = record.ino != 0  # else the take could not inspect the file
         if record.carried and not is_appended_to:
-            checks.append(shlex.join(["unchanged", copy, record.path]))
+            checks.append(shlex.join(["require_content", copy, record.path]))
         elif record.in_place and is_mtime_recorded:
             seconds, fraction = divmod(record.mtime_ns, 10**9)
-            checks.append(shlex.join(["untouched", f"{seconds}.{fraction:09}", record.path]))
+            checks.append(shlex.join(["require_mtime", f"{seconds}.{fraction:09}", record.path]))
         if record.carried or is_appended_to:
             needs_trust = privileges.needed_by_files([record], tree.owner)
             checks += [
-                f"[ -e {shlex.quote(record.path)} ] || trusted {shlex.quote(line)}" for line in needs_trust
+                f"[ -e {shlex.quote(record.path)} ] || require_trust {shlex.quote(line)}"
+                for line in needs_trust
             ]
             mode = f"{record.mode & _PERMISSIONS:o}"
             owner = f"{record.uid}:{record.gid}"
-            changes.append(shlex.join(["there", copy, mode, owner, record.path]))
+            changes.append(shlex.join(["ensure_file", copy, mode, owner, record.path]))
     return checks + changes
 
 

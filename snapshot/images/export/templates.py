@@ -1,4 +1,13 @@
-"""The templates of an export's `restore.sh` and `RESTORE.md`, which script.py fills in."""
+"""The templates of an export's `restore.sh` and `RESTORE.md`, which script.py fills in with `str.format`.
+
+So the shell's own braces are doubled. The script has these placeholders:
+
+    title         which job and tree it restores
+    files         calls of its `require_...` functions, which check, and then of `ensure_...`, which create
+    lock, unlock  commands that drop the packets of the job's TCP connections, and let them pass again
+    floor         a pid above all of the job's
+    options       criu's options
+"""
 
 SCRIPT = """\
 #!/bin/sh
@@ -32,8 +41,8 @@ exec 8>running
 flock --nonblock 8 || fail "the job that was restored here is still running"
 rm -f rebuilt
 
-# direct UID|UID PATH...: root follows no user's symbolic link, and what is there has one of these owners.
-direct() {{
+# require_owners UID|UID PATH...: no path leads through a user's symbolic link, or has another owner.
+require_owners() {{
     uids=$1 && shift
     found=$(namei -mo -- "$@" 2>/dev/null | grep -a '^ *lrwx' | grep -av '^ *l[rwx]*  *root ') &&
         fail "a path of the job leads through a user's symbolic link: $found"
@@ -42,68 +51,73 @@ direct() {{
     [ -z "$found" ] || fail "$found(expected: $uids)"
 }}
 
-# trusted WHAT: more than the job's owner may do.
-trusted() {{
+# require_trust WHAT: the restore does more than the job's owner may do, which root must allow.
+require_trust() {{
     [ "${{TRUST:-}}" = 1 ] || fail "$1; if you trust whoever wrote this snapshot, set TRUST=1"
 }}
 
-# may UID TEST PATH...: the job's owner owns those that exist, or passes this test(1) on them.
-may() {{
+# require_access UID TEST PATH...: the job's owner owns those that exist, or passes this test(1) on them.
+require_access() {{
     uid=$1 how=$2 && shift 2
+    # Keep the paths that exist: take each from the front of the arguments, and append it again.
     for path; do shift && {{ [ ! -e "$path" ] || set -- "$@" "$path"; }}; done
     if gid=$(id -g "$uid" 2>/dev/null); then groups=--init-groups; else gid=65534 groups=--clear-groups; fi
+    # The inner shell runs as the owner, and gets the test's operator as $0.
     found=$(setpriv --reuid="$uid" --regid="$gid" "$groups" -- /bin/sh -c \\
         'for path; do [ -O "$path" ] || [ "$0" "$path" ] || printf " %s" "$path"; done' "$how" "$@")
-    [ -z "$found" ] || trusted "uid $uid may not open (test $how):$found"
+    [ -z "$found" ] || require_trust "uid $uid may not open (test $how):$found"
 }}
 
-# may_make UID PATH: if it is gone, the job's owner could make it.
-may_make() {{
+# require_creatable UID PATH: if it is gone, the job's owner could make it.
+require_creatable() {{
     above=$2
     while [ ! -e "$above" ] && [ -n "$above" ]; do above=${{above%/*}}; done
-    [ "$above" = "$2" ] || {{ may "$1" -w "$above/" && may "$1" -x "$above/"; }}
+    [ "$above" = "$2" ] || {{ require_access "$1" -w "$above/" && require_access "$1" -x "$above/"; }}
 }}
 
-# unchanged COPY FILE: a file that is stored in the snapshot must be as it was, or gone.
-unchanged() {{
+# require_content COPY FILE: a file that is stored in the snapshot is as it was, or gone.
+require_content() {{
     [ ! -e "$2" ] || cmp -s -- "$1" "$2" || fail "$2 is not as it was; move it away, and it will be recreated"
 }}
 
-# collector PATH: criu connects the job's datagram sockets to those outside it.
-collector() {{
+# require_listener PATH: criu connects the job's datagram sockets to those outside it.
+require_listener() {{
     [ -S "$1" ] || fail "the job sends to $1: start what listens there, or use cw-snapshot restore"
 }}
 
-# untouched TIME FILE: criu compares only the size of a file that the job writes in place.
-untouched() {{
+# require_mtime TIME FILE: criu compares only the size of a file that the job writes in place.
+require_mtime() {{
     [ ! -e "$2" ] || [ "$(stat -L -c %.9Y -- "$2")" = "$1" ] ||
         fail "$2 has been written to since; if it is a copy of the file as it was: touch -d @$1 FILE"
 }}
 
-# unlocked KIND ACCESS FIRST LAST FILE: criu would wait for ever for a lock that somebody else has.
-unlocked() {{
+# require_unlocked KIND ACCESS FIRST LAST FILE: criu would wait for ever for a lock that somebody else has.
+require_unlocked() {{
     [ -e "$5" ] || return 0
     if [ "$1" = flock ]; then
         flock -n "--$2" -- "$5" true || fail "somebody else has locked $5; lslocks shows who"
         return
     fi
+    # /proc/locks names a file MAJOR:MINOR:INODE. The first two are bit fields of its device number.
     id=$(stat -L -c '%d %i' -- "$5") && device=${{id% *}}
     device=$(printf %02x:%02x $((device >> 8 & 0xfff)) $((device & 0xff | device >> 12 & 0xfff00)))
     id=$device:${{id#* }}
     while read -r _ kind _ access pid file first last; do
         case "$file $kind" in "$id POSIX" | "$id OFDLCK") ;; *) continue ;; esac
-        [ "$2-$access" = shared-READ ] || [ "$first" -gt "$4" ] ||
-            {{ [ "$last" != EOF ] && [ "$last" -lt "$3" ]; }} || fail "pid $pid has locked $5"
+        if [ "$2-$access" = shared-READ ]; then continue; fi  # both only read
+        if [ "$first" -gt "$4" ]; then continue; fi  # it begins after the job's range
+        if [ "$last" != EOF ] && [ "$last" -lt "$3" ]; then continue; fi  # it ends before that range
+        fail "pid $pid has locked $5"
     done < /proc/locks
 }}
 
-# folder MODE OWNER PATH: a temporary folder of the job is made if it is gone.
-folder() {{
+# ensure_folder MODE OWNER PATH: a temporary folder of the job is made if it is gone.
+ensure_folder() {{
     [ -e "$3" ] || {{ mkdir -p -m "$1" -- "$3" && chown -h -- "$2" "$3"; }}
 }}
 
-# there COPY MODE OWNER FILE: so is a file that is stored in the snapshot or that the job appends to.
-there() {{
+# ensure_file COPY MODE OWNER FILE: a stored file, or one that the job appends to, is made if it is gone.
+ensure_file() {{
     [ ! -e "$4" ] || return 0
     mkdir -p -- "${{4%/*}}/"
     (

@@ -7,7 +7,8 @@ run.
 Invariant: that evidence is gathered before the survivors' weights are installed. So wrong weights can't make
 a job look nondeterministic, and thereby loosen the check that should catch them.
 
-The terms are defined in `same_step/__init__.py`.
+A step's record has *fingerprints* of its gradients, and *notes*: a pickled list of (call, result). A random
+nonce follows that pickle, and unpickling ignores it. The other terms are defined in `same_step/__init__.py`.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class DeterminismEvidence:
         self.is_refuted = False
         """Whether the job has been seen not to be deterministic."""
         self.doubt = ""
-        """Why not even the tolerance would let a replay be proven."""
+        """A warning for the job's status, if two runs have differed by more than the tolerance."""
         self.nonce = b""
         """Tells this run of the last backward pass from any other. A record's notes end with it."""
 
@@ -58,24 +59,32 @@ class DeterminismEvidence:
         """Compare the steps that a restored rank has computed with their first run, up to a difference."""
         steps = sorted(first_run.keys() & computed.keys())
         for step in steps:
-            fingerprints_differ = first_run[step].fingerprints != computed[step].fingerprints
-            if not fingerprints_differ and first_run[step].notes == computed[step].notes:
+            if not _shows_nondeterminism(first_run[step], computed[step]):
                 continue
-            first_calls = _compared_parts(first_run[step])
-            repeated_calls = _compared_parts(computed[step])
-            distant_call = _first_distant_call(first_calls, repeated_calls)
-            # Equal fingerprints mean equal gradients. A difference beyond the tolerance then has another
-            # cause than rounding, such as an unseeded sample, and is no evidence.
-            differs_by_rounding = first_calls != repeated_calls and not distant_call
-            if fingerprints_differ or differs_by_rounding:
-                self.is_refuted = True
-                # A step is known to have begun with equal weights only if an equal step precedes it.
-                if distant_call and step > steps[0]:
-                    self.doubt = (
-                        f"two runs of step {step} have differed in {distant_call} by more than the "
-                        "tolerance, so a death may be a rollback; use deterministic kernels"
-                    )
-                return
+            self.is_refuted = True
+            call = _call_beyond_tolerance(_compared_parts(first_run[step]), _compared_parts(computed[step]))
+            # A step is known to have begun with equal weights only if an equal step precedes it.
+            if call and step > steps[0]:
+                self.doubt = (
+                    f"two runs of step {step} have differed in {call} by more than the "
+                    "tolerance, so a death may be a rollback; use deterministic kernels"
+                )
+            return
+
+
+def _shows_nondeterminism(first: StepRecord, again: StepRecord) -> bool:
+    """Return whether two runs of a step differ as nondeterministic kernels would make them."""
+    if first.fingerprints != again.fingerprints:
+        return True
+    if first.notes == again.notes:  # spares the unpickling
+        return False
+    first_calls = _compared_parts(first)
+    repeated_calls = _compared_parts(again)
+    if first_calls == repeated_calls:
+        return False
+    # The gradients are equal. So a difference beyond the tolerance has another cause than rounding, such as
+    # an unseeded sample, and is no evidence.
+    return not _call_beyond_tolerance(first_calls, repeated_calls)
 
 
 def values_entry(tensor: Any, data: Any) -> TensorEntry:
@@ -131,7 +140,7 @@ def _compared_parts(record: StepRecord) -> list[tuple[Any, list[TensorEntry]]]:
     return [(key, list(_entries(result))) for key, result in notes]
 
 
-def _first_distant_call(first: Sequence[Any], again: Sequence[Any]) -> str:
+def _call_beyond_tolerance(first: Sequence[Any], again: Sequence[Any]) -> str:
     """Return the name of the first call that differs by more than the tolerance, or ""."""
     tolerance = tolerance_for(first)
     for old, new in zip(first, again):

@@ -8,10 +8,13 @@ A *stock* folder is one that the Trainer has saved by itself (`_trainer/folders.
 An *entry* is a checkpoint in the repository, and its *label* is its folder's name. `_trainer/hooks.py` makes
 the Trainer call this module. A save has these steps:
 
-1. Within `_saving`, the Trainer writes its small files into the folder, but no tensors.
-2. `_saving` copies the state, and starts the save in the background.
-3. The save waits for the `on_save` callbacks, and adds their files (`_running_callbacks`).
-4. Once the entry is durable, `_finish` writes the pointer and applies `save_total_limit`.
+    with _running_callbacks():
+        with _saving():     removes an earlier run's files from the folder; early callbacks' files stay
+            the Trainer writes its small files there, but no tensors
+                            copies those and the state, and starts the save in the background
+        the `on_save` callbacks write their files
+                            lets the save add all callbacks' files, and commit
+    _finish()               once the entry is durable: writes the pointer, applies `save_total_limit`
 
 For a resume, `_training` unpacks the small files into a temporary folder and gives that to the Trainer. The
 Trainer's loads of tensors from that folder are then answered from the repository.
@@ -90,7 +93,7 @@ class TrainerCheckpoints:
         self._callback_files: CallbackFiles | None = None
         """The files of the save whose callbacks are running."""
         self._will_run_callbacks = False
-        self._earlier_files: dict[Path, dict[str, folders.FileStamp]] = {}
+        self._earlier_run_files: dict[Path, dict[str, folders.FileStamp]] = {}
         """The size and time of each file that the checkpoints' folders had when the training began."""
         self._finishing: Future[None] | None = None
         """The `_finish` of the last save, on the first rank of each node."""
@@ -149,7 +152,9 @@ class TrainerCheckpoints:
                 earlier_folders = (
                     self._ranks.output_dir.glob("checkpoint-*") if self._ranks.is_first_of_node else ()
                 )
-                self._earlier_files = {folder: folders.stamps(folder, but={}) for folder in earlier_folders}
+                self._earlier_run_files = {
+                    folder: folders.changed_files(folder, since={}) for folder in earlier_folders
+                }
                 yield path
             finally:
                 self._trainer.pop_callback(callback)
@@ -198,7 +203,7 @@ class TrainerCheckpoints:
         state[f"batch.{rank}"] = self._last_batch.digest_at(self._trainer.state.global_step)
         small_files = None
         if is_first_of_node:
-            small_files = folders.stamps(folder, but=early_callback_files)
+            small_files = folders.changed_files(folder, since=early_callback_files)
             state[f"files.{rank}"] = folders.read_files(folder, small_files, with_state=rank == 0)
         # No rank may add a file in `on_save` while another reads the folder.
         self._ranks.barrier()
@@ -257,8 +262,8 @@ class TrainerCheckpoints:
         """Remove an earlier run's files from a checkpoint's folder. Keep and return those that a callback of
         this run has already written, in `on_step_end` or `on_evaluate`.
         """
-        earlier_run_files = self._earlier_files.pop(folder, {})
-        early_callback_files = folders.stamps(folder, but=earlier_run_files)
+        earlier_run_files = self._earlier_run_files.pop(folder, {})
+        early_callback_files = folders.changed_files(folder, since=earlier_run_files)
         folders.clear(folder, earlier_run_files.keys() - early_callback_files.keys())
         return early_callback_files
 

@@ -29,7 +29,7 @@ _LIBRARIES = (
     f"{Path(__file__).parents[1]}/",
 )
 _OF_EVERY_MODULE = frozenset(vars(torch.nn.Module())) - {"training"}
-"""The private attributes of a module, such as its dicts of hooks. `training` is also a name that users give."""
+"""The private attributes of a module, such as its dicts of hooks. Users name their data `training` too."""
 ObjectsById = dict[int, tuple[str, Any]]
 """Objects with their paths, by id."""
 

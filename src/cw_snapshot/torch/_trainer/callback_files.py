@@ -69,7 +69,7 @@ class CallbackFiles:
         """Note that this rank's callbacks have run."""
         listed = self._listed
         self._ready.set()
-        late_files = [] if listed is None else list(folders.stamps(self._folder, but=listed))
+        late_files = [] if listed is None else list(folders.changed_files(self._folder, since=listed))
         if late_files:
             _log.warning(
                 "The repository lacks %s of %s: the save had to go on before a callback wrote it. Put that "
@@ -83,7 +83,7 @@ class CallbackFiles:
         self._wait_for_callbacks()
         names = []
         if self._stored is not None:
-            new_files = folders.stamps(self._folder, but=self._stored)
+            new_files = folders.changed_files(self._folder, since=self._stored)
             self._listed = {**self._stored, **new_files}
             names = list(new_files)
         if self._group is not None:

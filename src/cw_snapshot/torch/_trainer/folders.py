@@ -126,10 +126,10 @@ def read_pointer(folder: Path) -> SnapshotRef | None:
         ) from error
 
 
-def stamps(folder: Path, but: Mapping[str, FileStamp]) -> dict[str, FileStamp]:
+def changed_files(folder: Path, since: Mapping[str, FileStamp]) -> dict[str, FileStamp]:
     """Return the stamps of the files of subclasses and callbacks, by their paths in the folder.
 
-    :param but: earlier stamps. Files that have not changed since are left out.
+    :param since: earlier stamps. Files that have not changed since are left out.
     """
     files = {}
     for path in sorted(Path(parent, name) for parent, _, names in os.walk(folder) for name in names):
@@ -138,7 +138,7 @@ def stamps(folder: Path, but: Mapping[str, FileStamp]) -> dict[str, FileStamp]:
             status = path.stat()
             if path.is_file() and name not in (STATE_FILE, *_NOT_STORED):
                 files[name] = (status.st_size, status.st_mtime_ns)
-    return {name: stamp for name, stamp in files.items() if but.get(name) != stamp}
+    return {name: stamp for name, stamp in files.items() if since.get(name) != stamp}
 
 
 def read_files(folder: Path, names: Collection[str], *, with_state: bool) -> tuple[tuple[str, bytes], ...]:
