@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any
+from typing import TypedDict
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.jobs import current_tree_states, is_stable, record_end
@@ -21,6 +21,21 @@ _NAMES = {
     wire.JobFacts.UNKNOWN: "unknown",
     wire.JobFacts.RUNNING: "running",
 }
+
+
+class _EndedTreeJson(TypedDict):
+    tree: int
+    node: str
+    state: str
+    exit_code: int
+    signal: int
+
+
+class EndedJobJson(TypedDict):
+    id: str
+    incarnation: int
+    exit_code: int
+    trees: list[_EndedTreeJson]
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,8 +54,8 @@ class EndedJob:
             return int(ExitCode.INTERNAL)
         return max((tree_facts.exit_code for tree_facts in self.facts.values()), default=0)
 
-    def to_json(self) -> dict[str, Any]:
-        trees = [
+    def to_json(self) -> EndedJobJson:
+        trees: list[_EndedTreeJson] = [
             {
                 "tree": tree,
                 "node": self.job.nodes[tree],

@@ -1,14 +1,15 @@
 """The results of takes and restores.
 
 Each result's JSON has fields that are always there, and others that depend on whether the job is on one
-machine or in a cluster (docs/reference/json.md).
+machine or in a cluster (docs/reference/json.md). `TakeReport` and `RestoreReport` belong to the Python API,
+so their `to_json` keeps its released return type.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 from cw_snapshot.coordinator.node.phases.refusals import remaining_refusals
 from cw_snapshot.coordinator.protocol.barrier import Phase
@@ -20,6 +21,14 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.node.phases.take_report import TreeTakeReport
     from cw_snapshot.coordinator.protocol.messages.migration import PlacedTreeJson
+    from cw_snapshot.coordinator.records.operation_types import RestoreReportJson, TakeReportJson
+
+
+class ClusterTakePlanJson(TypedDict):
+    job: str
+    nodes: dict[str, TreeReportJson]
+    pause_seconds: float
+    durable_seconds: float
 
 
 @dataclass(slots=True)
@@ -60,11 +69,15 @@ class TakePlan:
         """Return whether the take would be refused."""
         return any(remaining_refusals(self.findings(participant), force=force) for participant in self.nodes)
 
-    def to_json(self) -> dict[str, Any]:
-        predictions = {"pause_seconds": self.pause_seconds, "durable_seconds": self.durable_seconds}
+    def to_json(self) -> TreeReportJson | ClusterTakePlanJson:
         if self.local:
-            return {**self.local.to_json()}
-        return {"job": self.job, "nodes": self.nodes, **predictions}
+            return self.local.to_json()
+        return {
+            "job": self.job,
+            "nodes": self.nodes,
+            "pause_seconds": self.pause_seconds,
+            "durable_seconds": self.durable_seconds,
+        }
 
 
 @dataclass(slots=True)
@@ -149,7 +162,7 @@ class TakeReport:
             self.notes.append(text)
 
     def to_json(self) -> dict[str, Any]:
-        common = {
+        common: TakeReportJson = {
             "job": self.job,
             "snapshot": self.snapshot,
             "retries": self.retries,
@@ -157,9 +170,10 @@ class TakeReport:
             "phase_durations": self.phase_durations,
         }
         if self.local:
-            cached = {"recoverable_seconds": self.recoverable_seconds} if self.recoverable_seconds else {}
-            return {**self.local.to_json(), **common, **cached}
-        return common | {
+            if self.recoverable_seconds:
+                common["recoverable_seconds"] = self.recoverable_seconds
+            return {**self.local.to_json(), **common}
+        of_cluster: TakeReportJson = {
             "pause_seconds": self.pause_seconds,
             "durable_seconds": self.durable_seconds,
             "recoverable_seconds": self.recoverable_seconds,
@@ -173,6 +187,7 @@ class TakeReport:
             "node_facts": self.node_facts,
             "phase_seconds": self.phase_ends,
         }
+        return {**common, **of_cluster}
 
 
 @dataclass(slots=True)
@@ -206,33 +221,35 @@ class RestoreReport:
         return None if self.in_cluster else sum(facts["log_begin"] for facts in self.node_facts.values())
 
     def to_json(self) -> dict[str, Any]:
-        common = {
-            "job": self.job,
-            "snapshot": self.snapshot,
-            "incarnation": self.incarnation,
-            "phase_durations": self.phase_durations,
-            "poured_bytes": sum(facts.get("poured_bytes", 0) for facts in self.node_facts.values()),
-            "findings": [
-                finding for tree in self.node_facts.values() for finding in tree.get("findings", ())
-            ],
-            "start_findings": self.start_findings,
-            "later_entries": self.later_entries,
-            "files": [file for tree in self.node_facts.values() for file in tree.get("files", ())],
-            "notes": self.notes,
-        }
-        if self.in_cluster:
-            return common | {
-                "trees": self.trees,
-                "node_facts": self.node_facts,
-                "phase_seconds": self.phase_ends,
-            }
-        tree = next(iter(self.node_facts.values()), RestoredTree())
-        seconds = dict(self.phase_durations) if self.incarnation else {}  # a plan has none
-        seconds.pop(Phase.COMPLETE, None)  # `phase_seconds` leaves out this phase, which mostly cleans up
+        return dict(restore_json(self))
+
+
+def restore_json(report: RestoreReport) -> RestoreReportJson:
+    common: RestoreReportJson = {
+        "job": report.job,
+        "snapshot": report.snapshot,
+        "incarnation": report.incarnation,
+        "phase_durations": report.phase_durations,
+        "poured_bytes": sum(facts.get("poured_bytes", 0) for facts in report.node_facts.values()),
+        "findings": [finding for tree in report.node_facts.values() for finding in tree.get("findings", ())],
+        "start_findings": report.start_findings,
+        "later_entries": report.later_entries,
+        "files": [file for tree in report.node_facts.values() for file in tree.get("files", ())],
+        "notes": report.notes,
+    }
+    if report.in_cluster:
         return common | {
-            "pid": tree.get("pid", 0),
-            "log": tree.get("log", ""),
-            "owner": tree.get("owner"),
-            "uids": tree.get("uids", []),
-            "phase_seconds": seconds,
+            "trees": report.trees,
+            "node_facts": report.node_facts,
+            "phase_seconds": report.phase_ends,
         }
+    tree = next(iter(report.node_facts.values()), RestoredTree())
+    seconds = dict(report.phase_durations) if report.incarnation else {}  # a plan has none
+    seconds.pop(Phase.COMPLETE, None)  # `phase_seconds` leaves out this phase, which mostly cleans up
+    return common | {
+        "pid": tree.get("pid", 0),
+        "log": tree.get("log", ""),
+        "owner": tree.get("owner"),
+        "uids": tree.get("uids", []),
+        "phase_seconds": seconds,
+    }

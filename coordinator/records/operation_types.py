@@ -5,6 +5,7 @@ Any field of a file may be missing: an unreadable file counts as empty, and olde
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, TypedDict
 
 from cw_snapshot.coordinator.protocol.messages.records import FindingJson, ProcessIdentity, WriteStatsJson
@@ -12,6 +13,9 @@ from cw_snapshot.coordinator.protocol.messages.records import FindingJson, Proce
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.config.settings import SettingsJson
     from cw_snapshot.coordinator.host.caller_context import RequesterJson
+    from cw_snapshot.coordinator.protocol.messages.restore import RestoredTree
+    from cw_snapshot.coordinator.protocol.messages.take import TakenTree
+    from cw_snapshot.snapshot.files.restore.decision_json import FileDecisionJson
 
 
 TreeMoveJson = TypedDict("TreeMoveJson", {"tree": int, "from": str, "to": str})
@@ -27,20 +31,20 @@ class ReplayResultJson(TypedDict, total=False):
 
 
 class OperationResultJson(TypedDict, total=False):
-    """What other processes read of an operation's report. docs/reference/json.md has all its fields."""
+    """What other processes read of an operation's report. docs/reference/json.md explains all its fields."""
 
     job: str
     snapshot: str | None
     notes: list[str]
     findings: list[FindingJson]
-    trees: list[TreeMoveJson]
+    trees: Sequence[TreeMoveJson]
     pause_seconds: float | None
     phase_seconds: dict[str, float]
     # Of a take:
     preflight_seconds: float
     store_seconds: float
     durable_seconds: float
-    pages: WriteStatsJson
+    pages: WriteStatsJson | dict[str, int]
     # Of a migration:
     restarted: bool
     bytes: int | None
@@ -55,6 +59,51 @@ class OperationResultJson(TypedDict, total=False):
     death_to_running_seconds: float | None
     death_to_first_step_seconds: float | None
     same_step: ReplayResultJson | None
+
+
+class TakeReportJson(OperationResultJson, total=False):
+    """On one machine, the report also has the fields of a `TreeReportJson`."""
+
+    retries: list[dict[str, str]]
+    phase_durations: dict[str, float]
+    recoverable_seconds: float | None
+    processes: int
+    stopped_job: bool
+    communicators: str | None
+    # On a cluster:
+    nodes: list[str]
+    node_times: dict[str, dict[str, float]]
+    node_facts: dict[str, TakenTree]
+
+
+class RestoreReportJson(OperationResultJson, total=False):
+    incarnation: int
+    phase_durations: dict[str, float]
+    poured_bytes: int
+    start_findings: list[FindingJson]
+    later_entries: list[str]
+    files: list[FileDecisionJson]
+    # On a cluster:
+    node_facts: dict[str, RestoredTree]
+    # On one machine:
+    pid: int
+    log: str
+    owner: int | None
+    uids: list[int]
+
+
+class MigrationReportJson(OperationResultJson):
+    operation: str | None
+    predicted_pause_seconds: float | None
+    predicted_parts_seconds: dict[str, float]
+    unchecked: list[str]
+    communicators: str | None
+    changing_bytes: int | None
+    ahead_bytes: int | None
+    changed_bytes: int | None
+    adopted_bytes: int | None
+    poured_bytes: int | None
+    retries: list[dict[str, str]]
 
 
 class OperationDetails(TypedDict, total=False):

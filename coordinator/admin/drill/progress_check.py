@@ -49,7 +49,7 @@ class DrillReport:
     """File systems that could only be protected by making them read-only."""
     problems: list[str] = field(default_factory=list)
     same_step: dict[str, Any] | None = None
-    """With --same-step, the field of that name in a recovery's report."""
+    """With --same-step, `asdict` of a `DrilledReplay`."""
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)

@@ -24,7 +24,7 @@ from concurrent.futures import Future, wait
 from dataclasses import dataclass, field
 from datetime import timedelta
 from itertools import chain
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, TypedDict, TypeVar
 
 from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster
@@ -44,6 +44,10 @@ from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.network.netns import matches_ifname
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.diagnostics.fabric.verdict import NetworkVerdictJson
+    from cw_snapshot.coordinator.diagnostics.links.bandwidth import LinkTestJson
 
 PARTS = ("cluster", "machines", "nics", "idle", "bandwidth", "loaded")
 _LEAST_SECONDS = 30
@@ -74,6 +78,16 @@ class AuditTooShortError(CwError):
     exit_code = ExitCode.REFUSED
 
 
+class NetworkAuditJson(TypedDict):
+    nodes: list[str]
+    findings: list[dict[str, object]]
+    nics: list[dict[str, object]]
+    idle: NetworkVerdictJson | None
+    bandwidth: LinkTestJson | None
+    loaded: NetworkVerdictJson | None
+    seconds: float
+
+
 @dataclass
 class NetworkAudit:
     """What an audit has found. The result of a step that has not ended is None."""
@@ -91,8 +105,7 @@ class NetworkAudit:
     def all_findings(self) -> list[Finding]:
         return list(chain.from_iterable(self.findings.values()))
 
-    def to_json(self) -> dict[str, Any]:
-        steps = {"idle": self.idle, "bandwidth": self.bandwidth, "loaded": self.loaded}
+    def to_json(self) -> NetworkAuditJson:
         findings = []
         for part, part_findings in self.findings.items():
             findings += [{"part": part, **finding.to_json()} for finding in part_findings]
@@ -100,7 +113,9 @@ class NetworkAudit:
             "nodes": list(self.nodes),
             "findings": findings,
             "nics": [{"node": nic.node, **facts} for nic, facts in self.nics.items()],
-            **{name: step.to_json() if step else None for name, step in steps.items()},
+            "idle": self.idle.to_json() if self.idle else None,
+            "bandwidth": self.bandwidth.to_json() if self.bandwidth else None,
+            "loaded": self.loaded.to_json() if self.loaded else None,
             "seconds": round(self.seconds, 1),
         }
 

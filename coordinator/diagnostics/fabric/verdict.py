@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field
-from typing import Any, Literal
+from typing import Literal, TypedDict
 
 from cw_snapshot.errors import ExitCode
 
@@ -79,6 +79,22 @@ class OneWayDelay:
     target: str
     delay_us: float
     error_us: float
+
+
+class NetworkVerdictJson(TypedDict):
+    verdict: str
+    faults: list[dict[str, object]]
+    doubts: list[dict[str, object]]
+    seconds: float
+    links_seen: int
+    least_probes: int
+    loss_bound: float
+    links_unknown: int
+    unknown: list[dict[str, object]]
+    untraced: dict[str, str]
+    silent: dict[str, str]
+    pod_network: bool
+    delays: list[dict[str, object]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +173,7 @@ class NetworkVerdict:
                 return fault
         return None
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> NetworkVerdictJson:
         return {
             "verdict": self.state,
             "faults": list(map(asdict, self.faults)),

@@ -19,7 +19,7 @@ from dataclasses import asdict, dataclass
 from datetime import timedelta
 from functools import partial
 from itertools import cycle
-from typing import Any
+from typing import TypedDict
 
 from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster
 from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_all
@@ -93,6 +93,26 @@ class LinkTestTimeoutError(CwError):
     exit_code = ExitCode.ABORTED
 
 
+_TestedPathJson = TypedDict(
+    "_TestedPathJson", {"from": str, "to": str, "rate": int, "error": str | None, "bad": bool, "tries": int}
+)
+
+
+class _TestedNetworkJson(TypedDict):
+    network: str
+    nics: list[str]
+    usual_rate: int
+
+
+class LinkTestJson(TypedDict):
+    faults: list[dict[str, object]]
+    networks: list[_TestedNetworkJson]
+    paths: list[_TestedPathJson]
+    notes: list[str]
+    seconds: float
+    exit_code: int
+
+
 @dataclass(frozen=True, slots=True)
 class LinkTestReport:
     comparison: PathComparison
@@ -107,7 +127,7 @@ class LinkTestReport:
             return ExitCode.FAILURES
         return ExitCode.WARNINGS if self.faults else ExitCode.OK
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> LinkTestJson:
         comparison = self.comparison
         return {
             "faults": list(map(asdict, self.faults)),
@@ -121,7 +141,7 @@ class LinkTestReport:
             "exit_code": int(self.exit_code),
         }
 
-    def _path_json(self, path: NicPath) -> dict[str, Any]:
+    def _path_json(self, path: NicPath) -> _TestedPathJson:
         sender, receiver = path
         measurement = self.comparison.results[path]
         return {

@@ -45,7 +45,7 @@ class JobReport:
     fields differ between local and cluster jobs.
     """
 
-    document: dict[str, Any]
+    document: Mapping[str, Any]
     text: str
 
 

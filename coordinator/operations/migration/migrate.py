@@ -117,7 +117,7 @@ def _attempt(
             report.notes += attempt.notes
         finally:
             if executor.op:
-                executor.op.result = report.to_json()
+                executor.op.result = dict(report.to_json())
     return report
 
 

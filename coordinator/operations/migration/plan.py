@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal, get_args
+from typing import TYPE_CHECKING, Literal, get_args
 
 from cw_snapshot.coordinator.protocol.messages.migration import GpuPauseFigures
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
@@ -14,6 +14,7 @@ from cw_snapshot.snapshot.findings import Finding
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.protocol.messages.migration import MigratedTreeJson
+    from cw_snapshot.coordinator.records.operation_types import MigrationReportJson
 
 _FIXED_SECONDS = 0.2
 _PROCESS_SECONDS = 0.05
@@ -26,7 +27,6 @@ _Summed = Literal[
 _Figure = Literal[
     _Summed, "gpu_bytes", "processes", "link_bytes_per_second", "ahead_pause_seconds", "to_gpus_seconds"
 ]
-_SUMS: tuple[_Summed, ...] = get_args(_Summed)
 TREE_FIELDS: tuple[_Figure, ...] = get_args(_Figure)
 """The names of a migrating tree's measurements (`TreeFigures`), in the report's order. They are literals so
 that mypy checks their use.
@@ -153,7 +153,7 @@ class MigrationReport:
             return sum(tree[key] for tree in self.trees)
         return None
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> MigrationReportJson:
         return {
             "job": self.job,
             "operation": self.operation,
@@ -165,7 +165,13 @@ class MigrationReport:
             "unchecked": self.unchecked,
             "pause_seconds": self.pause_seconds,
             "communicators": self.communicators,
-            **{key: self._total(key) for key in _SUMS},
+            "bytes": self._total("bytes"),
+            "changing_bytes": self._total("changing_bytes"),
+            "ahead_bytes": self._total("ahead_bytes"),
+            "changed_bytes": self._total("changed_bytes"),
+            "wire_bytes": self._total("wire_bytes"),
+            "adopted_bytes": self._total("adopted_bytes"),
+            "poured_bytes": self._total("poured_bytes"),
             "phase_seconds": dict(self.phase_seconds),
             "findings": [finding.to_json() for finding in self.findings],
             "retries": self.retries,

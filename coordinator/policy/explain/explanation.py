@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
-from typing import Any
+from typing import TypedDict
 
 from cw_snapshot.coordinator.diagnostics.clock_skew import notes_of_job
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
@@ -50,6 +50,30 @@ class PlannedRun:
     why: RunReason
 
 
+class _IntervalJson(TypedDict):
+    seconds: float
+    why: str
+
+
+class _RetentionDecisionJson(TypedDict):
+    snapshot: str
+    keep: bool
+    reasons: list[str]
+
+
+class PolicyExplanationJson(TypedDict):
+    job: str
+    policy: str | None
+    paused: bool
+    runs: list[dict[str, str]]
+    interval: _IntervalJson | None
+    costs: list[dict[str, float]]
+    own_checkpoints: dict[str, object] | None
+    retention: list[_RetentionDecisionJson]
+    notes: list[str]
+    message: str
+
+
 @dataclass(slots=True)
 class PolicyExplanation:
     """What the policy file will do with one job, for `policy explain`."""
@@ -80,7 +104,7 @@ class PolicyExplanation:
     message: str = ""
     """The error messages of the job's policy tasks (take, verification, ...) that failed last time."""
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> PolicyExplanationJson:
         interval = self.interval
         return {
             "job": self.job,

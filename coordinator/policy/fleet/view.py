@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, replace
-from typing import Any
+from typing import TypedDict
 
 from cw_snapshot.coordinator.policy.fleet.reasons import ReasonTexts
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
@@ -39,6 +39,14 @@ class FleetJob:
         return f"{self.reason} ({self.evidence})" if self.evidence else self.reason
 
 
+class FleetViewJson(TypedDict):
+    running_jobs: int
+    protected_jobs: int
+    running_gpus: int
+    protected_gpus: int
+    jobs: list[dict[str, object]]
+
+
 @dataclass(frozen=True, slots=True)
 class FleetView:
     jobs: list[FleetJob]
@@ -67,7 +75,7 @@ class FleetView:
             text += f", with {gpus_of(self.protected):,} of {gpus_of(self.jobs):,} GPUs"
         return text
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> FleetViewJson:
         return {
             "running_jobs": len(self.jobs),
             "protected_jobs": len(self.protected),

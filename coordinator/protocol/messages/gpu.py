@@ -51,7 +51,7 @@ class NodeVerdicts(TypedDict):
 class StoreVerdictQuestion(TypedDict):
     verdict: GpuVerdict
     who: NotRequired[Mapping[str, Any]]
-    """The caller. The agent sets this."""
+    """The caller. The agent sets this, and passes it on unread to the audit trail."""
 
 
 class NvlinkDomainQuestion(TypedDict):

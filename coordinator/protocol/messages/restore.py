@@ -152,7 +152,7 @@ class FileCheckQuestion(FileCheckTerms):
     """Asks whether a tree of a snapshot fits a node's files."""
 
     metadata: dict[str, Any]
-    """The tree's metadata, without its processes and sockets."""
+    """The `TreeMetadata` without its processes and sockets. Opaque, since any release may have stored it."""
     uid: int
     """The uid of the tree's root process, for a node that does not know the name `user`."""
 

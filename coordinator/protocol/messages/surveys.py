@@ -16,6 +16,7 @@ class SurveyReport(TypedDict):
     began: float
     """When the survey's turn was given, on the monotonic clock of the agent that has given it."""
     summary: Mapping[str, Any]
+    """Opaque, since each kind of survey has its own type, and the agent passes it on unread."""
 
 
 class TurnQuestion(JobQuestion):

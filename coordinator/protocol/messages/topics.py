@@ -155,7 +155,7 @@ class ContainerTreeJson(TypedDict):
 class ContainerTreesAnswer(TypedDict):
     trees: list[ContainerTreeJson]
     waiting: list[dict[str, Any]]
-    """The waiting standbys that have `--stay`."""
+    """`asdict` of each waiting `Standby` that has `--stay`."""
     migrating: bool
     """A tree here waits for the outcome of a migration."""
     unused: int

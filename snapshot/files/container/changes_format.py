@@ -87,7 +87,7 @@ class _ChangeEntryJson(TypedDict):
     extents: NotRequired[list[list[Count]]]
 
 
-class _ChangesSummaryJson(TypedDict):
+class ChangesSummaryJson(TypedDict):
     areas: list[_Path]
     held: list[_Path]
     entries: int
@@ -148,7 +148,7 @@ class ChangesSummary:
         if version != _VERSION:
             raise ChangesUnreadableError(why=f"the list has version {str(version)[:20]}, not {_VERSION}")
         try:
-            summary = checked(document, _ChangesSummaryJson)
+            summary = checked(document, ChangesSummaryJson)
         except DocumentError as error:
             raise ChangesUnreadableError(why="its summary is malformed") from error
         return cls(summary["areas"], summary["held"], summary["entries"], summary["bytes"], summary["origin"])

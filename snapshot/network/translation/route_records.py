@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple, NotRequired, TypedDict
+from typing import Any, NamedTuple, NotRequired, TypedDict, final
 
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.net import nft
@@ -124,6 +124,7 @@ class RouteRecord:
         )
 
 
+@final
 class RouteChanges(TypedDict):
     """How one tree's address translation must change in a migration; the coordinator sends it to the tree's
     node.

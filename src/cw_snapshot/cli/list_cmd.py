@@ -7,8 +7,9 @@ recoverable from the nodes' caches, and not yet in the repository.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypedDict
 
 import click
 
@@ -26,10 +27,23 @@ _TENSOR_HEADS = ("ID", "NAME", "KIND", "LABEL", "MARKS", "RANKS", "TENSORS", "SI
 _LONGEST_LABEL = 40
 
 
-def describe(commit: Commit, *, pinned: bool, marked: bool) -> dict[str, Any]:
+class ListedEntryJson(TypedDict):
+    job: str
+    snapshot: str
+    kind: str
+    name: str | None
+    pinned: bool
+    marked: bool
+    incarnation: int
+    created: str
+    nodes: list[str]
+    summary: Mapping[str, object]
+
+
+def describe(commit: Commit, *, pinned: bool, marked: bool) -> ListedEntryJson:
     """Return an entry as `list --json` and `show --json` report it."""
     kind = kind_of(commit)
-    document = {
+    document: ListedEntryJson = {
         "job": commit.job,
         "snapshot": commit.snapshot,
         "kind": kind.value,

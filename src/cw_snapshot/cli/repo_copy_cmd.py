@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypedDict
 
 import click
 
@@ -52,6 +52,17 @@ class TargetKeyNeededError(CwError):
     blames = Blame.CALLER
 
 
+class _CopyResultJson(TypedDict):
+    job: str
+    snapshot: str
+    kind: str | None
+    outcome: str
+    seen_bytes: int
+    new_bytes: int
+    stored_bytes: int
+    error: str | None
+
+
 @dataclass(slots=True)
 class _CopyResult:
     """The result of copying one snapshot."""
@@ -64,7 +75,7 @@ class _CopyResult:
     kind: EntryKind | None = None
     """None if the commit can't be read."""
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> _CopyResultJson:
         return {
             "job": self.ref.job,
             "snapshot": self.ref.snapshot,

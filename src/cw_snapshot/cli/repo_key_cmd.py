@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -42,7 +42,7 @@ def _keyring(repository: Repository) -> tuple[Keyring, bytes]:
     return Keyring(repository.backend, repository.config.repository_id), master
 
 
-def _describe(key: StoredKey) -> dict[str, Any]:
+def _describe(key: StoredKey) -> dict[str, str]:
     return {"id": key.id, "kind": key.kind, "label": key.label, "created": key.created.isoformat()}
 
 

@@ -6,7 +6,7 @@ counts as large, and is summarized instead of printed tree by tree.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -38,6 +38,8 @@ from cw_snapshot.snapshot.findings import Finding, label, merge_similar
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.operations.reports import RestoreReport
     from cw_snapshot.coordinator.protocol.messages.migration import PlacedTreeJson
+    from cw_snapshot.coordinator.protocol.messages.restore import RestoredTree
+    from cw_snapshot.coordinator.records.operation_types import RestoreReportJson
 
 
 def parse_files(text: str) -> tuple[FilePolicy, Path | None]:
@@ -87,9 +89,11 @@ def join_redirect(args: list[str]) -> list[str]:
 
 
 def _print_plan(report: RestoreReport) -> None:
+    from cw_snapshot.coordinator.operations.reports import restore_json
+
     if not report.in_cluster:
         click.echo(f"{report.snapshot} of job {report.job} can be restored here")
-        print_decisions(report.to_json())
+        print_decisions(restore_json(report))
         return
     click.echo(f"{report.snapshot}: job {report.job} can be restored")
     if len(report.trees) > SPELLED_OUT:
@@ -104,7 +108,7 @@ def _print_plan(report: RestoreReport) -> None:
         print_decisions(facts, "    ")
 
 
-def print_decisions(facts: Mapping[str, Any], indent: str = "  ") -> None:
+def print_decisions(facts: RestoredTree | RestoreReportJson, indent: str = "  ") -> None:
     """Print a restore's plan for one tree: its owner and uids, its preflight findings, and what the restore
     does with each of its files.
     """
@@ -112,7 +116,7 @@ def print_decisions(facts: Mapping[str, Any], indent: str = "  ") -> None:
         click.echo(indent + line)
 
 
-def _decisions(facts: Mapping[str, Any]) -> Iterator[str]:
+def _decisions(facts: RestoredTree | RestoreReportJson) -> Iterator[str]:
     if "owner" in facts:  # older agents don't say
         uids = ", ".join(map(str, facts["uids"]))
         yield f"{'owner':<12} uid {facts['owner']}; processes run as uid {uids}"
@@ -150,11 +154,13 @@ def _print_report(report: RestoreReport, *, contained: bool) -> None:
 
     :param contained: it was restored into a container, with --into.
     """
+    from cw_snapshot.coordinator.operations.reports import restore_json
+
     headline = f"job {report.job} runs again as incarnation {report.incarnation}"
     if report.in_cluster:
         click.echo("\n  ".join([f"{report.snapshot}: {headline}", *placement_lines(report.trees)]))
         return
-    facts = report.to_json()
+    facts = restore_json(report)
     output = "output in the container's log" if contained else f"log {facts['log']}"
     click.echo(f"{headline}, pid {facts['pid']}, {output}")
     parts = ", ".join(f"{name} {seconds:.2f} s" for name, seconds in facts["phase_seconds"].items())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -22,12 +22,13 @@ from cw_snapshot.errors import ExitCode
 from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of, tensor_summary
 
 if TYPE_CHECKING:
+    from cw_snapshot.coordinator.admin.status.tree_document import ShownProcess, ShownTree
     from cw_snapshot.storage.format.commit import Commit
 
 _LONGEST_COMMAND = 100
 
 
-def _print_process(process: Mapping[str, Any], children: Mapping[int, list[Any]], indent: str) -> None:
+def _print_process(process: ShownProcess, children: Mapping[int, list[ShownProcess]], indent: str) -> None:
     memory = process["memory"]
     if process.get("zombie"):
         click.echo(f"{indent}{process['pid']} (zombie)")
@@ -44,13 +45,13 @@ def _print_process(process: Mapping[str, Any], children: Mapping[int, list[Any]]
         _print_process(child, children, indent + "  ")
 
 
-def _print_tree(node: str, tree: Mapping[str, Any], *, environment: bool) -> None:
+def _print_tree(node: str, tree: ShownTree, *, environment: bool) -> None:
     platform = tree["platform"]
     click.echo(f"\nnode {node}: kernel {platform['kernel']}, criu {platform['criu']}")
     if tree.get("communicators"):
         click.echo(printable(f"NCCL's communicators: {tree['communicators']}"))
     click.echo("processes")
-    children: dict[int, list[Any]] = {}
+    children: dict[int, list[ShownProcess]] = {}
     for process in tree["processes"]:
         children.setdefault(process["parent"], []).append(process)
     _print_process(tree["processes"][0], children, "  ")
@@ -77,7 +78,7 @@ def _print_tree(node: str, tree: Mapping[str, Any], *, environment: bool) -> Non
             click.echo(printable(f"  {socket['kind']} {socket['state']} {socket['local']}{peer}".rstrip()))
 
 
-def _print_trees(trees: Mapping[str, Any], *, environment: bool) -> None:
+def _print_trees(trees: Mapping[str, ShownTree], *, environment: bool) -> None:
     """Print each tree. Of a large job, print one tree for each combination of kernel, criu and programs."""
     alike: dict[object, list[str]] = {}
     for node, tree in trees.items():
@@ -94,7 +95,7 @@ def _print_trees(trees: Mapping[str, Any], *, environment: bool) -> None:
         click.echo(f"\nother nodes: {nodes_text(rest)}; --json has each tree")
 
 
-def _hide_net_key(tree: Mapping[str, Any]) -> None:
+def _hide_net_key(tree: ShownTree) -> None:
     """Hide the secret key of our NCCL net plugin in each process's environment, even with --secrets: nobody
     needs to read it, and the job may still be running.
     """

@@ -208,7 +208,7 @@ class PreparedState:
     def complete(self) -> None:
         """End the source's copy of the tree, and make the committed migration's changes permanent."""
         if self._role is MigrationRole.SOURCE:
-            if self.record.routes.get("resets"):
+            if "resets" in self.record.routes and self.record.routes["resets"]:  # noqa: RUF019 (for mypy)
                 with dropping(CwError):  # the source must end in any case
                     self.tree.reset_peers(self.record.routes["resets"])
             self.tree.discard(spare_init=bool(self._standby_key))

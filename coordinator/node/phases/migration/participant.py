@@ -300,7 +300,7 @@ class MigrationParticipant(Participant):
             tree=request.tree,
             role=request.role,
             parked=migrating_tree.paused_tree().to_json(),
-            routes={**self._rerouting["routes"]} if self._rerouting else {"resets": self._resets},
+            routes=self._rerouting["routes"].copy() if self._rerouting else {"resets": self._resets},
             decider=asdict(request.decider),
             worker={
                 "pid": pid,

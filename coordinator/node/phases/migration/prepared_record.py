@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 from cw_snapshot.coordinator.protocol.messages.containers import ContainerMigrationInfo
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.node.phases.migration.gpu_resume import GpuRecord
     from cw_snapshot.coordinator.protocol.messages.records import ProcessIdentity
+    from cw_snapshot.snapshot.network.translation.route_records import RouteChanges
+
+
+class SourceResets(TypedDict):
+    resets: list[list[Any]]
+    """The addresses and ports of a source's connections that lead out of the job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,9 +29,8 @@ class PreparedRecord:
     tree: int
     role: str
     parked: dict[str, Any]
-    """The `PausedTree`, as JSON."""
-    routes: dict[str, Any]
-    """The tree's `RouteChanges`. A source has only `resets`: its connections that lead out of the job."""
+    """`asdict` of the `PausedTree`; read it with `PausedTree.from_json`."""
+    routes: RouteChanges | SourceResets
     decider: dict[str, str]
     worker: ProcessIdentity
     due: float

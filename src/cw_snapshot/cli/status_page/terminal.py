@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import asdict
-from typing import Any
+from typing import TypedDict
 
 import click
 
@@ -20,13 +20,35 @@ from cw_snapshot.cli.status_page.texts import LONGEST, fleet_jobs_text, span_tex
 from cw_snapshot.coordinator.admin.status.outages import NodeOverview, OutageReport
 from cw_snapshot.coordinator.admin.status.overview import StatusOverview
 from cw_snapshot.coordinator.admin.status.risk import Risk, RiskLevel
-from cw_snapshot.coordinator.policy.fleet.view import FleetView
+from cw_snapshot.coordinator.policy.fleet.view import FleetView, FleetViewJson
 from cw_snapshot.coordinator.schedulers.host_lists import compress
 
 _NAMED_JOBS = 5
 
 
-def to_json(overview: StatusOverview) -> dict[str, Any]:
+class _JobRiskJson(TypedDict):
+    id: str
+    state: str
+    nodes: list[str]
+    level: str
+    reasons: list[str]
+    at_risk_seconds: float | None
+
+
+class ClusterStatusJson(TypedDict):
+    headline: str
+    at: float
+    runner: bool
+    nodes: list[dict[str, object]]
+    free_spares: list[str] | None
+    jobs: list[_JobRiskJson]
+    fleet: FleetViewJson | None
+    down: list[dict[str, object]]
+    warnings: list[str]
+    unread: list[str]
+
+
+def to_json(overview: StatusOverview) -> ClusterStatusJson:
     """Return the document `cluster-status`."""
     _, headline = headline_of(overview)
     return {
