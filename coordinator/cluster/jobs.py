@@ -123,8 +123,11 @@ def refuse_if_running(
         being restored.
     """
     needed = dict.fromkeys(node for node in nodes if node not in assume_dead)
-    may_stay_silent = assume_dead if patient else cluster.nodes
-    answers, slow = describe_nodes_patiently(job, cluster, needed, may_stay_silent, epoch)
+    if patient:
+        answers, slow_optional_nodes = describe_nodes_patiently(job, cluster, needed, assume_dead, epoch)
+    else:
+        answers = describe_nodes(job, cluster, needed, epoch)
+        slow_optional_nodes = []
     running = [node for node, answer in answers.items() if running_trees(answer)]
     if running:
         raise ClusterJobRunsError(job=job, nodes=nodes_text(running))
@@ -136,7 +139,7 @@ def refuse_if_running(
         for node, answer in answers.items()
         if node in needed and isinstance(answer, CwError)
     ]
-    silent += [f"{node}: {ProbeResult.LISTENS.value}" for node in slow if node not in needed]
+    silent += [f"{node}: {ProbeResult.LISTENS.value}" for node in slow_optional_nodes]
     if silent:
         raise NodesMayRunJobError(job=job, evidence=silent)
     return cluster.only(node for node, answer in answers.items() if not isinstance(answer, CwError))
@@ -187,21 +190,20 @@ def describe_nodes_patiently(
     assume_dead: Collection[str] = (),
     epoch: int = 0,
 ) -> tuple[dict[str, wire.NodeFacts | CwError], list[str]]:
-    """Ask every node's agent whether it runs or restores a job. Agents that are up but did not answer in time
-    are asked again, with the full timeout.
+    """As :func:`describe_nodes`, but agents that are up and have missed the shorter timeout are asked again,
+    with the full one.
 
+    :param needed: nodes that get the full timeout at once, and so no second try.
+    :param assume_dead: nodes that get no second try either.
     :return: the answer or error of each node, and the nodes that were too slow even the second time.
     """
-
-    def slow_among(answers: Mapping[str, wire.NodeFacts | CwError]) -> list[str]:
-        return slow_nodes(cluster, {node: answers[node] for node in answers if node not in assume_dead})
-
     answers = describe_nodes(job, cluster, needed, epoch)
-    nodes_to_retry = slow_among({node: answer for node, answer in answers.items() if node not in needed})
+    asked_once = {*needed, *assume_dead}
+    nodes_to_retry = slow_nodes(cluster, {node: answers[node] for node in answers if node not in asked_once})
     if not nodes_to_retry:
         return answers, []
     second_answers = describe_nodes(job, cluster.only(nodes_to_retry), nodes_to_retry)
-    return answers | second_answers, slow_among(second_answers)
+    return answers | second_answers, slow_nodes(cluster, second_answers)
 
 
 def running_trees(answer: wire.NodeFacts | CwError) -> Sequence[int]:
@@ -234,22 +236,26 @@ def tree_states(job: ClusterJob, cluster: Cluster) -> dict[int, wire.JobFacts | 
 def current_tree_states(
     jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster
 ) -> tuple[ClusterJob, dict[int, wire.JobFacts | CwError]]:
-    """Return the job's current record and its trees' states, following any migration, even one that happens
-    while we ask.
+    """Return the newest record of `job`'s incarnation, and its trees' states. This follows a migration, even
+    one that happens while we ask, but never goes on to another incarnation.
+
+    While the cluster store is unreachable, a state that only the store could explain becomes an error
+    (:func:`trees_of_copy`).
     """
     try:
-        latest = current_record(jobs, job, cluster)
+        record_before = current_record(jobs, job, cluster)
         while True:
-            if latest.incarnation == job.incarnation:
-                job = latest
+            if record_before.incarnation == job.incarnation:
+                job = record_before
             trees = tree_states(job, cluster)
             # Read the record again. If a migration has moved the job meanwhile, we asked the wrong nodes.
-            previous = latest
-            latest = current_record(jobs, job, cluster)
-            asked_right_nodes = latest.nodes == previous.nodes
-            is_superseded = latest.incarnation != job.incarnation
-            if asked_right_nodes or is_superseded:
+            record_after = current_record(jobs, job, cluster)
+            has_migrated = (
+                record_after.incarnation == job.incarnation and record_after.nodes != record_before.nodes
+            )
+            if not has_migrated:
                 return job, trees_of_copy(jobs, job, trees, cluster)
+            record_before = record_after
     except MigrationUndecidedError as error:
         return job, dict.fromkeys(range(len(job.nodes)), error)
 

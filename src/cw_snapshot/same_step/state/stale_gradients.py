@@ -1,7 +1,8 @@
-"""The hollow gradients that a replay's real steps still meet, such as those of a GAN's other model.
+"""Keeps the gradients of skipped steps from passing for computed ones.
 
-A skipped backward pass leaves hollow gradients: placeholders without values. They stay until the script
-clears them, and whatever is added to them is just as meaningless.
+After a death, a replay skips most lost steps and computes the last ones. A skipped backward pass leaves
+hollow gradients: placeholders without values. Those that the script has not cleared, such as those of a GAN's
+other model, are still there in the computed steps. Whatever is added to them is just as meaningless.
 
 The terms are defined in `same_step/__init__.py`.
 """
@@ -15,7 +16,9 @@ from . import marks
 
 
 class StaleGradients:
-    """The hollow gradients before a region. If the script uses them later, the replay is refused."""
+    """The gradients that are hollow before a region, which is a call such as a backward pass or a clipping.
+    If the script uses them later, the replay is refused.
+    """
 
     def __init__(self, parameters: Sequence[Any]) -> None:
         self._parameters = [
@@ -27,19 +30,17 @@ class StaleGradients:
         self._versions = [gradient._version for gradient in self.tensors]
 
     def written(self) -> list[Any]:
-        """Return the gradients that the region may have written.
+        """Return the gradients that the region may have written, to show whether a clipping has used any.
 
-        All DTensors count, since their versions do not always tell.
+        torch counts a tensor's writes in `_version`. All DTensors are returned, since theirs may miss some.
         """
         pairs = zip(self.tensors, self._versions)
         return [
-            gradient
-            for gradient, version in pairs
-            if gradient._version != version or marks.local(gradient) is not gradient
+            gradient for gradient, version in pairs if gradient._version != version or _is_dtensor(gradient)
         ]
 
     def keep_hollow(self, *, accumulated: bool) -> None:
-        """Mark the gradients as hollow again after the region.
+        """Mark the gradients as hollow again, since recording a backward pass marks them as having values.
 
         :param accumulated: the region may have put the sum with an old gradient into a new tensor.
         """
@@ -47,3 +48,7 @@ class StaleGradients:
             marks.mark(old_gradient, marks.HOLLOW)
             if accumulated and parameter.grad is not None:
                 marks.mark(parameter.grad, marks.HOLLOW)
+
+
+def _is_dtensor(tensor: Any) -> bool:
+    return marks.local(tensor) is not tensor
