@@ -145,7 +145,8 @@ class Redactor:
     def _named(self, word: str) -> str:
         """Redact one word of the form NAME=value. If the name looks secret, all after the `=` is hidden."""
         name, equals, value = word.partition("=")
-        is_assignment = equals and not re.search(r"\s", name)
+        # The name is shown as it is, so it must not be a sentence or a URL, which may hold a password.
+        is_assignment = equals and not re.search(r"\s|://", name)
         if is_assignment and is_secret_name(name):
             return f"{name}={self._hide('named value', value)}"
         return self.text(word)

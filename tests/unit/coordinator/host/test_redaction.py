@@ -102,6 +102,14 @@ def test_tokens_that_are_known_by_their_form(token: str) -> None:
     assert token not in redactor.text(f"Authorization: Bearer {token}")
 
 
+@pytest.mark.parametrize(
+    "url", ["postgres://me:{0}@db/authdb?sslmode=require", "https://me:{0}@host/x?token={0}"]
+)
+def test_a_url_with_a_query_is_no_assignment(url: str) -> None:
+    (redacted,) = Redactor().arguments([url.format("h7Gq2LmX9vT4")])
+    assert "h7Gq2LmX9vT4" not in redacted
+
+
 def test_documents() -> None:
     document = {
         "command": ["train", "--token", "abc"],
