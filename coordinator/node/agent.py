@@ -448,13 +448,17 @@ class Agent:
 
         self._under_way.append(begin)
         operation_folder = self._settings.state_dir / "operations" / f"{begin.operation}.{begin.tree}"
-        agent_end, worker_end = socket.socketpair()
-        frames = FramedSocket(agent_end)
-        with worker_end:
-            worker = self.workers.start(worker_end, backend_modules(begin.repository))
-        frames.send(wire.ToNode(reply=json.dumps(caller)))
-        frames.send(first_message)
-        stream = WorkerStream(worker, frames, messages)
+        with ExitStack() as on_failure:
+            on_failure.callback(self._under_way.remove, begin)
+            agent_end, worker_end = socket.socketpair()
+            frames = FramedSocket(agent_end)
+            on_failure.callback(frames.close)
+            with worker_end:
+                worker = self.workers.start(worker_end, backend_modules(begin.repository))
+            frames.send(wire.ToNode(reply=json.dumps(caller)))
+            frames.send(first_message)
+            stream = WorkerStream(worker, frames, messages)
+            on_failure.pop_all()
         try:
             yield from stream.answers(log=operation_folder)
         except WorkerDiedError as error:

@@ -115,6 +115,15 @@ def test_an_operation_below_the_fence_gets_no_worker(agent: Agent, kind: str) ->
     agent.workers.start.assert_called_once()
 
 
+def test_a_restore_whose_worker_dies_at_its_start_is_over(
+    agent: Agent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(FramesOfNoWorker, "send", Mock(side_effect=BrokenPipeError))
+    with pytest.raises(BrokenPipeError):
+        operate(agent, 1, "restore")
+    assert not agent.describe(wire.DescribeRequest(job="job")).restores
+
+
 @pytest.mark.parametrize(("kind", "fence"), [("take", 0), ("restore", 7)])
 def test_a_take_does_not_raise_the_fence(agent: Agent, kind: str, fence: int) -> None:
     operate(agent, 7, kind)
