@@ -26,6 +26,8 @@ def least_of(cost: StepCost, name: str) -> int:
 def assert_equal_for_each_node(small: StepCost, large: StepCost) -> None:
     few = small.median_traffic()
     many = large.median_traffic()
+    # This is sent at intervals, so its count depends on the machine's speed, and not on the job's size.
+    del few["bytes others_advance"], many["bytes others_advance"]
     assert few["connections"] and few.keys() == many.keys()
     more_nodes = len(large.traffic) - len(small.traffic)
     for name, count in few.items():
