@@ -149,7 +149,13 @@ class Redactor:
         is_assignment = equals and not re.search(r"\s|://", name)
         if is_assignment and is_secret_name(name):
             return f"{name}={self._hide('named value', value)}"
+        if name in _USER_FLAGS and ":" in value:
+            return f"{name}={self._user_and_password(value)}"
         return self.text(word)
+
+    def _user_and_password(self, word: str) -> str:
+        user, _, password = word.partition(":")
+        return f"{user}:{self._hide('named value', password)}"
 
     def arguments(self, words: Sequence[str]) -> list[str]:
         """Redact the arguments of a command line."""
@@ -160,8 +166,7 @@ class Redactor:
             if follows_secret_option and not word.startswith("--"):
                 redacted.append(self._hide("named value", word))
             elif previous in _USER_FLAGS and ":" in word:
-                user, _, password = word.partition(":")
-                redacted.append(f"{user}:{self._hide('named value', password)}")
+                redacted.append(self._user_and_password(word))
             else:
                 redacted.append(self._named(word))
             # An option with `=` has its value already, so the next word is not its value.
@@ -188,6 +193,8 @@ class Redactor:
                 return self.arguments(value)
             if name == "environment":
                 return self.environment(value)
+            if is_secret_name(name):
+                return [self._hide("named value", element) for element in value]
         return self.document(value)
 
     def hide_known_secrets(self, value: Any) -> Any:

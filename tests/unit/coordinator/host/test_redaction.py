@@ -177,3 +177,9 @@ def test_our_own_log_messages_do_not_look_like_secrets() -> None:
     assert len(formats) > 20
     lines = [re.sub(r"%[\d.]*[sdfgr]", "1", text) for text in formats]
     assert [Redactor().text(line) for line in lines] == lines
+
+
+def test_a_joined_option_and_a_list_of_secrets() -> None:
+    document = {"command": ["curl", "--user=bob:h7Gq"], "api_keys": ["2LmX", "9vT4"]}
+    expected = {"command": ["curl", f"--user=bob:{HIDDEN}"], "api_keys": [HIDDEN, HIDDEN]}
+    assert Redactor().document(document) == expected
