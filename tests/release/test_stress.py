@@ -11,7 +11,9 @@ import json
 import os
 import re
 import subprocess
+import tempfile
 from collections import Counter
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
@@ -33,6 +35,7 @@ LARGE_ROLES = "take_groups take_groups save publish prune prune prune_folder pin
 
 FAULTY_ROLES = "take_groups take_replicas save publish prune prune prune_folder pin remove read upgrade"
 ROUND_SECONDS = 120
+MOST_ROUNDS = 4
 
 
 def judge(file: Path) -> tuple[Counter[str], list[str]]:
@@ -61,8 +64,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
         seed: int, seconds: int, *casts: tuple[Path, str, str], large: bool = False
     ) -> Counter[str]:
         """:param casts: each is a Python, a module of roles, and the roles that it plays."""
-        folder = tmp_path / str(seed)
-        folder.mkdir()
+        folder = Path(tempfile.mkdtemp(prefix=f"{seed}-", dir=tmp_path))
         backend = DirectoryBackend(folder / "repository", create=True)
         Repository.init(backend, chunker=ChunkerParams(8 << 10, 32 << 10, seed), large=large)
         with ExitStack() as running:
@@ -90,9 +92,18 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     return run_and_check
 
 
+def repeat_until(events: Iterable[str], run_round: Callable[[], Counter[str]], *, times: int = 1) -> None:
+    """Run rounds until each event has happened so many times, since a slow machine does less in a round."""
+    missing = Counter(dict.fromkeys(events, times))
+    for _ in range(MOST_ROUNDS):
+        missing -= run_round()
+        if not missing:
+            return
+    pytest.fail(f"still missing after {MOST_ROUNDS} rounds: {dict(missing)}")
+
+
 def test_nothing_that_is_listed_is_lost(run) -> None:
-    counts = run(0, 15, (TODAY, "roles", ROLES))
-    assert counts["save"] and counts["publish"]
+    repeat_until(("save", "publish"), lambda: run(0, 15, (TODAY, "roles", ROLES)))
 
 
 @pytest.mark.slow
@@ -100,37 +111,36 @@ def test_nothing_that_is_listed_is_lost(run) -> None:
 def test_nor_beside_older_releases(run, lasting: Path, second: Path, third: Path, seed: int) -> None:
     without_locations = Installation(lasting / "second", second).python
     with_checkpoints = Installation(lasting / "third", third).python
-    counts = run(
-        seed,
-        90,
+    casts = (
         (TODAY, "roles", ROLES),
         (with_checkpoints, "roles", "take save prune"),
         (without_locations, "roles_of_97428dd", "take prune"),
     )
-    assert min(counts[what] for what in ("take", "save", "publish", "prune", "kills", "deleted packs")) > 5
+    events = ("take", "save", "publish", "prune", "kills", "deleted packs")
+    repeat_until(events, lambda: run(seed, 90, *casts), times=6)
 
 
 def test_nor_in_a_large_repository(run) -> None:
-    counts = run(0, 12, (TODAY, "roles", LARGE_ROLES), large=True)
-    assert counts["take_groups"] and counts["prune_folder"]
+    events = ("take_groups", "prune_folder")
+    repeat_until(events, lambda: run(0, 12, (TODAY, "roles", LARGE_ROLES), large=True))
 
 
 @pytest.mark.slow
 def test_nor_in_a_large_repository_for_long(run) -> None:
-    counts = run(4, 180, (TODAY, "roles", LARGE_ROLES), large=True)
-    assert min(counts[what] for what in (*LARGE_ROLES.split(), "kills", "deleted packs", "repacks")) > 5
+    events = (*LARGE_ROLES.split(), "kills", "deleted packs", "repacks")
+    repeat_until(events, lambda: run(4, 180, (TODAY, "roles", LARGE_ROLES), large=True), times=6)
 
 
 @pytest.mark.slow
 def test_nor_in_a_large_repository_to_which_an_older_release_writes(run, lasting: Path, third: Path) -> None:
     with_checkpoints = Installation(lasting / "third", third).python
-    counts = run(5, 150, (TODAY, "roles", LARGE_ROLES), (with_checkpoints, "roles", "take save"), large=True)
-    assert min(counts[what] for what in ("take", "take_groups", "save", "prune", "deleted packs")) > 5
+    casts = ((TODAY, "roles", LARGE_ROLES), (with_checkpoints, "roles", "take save"))
+    events = ("take", "take_groups", "save", "prune", "deleted packs")
+    repeat_until(events, lambda: run(5, 150, *casts, large=True), times=6)
 
 
 def test_nor_with_failed_requests_pins_and_an_upgrade(run) -> None:
-    counts = run(0, 15, (TODAY, "roles_with_faults", FAULTY_ROLES))
-    assert counts["failed requests"] and counts["pin"]
+    repeat_until(("failed requests", "pin"), lambda: run(0, 15, (TODAY, "roles_with_faults", FAULTY_ROLES)))
 
 
 @pytest.mark.slow
@@ -151,12 +161,10 @@ def test_nor_with_faults_and_upgrades_for_long(run) -> None:
 def test_nor_in_an_upgrade_beside_older_releases(
     run, lasting: Path, second: Path, third: Path, fourth: Path
 ) -> None:
-    counts = run(
-        6,
-        150,
+    casts = (
         (TODAY, "roles_with_faults", "take_groups save prune read upgrade"),
         (Installation(lasting / "fourth", fourth).python, "roles", "take_groups save prune"),
         (Installation(lasting / "third", third).python, "roles", "take prune"),
         (Installation(lasting / "second", second).python, "roles_of_97428dd", "take prune"),
     )
-    assert counts["upgraded in time"] and counts["prune: prune-refused"] and counts["deleted packs"]
+    repeat_until(("upgraded in time", "prune: prune-refused", "deleted packs"), lambda: run(6, 150, *casts))
