@@ -149,7 +149,7 @@ def test_a_publish_dies_at_each_of_its_requests(repository, replica):
         assert trainer.matches(replica.stage())
         trainer.step(51)
         assert links(repository) == 1 and trainer.matches(replica.stage())
-    assert 4 < allowed < 20
+    assert 4 < allowed < 25  # most are for deleting the oldest version, which must not race a pin
 
 
 def test_a_failure_on_one_rank_reaches_all(repository, replica):
