@@ -156,6 +156,18 @@ def test_soak(soak: Soak) -> None:
 
 @pytest.mark.root
 @pytest.mark.slow
+def test_a_runner_that_starts_without_its_repository_comes_back(soak: Soak) -> None:
+    growth = Growth(soak)
+    calm(soak, growth)
+    steps = [plan.Step("at once", action, 0, 15) for action in ("repository is away", "leader is killed")]
+    with closing(Faults(soak)) as faults:
+        heal(soak, faults, steps)
+    calm(soak, growth)
+    assert "cw-snapshot: There is no repository" in soak.runners.log()
+
+
+@pytest.mark.root
+@pytest.mark.slow
 def test_each_check_of_the_cluster_can_fail(soak: Soak) -> None:
     def assert_names(problems: Sequence[str], *texts: str) -> None:
         assert [text for text in texts if not any(text in problem for problem in problems)] == [], problems

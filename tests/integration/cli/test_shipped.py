@@ -66,6 +66,13 @@ def test_the_units_commands_parse(unit: Path) -> None:
         command.make_context("unit", words)
 
 
+@pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.stem)
+def test_systemd_never_gives_up_restarting(unit: Path) -> None:
+    """By default it refuses the sixth start within ten seconds (systemd.unit(5))."""
+    keys = dict(re.findall(r"^(\w+)=(.*)", unit.read_text(), re.MULTILINE))
+    assert keys.get("StartLimitIntervalSec") == "0" or 5 * int(keys["RestartSec"]) >= 10
+
+
 def test_systemd_kills_only_the_agent() -> None:
     """tests/release/test_upgrade.py shows that jobs survive that."""
     assert {"KillMode=process", "OOMPolicy=continue"} < set(UNITS[0].read_text().splitlines())

@@ -98,13 +98,21 @@ class Soak(Cluster):
                 self.note(entry[1])
                 entry[2]()
             assert not self.heartbeats.violations, self.heartbeats.violations[0]
-            ended = [name for name, runner in self.runners.processes.items() if runner.poll() is not None]
-            assert not ended, f"runners have ended by themselves: {ended}"
+            self._restart_refused_runners()
             if condition():
                 return True
             if self.seconds > deadline:
                 return False
             time.sleep(pause)
+
+    def _restart_refused_runners(self) -> None:
+        """A runner refuses to start without its repository, and systemd tries again. No other may end."""
+        ended = [name for name, runner in self.runners.processes.items() if runner.poll() is not None]
+        for name in ended:
+            log = self.runners.log(name)
+            was_refused = log.startswith("cw-snapshot: There is no repository")
+            assert was_refused, f"runner {name} has ended by itself: {log[-500:]}"
+            self.runners.start(name)
 
     def expect_none(self, problems: Callable[[], Sequence[str]], pause: float = 1) -> None:
         """Wait until a check finds no problem. Takes go on meanwhile, so a single look proves nothing."""
