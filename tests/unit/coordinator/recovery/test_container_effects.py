@@ -39,7 +39,6 @@ def command(monkeypatch):
     command.latest.job = on_nodes("a")
     command.latest.loss.suspects = ["n2", "removed"]
     command.latest.survey.awake = ["n1", "n3"]
-    command.report.trees = [{"to": "n1"}, {"to": "n3"}]
     command.report.lost_nodes = ["n1", "n2"]
     command.rollback.survey.return_value = BEFORE
     command.rollback.is_restoring.return_value = False
@@ -92,7 +91,10 @@ def test_only_a_named_spare_must_be_idle(command, effects, if_idle, spares, chec
     vars(command.request).update(if_idle=if_idle, spares=spares)
     effects.choose_replacements(PLAIN)
     assert command.require_no_other_job.mock_calls == [call("a", ANY, {"n3"})] * checks
-    assert command.mock_calls[-2:] == [call.note_trees(["n1", "n3"], ["n1", "n3"]), call.timer.lap("spares")]
+    assert command.mock_calls[-2:] == [
+        call.note_trees(chosen=["n1", "n3"], nodes=["n1", "n3"]),
+        call.timer.lap("spares"),
+    ]
 
 
 def test_a_rescue_needs_the_hook_and_a_lost_tree(command, effects):
@@ -105,6 +107,8 @@ def test_a_rescue_needs_the_hook_and_a_lost_tree(command, effects):
 @pytest.mark.parametrize("drain", [None, "why"])
 def test_a_rollback(command, effects, drain):
     command.request.drain = drain
+    effects.choose_replacements(PLAIN)
+    command.reset_mock()
     assert effects.prepare(PLAIN) == PLAIN
     effects.end_survivors(PLAIN)
     effects.restore(PLAIN)
@@ -116,7 +120,7 @@ def test_a_rollback(command, effects, drain):
         call.rollback.await_restore(BEFORE, "n1"),
         call.timer.time_running(),
         call.timer.time_redone(ANY, "newest"),
-        call.note_trees(["n1", "n3"], ["n1", "n3"]),
+        call.note_trees(chosen=["n1", "n3"], nodes=["n1", "n3"]),
         call.note_snapshot("s"),
         *[call.membership.drain("n2", "why")] * bool(drain),
     ]
