@@ -8,6 +8,7 @@ import re
 import shutil
 import signal
 from collections.abc import Callable, Iterator, Sequence
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -277,8 +278,22 @@ def read_golden_state(cw: Command, release: Release) -> dict[str, Any]:
         path.chmod(0o700 if path.is_dir() else 0o600)
         if path.is_file():
             path.write_text(path.read_text().replace(STAND_IN, str(cw.engine.folder)))
-    found = {"ps": cw("ps --all"), "status": cw("status"), "logs": cw("logs", "local")}
-    return json.loads(json.dumps(found).replace(str(cw.engine.folder), STAND_IN))
+    _restore_operation_times(cw.engine.state)
+    documents = {"ps": cw("ps --all"), "status": cw("status"), "logs": cw("logs", "local")}
+    return json.loads(json.dumps(documents).replace(str(cw.engine.folder), STAND_IN))
+
+
+def _restore_operation_times(state: Path) -> None:
+    """Give each operation's folder the time of its end as its mtime.
+
+    The mtime orders operations that began in the same second, and git does not keep it.
+    """
+    for path in state.glob("operations/*/operation.json"):
+        record = json.loads(path.read_text())
+        ended = datetime.fromisoformat(record["ended"]).timestamp()
+        # Records have whole seconds. A recovery ends after the restore within it.
+        mtime = ended if "within" in record else ended + 0.5
+        os.utime(path.parent, (mtime, mtime))
 
 
 def read_repositories(cw: Command, release: Release) -> dict[str, Any]:
