@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import fields, replace
 
 from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord
 from cw_snapshot.coordinator.host import runtime
@@ -141,5 +141,7 @@ class StandbyWaits:
                 loss.incarnation != trees[0].incarnation or loss.order is not None
             )
             if not is_rolled_back_again:
-                return trees, SameStepReport(**report)
+                # The agent of a later release may have added fields.
+                known_names = report.keys() & {field.name for field in fields(SameStepReport)}
+                return trees, SameStepReport(**{name: report[name] for name in known_names})
             trees = self.await_restore(before, node, ended=trees[0].incarnation)

@@ -185,6 +185,14 @@ def test_a_job_may_finish_right_after_its_replay(nodes):
     assert StandbyWaits(nodes.rollback).await_replay(BEFORE, RESTORED)[0] == RESTORED
 
 
+def test_a_later_agent_may_add_to_the_report_of_a_replay(nodes):
+    nodes.answers = lambda _: survey(*RESTORED)
+    ask = nodes.rollback.cluster.connect().__enter__()["n1"].ask
+    ask.return_value = {"report": {"steps_lost": 0, "new": 1}, "traffic": {"newer": 2}}
+    _, report = StandbyWaits(nodes.rollback).await_replay(BEFORE, RESTORED)
+    assert report.steps_lost == 0
+
+
 def test_a_signal_ends_the_waits_for_a_rescue_and_a_replay(nodes, monkeypatch):
     monkeypatch.setattr(standby_waits, "raise_if_interrupted", MagicMock(side_effect=InterruptedError))
     nodes.rollback.cluster.connect().__enter__()["n1"].ask.side_effect = [{"report": None}]
