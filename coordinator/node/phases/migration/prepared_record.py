@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from cw_snapshot.snapshot.network.translation.route_records import RouteChanges
 
 
-class SourceResets(TypedDict):
+class ConnectionsToReset(TypedDict):
     resets: list[list[Any]]
     """The addresses and ports of a source's connections that lead out of the job."""
 
@@ -30,7 +30,7 @@ class PreparedRecord:
     role: str
     parked: dict[str, Any]
     """`asdict` of the `PausedTree`; read it with `PausedTree.from_json`."""
-    routes: RouteChanges | SourceResets
+    routes: RouteChanges | ConnectionsToReset
     decider: dict[str, str]
     worker: ProcessIdentity
     due: float
