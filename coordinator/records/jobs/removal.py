@@ -164,8 +164,9 @@ def expire(settings: Settings, before: float) -> Iterator[None]:
             with dropping(CwError, OSError):  # in use or damaged: the next sweep tries again
                 view = store.find(job)
                 if not view.runs and _end_of(view.record) < before:
-                    with audit.action(settings, "remove", job=job, owner=owner_of(view.record), who=who):
-                        remove(settings.state_dir, job, None, before)
+                    owner = owner_of(view.record)
+                    with audit.action(settings, "remove", job=job, owner=owner, who=who) as end_line:
+                        end_line["removed"] = remove(settings.state_dir, job, None, before)
             yield
 
     # Many machines may share the records of multi-node jobs. Only one of them sweeps in each period.
@@ -176,10 +177,12 @@ def expire(settings: Settings, before: float) -> Iterator[None]:
     for job in jobs.names():
         with dropping(CwError, OSError):
             if jobs.stopped_before(job, before):
-                with audit.action(settings, "remove", job=job, who=who), jobs.lock(job):
+                with audit.action(settings, "remove", job=job, who=who) as end_line, jobs.lock(job):
                     # The job may have been started again before we got its lock.
-                    if jobs.stopped_before(job, before):
+                    is_expired = jobs.stopped_before(job, before)
+                    if is_expired:
                         jobs.forget(job)
+                    end_line["removed"] = is_expired
         yield
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import time
 from dataclasses import replace
@@ -52,6 +53,28 @@ def test_jobs_expire_by_their_end(ended_job: JobRecord, state: Path) -> None:
     assert (JobStore(state).names(), jobs.names()) == (["done"], ["runs", "stopped"])
     list(removal.expire(settings, time.time() + day))
     assert (JobStore(state).names(), jobs.names()) == ([], ["runs"])
+
+
+@pytest.mark.parametrize("runs_again", [False, True])
+def test_the_audit_trail_says_whether_an_expiry_removed_the_job(ended_job, state, monkeypatch, runs_again):
+    jobs = ClusterJobStore(state)
+    jobs.save(ClusterJob("stopped", 0, ["n1"], [], "", stopped=True))
+    before = time.time() + 60
+    action = removal.audit.action
+
+    def between_the_checks(settings, name, *, job, **fields):
+        if runs_again and job == "done":
+            os.utime(ended_job.log, (before + 1, before + 1))
+        if runs_again and job == "stopped":
+            jobs.save(ClusterJob("stopped", 1, ["n1"], [], ""))
+        return action(settings, name, job=job, **fields)
+
+    monkeypatch.setattr(removal.audit, "action", between_the_checks)
+    list(removal.expire(Settings(state), before))
+    lines = [json.loads(line) for line in (state / "audit.jsonl").read_text().splitlines()]
+    removed = {line["job"]: line["removed"] for line in lines if line["event"] == "end"}
+    assert removed == {"done": not runs_again, "stopped": not runs_again}
+    assert JobStore(state).names() + jobs.names() == (["done", "stopped"] if runs_again else [])
 
 
 @pytest.mark.parametrize("name", [PREPARED_FILE, FOOTPRINT_FILE])
