@@ -54,6 +54,15 @@ def replaced(path: Path) -> Words:
 
 
 @contextmanager
+def replaced_input(path: Path) -> Words:
+    """A small file that the job only reads. The job gets a private copy, and the new file stays."""
+    with replaced(path):
+        contents = path.read_bytes()
+        yield ()
+        assert path.read_bytes() == contents
+
+
+@contextmanager
 def deleted(path: Path) -> Words:
     """For good."""
     shutil.rmtree(path) if path.is_dir() else path.unlink()
@@ -157,7 +166,13 @@ _RANGES = [
     flocked(fcntl.LOCK_EX, harmless=True),
 ]
 CHANGES: dict[str, list[Change]] = {
-    "read_file": [deleted, replaced, copied, leased(fcntl.F_WRLCK), leased(fcntl.F_RDLCK, harmless=True)],
+    "read_file": [
+        deleted,
+        replaced_input,
+        copied,
+        leased(fcntl.F_WRLCK),
+        leased(fcntl.F_RDLCK, harmless=True),
+    ],
     "written_file": [deleted, replaced, copied, leased(fcntl.F_RDLCK)],
     "mapped_file": [deleted, replaced],
     "privately_mapped_file": [deleted, replaced, copied],
