@@ -46,6 +46,7 @@ from cw_snapshot.snapshot.files.proc_sys.restore import RestoredKernelFiles
 from cw_snapshot.snapshot.files.restore.file_changes import WriteStoredFile
 from cw_snapshot.snapshot.files.restore.rules import FileDecision, FilePolicy
 from cw_snapshot.snapshot.files.sink import FileSink
+from cw_snapshot.snapshot.files.special import terminals
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.images.edits import large_mappings, skeleton
 from cw_snapshot.snapshot.images.metadata import platform_info, privileges
@@ -384,6 +385,11 @@ class TreeRestore:
         """Let criu rebuild the tree's processes from the skeleton. criu then waits at its `post-restore`
         callback and keeps them stopped, so that we can write their pages.
         """
+        with terminals.available_numbers(self.images, self._target.root, self._limits.skeleton) as notes:
+            self.notes += notes
+            self._rebuild()
+
+    def _rebuild(self) -> None:
         opened_files = self._files.check_paths(self.images)
         pipes = self._target.adapt_images(self.images, self._metadata["stdio"])
         self.uses_log = self._target.logs and any(pipes.values())

@@ -7,6 +7,7 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -281,6 +282,23 @@ def test_script_goes_on_and_comes_back_where_its_terminal_is_taken(engine: Engin
     assert engine.wait_lines("job", 10)[-2].startswith("/dev/pts/")
     engine.take("job")
     engine.wait_lines("job", 10)
+
+
+def test_jobs_whose_terminals_had_the_same_numbers_are_restored_at_once(engine: Engine) -> None:
+    code = "import os, time\nos.openpty()\nwhile True: print('step', flush=True); time.sleep(0.02)"
+    jobs = ["a", "b", "c"]
+    with ExitStack() as opened:
+        # The jobs get a number that the terminals of other tests will not take.
+        for _ in range(16):
+            opened.callback(os.close, os.open("/dev/ptmx", os.O_RDWR | os.O_NOCTTY))
+        for job in jobs:
+            engine.job(job, [sys.executable, "-c", code])
+            engine.wait_lines(job, 3)
+            engine.take(job, "--stop")
+            eventually("it has ended", lambda: not engine.running())
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(engine.restore, [f"latest:{job}" for job in jobs]))
+    assert len({os.readlink(f"/proc/{engine.root(job)}/fd/4") for job in jobs}) == len(jobs)
 
 
 def test_dev_tty_is_refused_before_the_pause(engine: Engine) -> None:

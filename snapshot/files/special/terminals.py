@@ -4,10 +4,13 @@ with tmux, script and pexpect.
 
 from __future__ import annotations
 
+import fcntl
 import os
 import re
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import suppress
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from datetime import timedelta
 from itertools import count
 from pathlib import Path
 
@@ -16,11 +19,14 @@ from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, open_path
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
+from cw_snapshot.snapshot.kernel.work_folder import private_base_folder
 
 _MASTERS = ("/dev/ptmx", "/dev/pts/ptmx")
 _SLAVE_MAJOR = 136
+_TERMINALS_IMAGE = "tty-info.img"
+_LOCK_POLL_SECONDS = 0.01
 _MAX_INDEX_GAP = 32
 """How many pseudo-terminals criu opens at most to get a wanted number in /dev/pts (criu/tty.c,
 __pty_open_ptmx_index). So it can restore a terminal only if its number is less than this far above the lowest
@@ -103,33 +109,64 @@ def new_numbers(own: Collection[int], taken: Collection[int]) -> dict[int, int]:
     lowest = next(number for number in count() if number not in taken)
     free = {number for number in range(lowest, lowest + _MAX_INDEX_GAP) if number not in taken}
     unavailable = sorted(set(own) - free)
-    # Start at the top: a terminal opened meanwhile gets the lowest number.
-    replacements = sorted(free - set(own), reverse=True)
+    # Start at the top: a terminal opened meanwhile gets the lowest number. But a terminal closed meanwhile
+    # lowers criu's reach, so prefer the numbers that it reaches even from 0.
+    replacements = sorted(free - set(own), key=lambda number: (number >= _MAX_INDEX_GAP, -number))
     return dict(zip(unavailable, replacements, strict=False))
 
 
-def renumber(folder: Path, root: Root = ROOT) -> list[str]:
-    """Before a restore, edit criu's images so that each of the job's pseudo-terminals has a number in
-    /dev/pts that criu can get on this node.
+@contextmanager
+def available_numbers(folder: Path, root: Root, limit: timedelta) -> Iterator[list[str]]:
+    """Edit criu's images so that each of the job's pseudo-terminals has a number in /dev/pts that criu can
+    get on this node. Yield a note for the user about each changed number.
 
-    :returns: a note for the user about each changed number.
+    criu must rebuild the tree within the block. The kernel can't reserve a number, and criu holds all lower
+    ones for a moment to get it. So restores of trees with terminals take turns.
+
+    :param limit: how long to wait for other restores.
     """
-    path = folder / "tty-info.img"
-    if not path.exists():
-        return []
-    ends = images.load(path, "tty", "tty_info_entry")
-    ptys = [end for end in ends if end.HasField("pty")]
+    path = folder / _TERMINALS_IMAGE
+    ends = images.load(path, "tty", "tty_info_entry") if path.exists() else []
     # Masters have odd ids (criu/tty.c, tty_gen_id).
-    job_numbers = {end.pty.index for end in ptys if end.id & 1}
-    used_numbers: set[int] = set()
-    with suppress(OSError), open_path("/dev/pts", root) as terminals:
-        used_numbers = {int(name) for name in os.listdir(terminals.path) if name.isdecimal()}
-    renumbered = new_numbers(job_numbers, used_numbers)
-    if not renumbered:
-        return []
-    for end in ptys:
-        end.pty.index = renumbered.get(end.pty.index, end.pty.index)
-    images.store(path, ends)
+    job_numbers = {end.pty.index for end in ends if end.HasField("pty") and end.id & 1}
+    if not job_numbers:
+        yield []
+        return
+    with _numbering_lock(limit):
+        used_numbers: set[int] = set()
+        with suppress(OSError), open_path("/dev/pts", root) as terminals:
+            used_numbers = {int(name) for name in os.listdir(terminals.path) if name.isdecimal()}
+        renumbered = new_numbers(job_numbers, used_numbers)
+        yield _renumber(folder, renumbered) if renumbered else []
+
+
+@contextmanager
+def _numbering_lock(limit: timedelta) -> Iterator[None]:
+    """Hold this node's lock for the numbers of terminals. After `limit`, go on without it: its holder hangs,
+    and that must not stop other jobs' restores.
+    """
+    # Not /dev/pts itself, which any user could lock.
+    fd = os.open(private_base_folder(), os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        deadline = time.monotonic() + limit.total_seconds()
+        while time.monotonic() < deadline:
+            try:
+                fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            except BlockingIOError:
+                time.sleep(_LOCK_POLL_SECONDS)
+        yield
+    finally:
+        os.close(fd)
+
+
+def _renumber(folder: Path, renumbered: Mapping[int, int]) -> list[str]:
+    """Replace the terminals' numbers in criu's images, and return a note about each."""
+    ends = images.load(folder / _TERMINALS_IMAGE, "tty", "tty_info_entry")
+    for end in ends:
+        if end.HasField("pty"):
+            end.pty.index = renumbered.get(end.pty.index, end.pty.index)
+    images.store(folder / _TERMINALS_IMAGE, ends)
     names = {f"/dev/pts/{old}": f"/dev/pts/{new}" for old, new in renumbered.items()}
     files = images.load(folder / "files.img", "fdinfo", "file_entry")
     for file in files:

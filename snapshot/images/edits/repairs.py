@@ -12,7 +12,7 @@ from pathlib import Path
 from cw_snapshot.snapshot.criu import orphans
 from cw_snapshot.snapshot.files.descriptors import posix_locks
 from cw_snapshot.snapshot.files.special import deleted_links as linked_files
-from cw_snapshot.snapshot.files.special import lost_state, terminals, watches
+from cw_snapshot.snapshot.files.special import lost_state, watches
 from cw_snapshot.snapshot.files.special import timers as timer_images
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.images.edits import daemon_caches
@@ -66,15 +66,14 @@ def after_pause(folder: Path) -> list[Finding]:
 
 
 def before_restore(folder: Path, root: Root = ROOT) -> list[str]:
-    """Adapt criu's images in `folder` to this machine before a restore, for example by giving
-    pseudo-terminals numbers that are free here. Call it after the job's files are in place. The caller must
-    remove `folder` once the job runs.
+    """Adapt criu's images in `folder` to this machine before a restore. Call it after the job's files are in
+    place. The caller must remove `folder` once the job runs.
 
     :returns: notes for the user about what was changed.
     """
     make_restorable(folder)
     orphans.prepare_restore(folder)
-    return [*watches.substitute_missing(folder, root), *terminals.renumber(folder, root)]
+    return watches.substitute_missing(folder, root)
 
 
 def make_restorable(folder: Path) -> None:

@@ -30,3 +30,8 @@ def test_a_damaged_line_does_not_hide_the_next(at: int, dropped: int, text: str)
 def test_only_terminals_that_criu_cannot_get_are_moved() -> None:
     assert terminals.new_numbers({0, 5}, {1}) == {}
     assert terminals.new_numbers({0, 32, 90}, {0, 31}) == {0: 30, 90: 29}
+
+
+def test_a_new_number_stays_in_reach_when_other_terminals_are_closed() -> None:
+    assert terminals.new_numbers({0}, {0, 1}) == {0: 31}
+    assert terminals.new_numbers({0}, range(40)) == {0: 71}, "no such number is free"
