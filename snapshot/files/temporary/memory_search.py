@@ -51,12 +51,14 @@ class NameSearch:
         self._names = set(map(os.fsencode, names))
         self._budget = budget
         self._spent = 0
-        self._missing: dict[bytes, set[bytes]] = {}
-        """The names that were not found yet, grouped by prefix. Each prefix costs a pass over the memory."""
+        groups: dict[bytes, list[bytes]] = {}
         for name in self._names:
             folder, slash, _ = name.partition(b"/")
             prefix = folder + slash if slash else name[:_PREFIX_BYTES]
-            self._missing.setdefault(prefix, set()).add(name)
+            groups.setdefault(prefix, []).append(name)
+        # Take the longest prefix that a group has: `bytes.find` skips up to that length at each step.
+        self._missing = {os.path.commonprefix(group): set(group) for group in groups.values()}  # noqa: RUF071
+        """The names that were not found yet, grouped by prefix. Each prefix costs a pass over the memory."""
         self._lengths = sorted(set(map(len, self._names)), reverse=True)
         self.known: set[str] = set()
         """The names that have occurred."""
