@@ -55,7 +55,7 @@ def test_each_failed_question_has_its_own_fix() -> None:
 @pytest.mark.usefixtures("new_driver")
 def test_one_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FAKE_CUDA_VERSION", "13040")
-    steps = check("--only=keep", "--cycles=3", "--limit=60")
+    steps = check("--only=keep", "--cycles=3")
     assert not judged(steps, "FAILED")
     assert judged(steps, "skipped").keys() == {*ON_NODES, *WITH_TORCH, KeepStepName.MULTICAST}
     pauses = steps[KeepStepName.PAUSES]["facts"]
@@ -71,7 +71,7 @@ def test_one_machine(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_take_that_destroys_after_all_does_not_pass(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
     monkeypatch.setenv("NCCL_GRAPH_REGISTER", "1")
-    steps = check("--only=keep", "--cycles=1", "--limit=60")
+    steps = check("--only=keep", "--cycles=1")
     failed = judged(steps, "FAILED")
     assert failed.keys() == {KeepStepName.PAUSES, KeepStepName.GRAPH, KeepStepName.CYCLES}
     assert all("NCCL_GRAPH_REGISTER is not 0" in why for why in failed.values())
@@ -89,8 +89,6 @@ def test_two_nodes(make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch) -> None: 
     variables = without_choice(variables) | {"CWSNAP_NET_TRANSPORT": "rdma", "CUDA_VISIBLE_DEVICES": "0"}
     for name, value in (variables | {"FAKE_CUDA_DMABUF": "1", "NCCL_NET_GDR_LEVEL": "SYS"}).items():
         monkeypatch.setenv(name, value)
-    steps = check(
-        "--only=keep", "--cycles=1", "--limit=90", "--nodes", "n1,n2", "--cluster", lab.cluster_file
-    )
+    steps = check("--only=keep", "--cycles=1", "--nodes", "n1,n2", "--cluster", lab.cluster_file)
     assert [steps[name]["why"] for name in ON_NODES] == [""] * 3
     assert fabric.get("*/*", "writes_imm") and not fabric.violations()
