@@ -18,7 +18,7 @@ from tests.support.lab.cluster import EXCHANGE
 from tests.support.lab.faulty import FAULTS
 from tests.support.root.kill_table import stopped
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow]
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from tests.support.engine import losses
 from tests.support.gpu_verdicts import store_verdict
 from tests.support.lab.cluster import by_step
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, pytest.mark.timeout(900), real_nccl.needed]
+pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, real_nccl.needed]
 
 DRIVER_615 = {"FAKE_CUDA_VERSION": "13040"}
 

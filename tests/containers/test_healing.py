@@ -10,7 +10,7 @@ from tests.support.containers.lost_nodes import Ranks
 from tests.support.containers.standbys import COUNT, counts
 from tests.support.lab.healing import Runner
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow]
 
 STAY = ("--stay", "--wait", "10m")
 

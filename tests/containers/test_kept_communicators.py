@@ -12,7 +12,7 @@ from tests.support import fake_gpu, real_nccl
 from tests.support.containers.gpu_training import EPOCH_STEPS, Training, gpus_of, rank_in
 from tests.support.engine import losses
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, pytest.mark.timeout(900), real_nccl.needed]
+pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, real_nccl.needed]
 
 DRIVER_610 = {"FAKE_CUDA_VERSION": "13030"}
 

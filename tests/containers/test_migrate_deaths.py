@@ -24,7 +24,7 @@ from tests.support.lab.cluster import EXCHANGE, is_spawner
 from tests.support.lab.faulty import FAULTS
 from tests.support.root.kill_table import stopped
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow]
 
 # A victim is killed before a phase. Where a party does nothing in a phase, one row stands for both sides of
 # it: a source in WENT and GO, a destination in STOP and SKELETON, a staying tree in AHEAD, SKELETON and WENT.

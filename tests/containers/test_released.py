@@ -23,7 +23,7 @@ from tests.support.engine import eventually
 from tests.support.lab.cluster import EXCHANGE
 from tests.support.lab.faulty import FAULTS
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow]
 
 
 class MixedAgents:

@@ -29,7 +29,7 @@ from tests.support.lab.healing import Runner
 from tests.support.lab.slurm import PAGE, start_now
 from tests.support.slurm import Slurm
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow]
 
 _OUT = "--out /out --slow-while /out/slow"
 _ENDS = int(time.time()) + 86400

@@ -36,7 +36,6 @@ def test_a_lost_container_is_replaced_and_the_other_stays(job, undisturbed):  # 
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(400)
 def test_a_rank_that_has_moved_there_and_back_is_no_loss(engine, make_lab, podman, undisturbed):  # noqa: F811
     """Back on its first node, the tree has a higher incarnation number than the other."""
 

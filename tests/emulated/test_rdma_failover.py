@@ -21,7 +21,7 @@ from tests.emulated import debian, machine
 from tests.emulated.conftest import HERE, Files
 from tests.support.emulated.kernels import MODULES as FOR_CRIU
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow]
 
 MODULES = ("crc32_generic", "rdma_rxe", "veth", "bridge", "sch_netem")
 PACKAGES = ("ibverbs-providers", "iproute2", "libstdc++6", "python3")

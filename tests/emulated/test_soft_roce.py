@@ -12,7 +12,7 @@ from cw_snapshot.snapshot.native import native_dir
 from tests.emulated import debian, machine
 from tests.verbs import build_job
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow]
 
 MODULES = ("crc32_generic", "rdma_rxe", "dummy", "nf_tables", "unix_diag", "tcp_diag", "veth", "tun")
 SCRIPT = """

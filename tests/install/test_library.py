@@ -18,7 +18,7 @@ import pytest
 from tests.install.roots import HERE, run
 from tests.support.s3 import servers
 
-pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.root, pytest.mark.slow]
 
 SOURCE = HERE.parents[1]
 USER = pwd.getpwnam("nobody")

@@ -9,7 +9,7 @@ import pytest
 
 from tests.install.roots import HERE, run
 
-pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.root, pytest.mark.slow]
 
 SOURCE = HERE.parents[1]
 STEPS = """

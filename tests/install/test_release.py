@@ -13,7 +13,7 @@ import pytest
 
 from tests.install.roots import HERE, debian, need, run, run_in
 
-pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 SOURCE = HERE.parent.parent
 ARCH = os.uname().machine

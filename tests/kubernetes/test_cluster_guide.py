@@ -32,7 +32,7 @@ from tests.support.kubernetes.deployment import (
 from tests.support.kubernetes.pods import APART, node_of, undisturbed
 from tests.support.s3.servers import BUCKET, KEYS
 
-pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 PAGE = images.CHECKOUT / "docs/guides/kubernetes-cluster.md"
 _BLOCK = re.compile(r"(?ms)^([^\n]*)\n\n```(\w*)\n(.*?)^```$")

@@ -28,7 +28,6 @@ from tests.support.kubernetes.pods import APART, NewTenant
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.root,
-    pytest.mark.timeout(1200),
     pytest.mark.skipif(bool(images.RELEASED), reason="the pods get torch as the agents get this checkout"),
     real_nccl.needed,
 ]

@@ -31,7 +31,7 @@ from tests.support.kubernetes.deployment import (
 )
 from tests.support.kubernetes.pods import APART, NewTenant, node_of, undisturbed
 
-pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 RIGHTS = DEPLOY / "healing/rbac.yaml"
 
 

@@ -23,7 +23,7 @@ from tests.lab.conftest import MakeLab
 from tests.support.engine import Engine
 from tests.support.kubernetes.api_server import ApiServer
 
-pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lab]
 make_plain_lab, machines, undisturbed = conftest.make_lab, conftest.machines, conftest.undisturbed
 cluster, start = test_several_runners.cluster, test_several_runners.start
 

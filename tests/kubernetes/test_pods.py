@@ -29,7 +29,7 @@ from tests.support.kubernetes.deployment import (
 )
 from tests.support.kubernetes.pods import APART, NewTenant, node_of, undisturbed
 
-pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 
 def assert_continued(team: Tenant, ranks: int = 1) -> None:

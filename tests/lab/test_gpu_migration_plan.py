@@ -85,7 +85,6 @@ def test_a_take_replaces_the_assumptions(job: NcclJob, lab) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(400)
 def test_a_policy_migrates_live_and_rolls_back_if_nccl_stays_down(job: NcclJob, lab) -> None:
     job.use_stand_in()
     job.hurry()

@@ -62,7 +62,6 @@ def send_to_new_peer(job: NcclJob, distance: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 @pytest.mark.usefixtures("nodes")
 @pytest.mark.parametrize("net", ["sockets", "plugin"])
 def test_twenty_takes_make_no_communicator_and_nothing_grows(job: NcclJob, net: str) -> None:
@@ -155,7 +154,6 @@ def test_a_port_of_a_communicator_that_is_in_use_refuses_the_plan(job: NcclJob, 
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "deaths",
     [
@@ -183,7 +181,6 @@ def test_the_job_outlives_us(job: NcclJob, nodes: Faulty, deaths: list[tuple[str
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("who", ["kill", "worker"])
 def test_the_job_outlives_us_in_a_migration(job: NcclJob, nodes: Faulty, who: str) -> None:
     job.use_plugin()

@@ -78,7 +78,6 @@ def test_a_capture_that_outlasts_the_search_fails_the_take_and_not_the_job(job: 
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1200)
 @pytest.mark.parametrize(("program", "net"), [("graphs", "sockets"), ("graphs-mixed", "plugin")])
 def test_takes_at_random_moments(
     job: NcclJob, make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch, program: str, net: str

@@ -11,7 +11,6 @@ __all__ = ["job"]  # a fixture
 pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.slow]
 
 
-@pytest.mark.timeout(1800)
 @pytest.mark.parametrize(("takes", "restore_every"), [(3, 2), (50, 10)])
 def test_takes_at_random_moments(job: Training, takes: int, restore_every: int) -> None:
     job.use_graph()

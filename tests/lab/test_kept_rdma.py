@@ -47,7 +47,6 @@ def holds(job: NcclJob, name: str) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize(("link", "each", "direct"), [("ib", 1, True), ("roce", 2, False)])
 def test_take_restore_and_migrate(
     job: NcclJob, make_lab: MakeLab, link: str, each: int, direct: bool

@@ -11,7 +11,7 @@ from tests.support.lab.nccl_torch import Training, job
 
 __all__ = ["job"]  # a fixture
 
-pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900), real_nccl.needed]
+pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.slow, real_nccl.needed]
 
 KEEP = ("--gpu", "--keep-communicators", "--nproc-per-node", "1")
 KEPT = "NCCL's communicators: kept"

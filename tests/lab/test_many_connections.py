@@ -87,7 +87,6 @@ def test_only_a_connection_to_another_program_reaches_the_coordinator(cluster: C
 
 @pytest.mark.slow
 @pytest.mark.alone  # it must stay within the default limit of the pause
-@pytest.mark.timeout(1200)
 def test_taken_moved_and_restored_elsewhere(cluster: Cluster) -> None:
     engine = cluster.engine
     engine.ok("run", "--job-id", "train", "--nodes", "n1,n2", "--", *JOB, "16000")

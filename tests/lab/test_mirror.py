@@ -77,7 +77,6 @@ def test_each_ranks_versions_reach_the_other_node_and_go_with_the_job(engine, ma
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 def test_the_mirror_follows_plans_a_migration_a_restore_and_a_death(engine, make_lab):
     job = MirroredTraining(engine, make_lab(nodes=3, nics=1))
     job.await_new_versions("n2", "n1")

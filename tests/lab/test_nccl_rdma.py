@@ -109,7 +109,6 @@ def test_nccl_opens_devices_beside_the_plugin(job: NcclJob, make_lab: MakeLab) -
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_torch_with_data_loader_workers(torch_job: Training) -> None:  # noqa: F811
     fabric, variables = connect(torch_job.lab, torch_job.engine.folder, "roce")
     variables["LD_LIBRARY_PATH"] += f":{torch_job.variables['LD_LIBRARY_PATH']}"

@@ -36,7 +36,6 @@ def test_the_library_covers_every_nccl_function_that_torch_links() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_two_nodes_with_split_and_non_blocking_communicators(job: Training) -> None:
     job.program += ("--eager",)
     job.variables["TORCH_NCCL_USE_COMM_NONBLOCKING"] = "1"
@@ -45,7 +44,6 @@ def test_two_nodes_with_split_and_non_blocking_communicators(job: Training) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_live_migrations(job: Training) -> None:
     job.train("n1,n2", *job.python("calls"), run=("--gpu", "--nproc-per-node", "1"), world=2)
     for source, destination in (("n2", "n3"), ("n1", "n2")):

@@ -58,7 +58,6 @@ def final(folder: Path) -> list[str]:
     return [(folder / f"losses.{rank}").read_text() for rank in (0, 1)]
 
 
-@pytest.mark.timeout(900)
 def test_ddp_while_links_are_pulled(make_lab: MakeLab, tmp_path: Path) -> None:
     plan = make_lab(nodes=2, nics=4).plan
     words = ("--steps", "200", "--width", "256", "--workers", "0", "--out")

@@ -78,7 +78,6 @@ def test_resume_or_run_gives_the_hook_only_to_a_job_that_starts(engine, make_lab
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 def test_resume_or_run_is_saved_resumed_and_waits_through_a_replay(engine, make_lab, undisturbed_training):
     cluster = Cluster(engine, make_lab(nodes=3, nics=1), TRAINING)
     words = ["resume-or-run", "--job-id", "train", "--nodes", "n1,n2", "--nproc-per-node", "1", "--same-step"]
@@ -98,7 +97,6 @@ def test_resume_or_run_is_saved_resumed_and_waits_through_a_replay(engine, make_
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 def test_a_job_that_is_not_deterministic_loses_no_step_in_two_deaths(engine, make_lab):
     noisy = "loss.register_hook(lambda gradient: gradient * (1 + int.from_bytes(os.urandom(2)) / 1e9)); "
     noisy += "loss.backward(); nn.utils.clip_grad_norm_(model.parameters(), 1)"
@@ -179,7 +177,6 @@ def test_the_donor_dies_after_the_rescue(engine, make_lab, undisturbed_training,
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 def test_a_policy_injects_the_hook_takes_after_a_checkpoint_and_recovers(engine, make_lab):
     cluster = Cluster(engine, make_lab(nodes=3, nics=1), saving_script(engine))
     runner = Runner(cluster)
@@ -202,7 +199,6 @@ def test_a_policy_injects_the_hook_takes_after_a_checkpoint_and_recovers(engine,
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 def test_a_policy_rolls_back_a_refused_replay_whose_recover_has_died(engine, make_lab, undisturbed_training):
     cluster = protected(engine, make_lab(nodes=3, nics=1))
     cluster.wait_steps(STEPS)

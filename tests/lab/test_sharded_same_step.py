@@ -21,7 +21,7 @@ from tests.support.lab.nccl_torch import job
 
 __all__ = ["job"]  # fixtures
 
-pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.slow]
 
 SURVEY_PYTHON = Path(__file__).parents[2] / ".venv/survey/bin/python"
 """It has DeepSpeed."""

@@ -27,7 +27,6 @@ def test_on_one_machine(engine, make_lab):
     one_recovers_and_the_other_is_untouched(engine, make_lab, 1, etcd=False)
 
 
-@pytest.mark.timeout(1200)
 @pytest.mark.slow
 def test_on_two_machines_with_etcd(engine, make_lab):
     rounds = 20

@@ -10,7 +10,6 @@ from tests.support.lab.nccl_torch import ONE_NODE, TWO_NODES, Training, job  # n
 pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.slow]
 
 
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("places", [ONE_NODE, TWO_NODES], ids=["one", "two"])
 def test_workers_come_and_go_during_takes(job: Training, places: tuple[str, ...]) -> None:  # noqa: F811
     """They are forked after CUDA and NCCL have started, and read a pinned tensor."""

@@ -16,7 +16,7 @@ import pytest
 from cw_snapshot.snapshot.native import native_dir
 from tests.support import real_nccl
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), real_nccl.needed]
+pytestmark = [pytest.mark.slow, real_nccl.needed]
 
 WATCHED = ["cuGetProcAddress", "cuIpcGetMemHandle", "cuIpcOpenMemHandle", "cuIpcCloseMemHandle"]
 """Those that are looked up before the failure. NCCL finds its cuMem functions later, by the first of them."""

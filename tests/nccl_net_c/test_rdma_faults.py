@@ -186,7 +186,6 @@ def test_a_late_grant_is_fatal_only_without_the_senders_fence(
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 def test_random_faults_find_a_missing_senders_fence(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, installed: list[Path], mutant: Path
 ) -> None:

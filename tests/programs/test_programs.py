@@ -25,7 +25,7 @@ from tests.programs.trial import JOBS, Trial, version_of
 from tests.support.criu_variants import USUAL
 from tests.support.engine import Done, Engine, require_criu
 
-pytestmark = [pytest.mark.slow, pytest.mark.lab, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow, pytest.mark.lab]
 
 GAP_SECONDS = 600
 FIRST, SPARE, SECOND, THIRD, STORE = ["n1", "n2"], "n3", ["n4", "n5"], ["n6", "n7"], "n8"

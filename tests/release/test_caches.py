@@ -37,7 +37,6 @@ def kill_job(lab: labs.Lab) -> None:
     eventually("the job is gone", lambda: "perl" not in programs().values())
 
 
-@pytest.mark.timeout(600)
 def test_caches_serve_throughout_a_rolling_upgrade(
     engine: Engine, lasting: Path, second: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,7 +15,7 @@ from tests.support.fake_nccl.harness import JOB, NcclJob, nccl_job
 from tests.support.release.upgrade import restart_agent
 from tests.support.shared import shared
 
-pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.slow]
 
 
 @pytest.fixture(scope="session")

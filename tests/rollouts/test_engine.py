@@ -18,7 +18,7 @@ import pytest
 from tests.support.engine import eventually
 from tests.support.s3.servers import free_ports
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow]
 
 PROJECT = Path(__file__).parents[2]
 PYTHON = PROJECT / ".venv/rollouts/bin/python"

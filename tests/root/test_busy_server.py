@@ -41,7 +41,6 @@ def tables(engine: Engine) -> set[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 def test_clients_from_outside_see_no_error(engine: Engine) -> None:
     takes = 50
     calls = Calls(engine.folder)

@@ -166,7 +166,6 @@ def test_a_drill(gpus: Arenas) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("release", ["oldest", "second"])
 def test_older_releases_refuse_the_snapshot(
     gpus: Arenas, release: str, lasting: Path, request: pytest.FixtureRequest

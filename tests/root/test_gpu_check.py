@@ -181,7 +181,6 @@ def test_the_bandwidth_of_the_net_plugin(
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
 def test_packed_into_a_bundle(tmp_path: Path) -> None:
     subprocess.run([PROJECT / "scripts/gpu_check", "pack", "3.12"], check=True)
     shutil.copytree(PROJECT / "scripts", tmp_path / "copy/scripts")

@@ -96,7 +96,6 @@ def kill_at_random(engine: Engine, before: set[str], moments: list[str]) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
 def test_a_training_survives_random_deaths(
     engine: Engine, undisturbed: dict[int, list[str]], tables_before: set[str]
 ) -> None:

@@ -16,7 +16,7 @@ from tests.support.build import compile_c
 from tests.support.engine import Engine, eventually
 
 # Alone, because a take and its restore need most of a small machine's memory.
-pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.alone]
 
 GIB = 12
 LIMIT = 1 << 30

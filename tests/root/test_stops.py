@@ -30,7 +30,6 @@ pytestmark = pytest.mark.root
 SHELL = f"set -m; {sys.executable} -c '{COUNTER}' & wait; echo left"
 
 
-@pytest.mark.timeout(900)
 @pytest.mark.slow
 def test_a_shell_with_job_control_notices_nothing(engine: Engine) -> None:
     """Its worker must never be stopped while the shell runs, or it says "Stopped" and goes on. And no

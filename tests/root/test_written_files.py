@@ -73,7 +73,6 @@ def test_files_that_come_and_go_all_the_time(segments: Path, engine: Engine, las
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("strategy", ["file_descriptor", "file_system"])
 def test_torch_s_loader_at_full_speed(engine: Engine, lasting: Path, strategy: str) -> None:
     start(engine, LOADER, strategy, cwd=lasting)

@@ -27,7 +27,7 @@ from tests.support.criu_variants import Variant
 from tests.support.engine import Engine, eventually, require_criu
 from tests.support.lab.cluster import Program
 
-pytestmark = [pytest.mark.slow, pytest.mark.lab, pytest.mark.root, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.slow, pytest.mark.lab, pytest.mark.root]
 
 TORCHRUN = (PYTHON, Path(sys.prefix) / "bin" / "torchrun")
 DEEPSPEED = INSTALLED / "bin" / "deepspeed"

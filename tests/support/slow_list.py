@@ -6,9 +6,13 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import durations
+
 LIST = Path(__file__).parents[1] / "slow.txt"
 SLOW_TIMEOUT_SECONDS = 1800
-"""For a slow test that names no limit of its own. Some take many minutes on a busy machine."""
+"""The least time limit of a slow test. A limit is there to end a hang, not to measure speed."""
+_BUSY_FACTOR = 5
+"""How many times its stored duration a test may take on a busy machine."""
 
 
 def listed() -> set[str]:
@@ -19,8 +23,13 @@ def listed() -> set[str]:
 @pytest.hookimpl(tryfirst=True)  # before `-m` chooses
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     slow = listed()
+    stored_seconds = durations.read()
     for item in items:
         if item.nodeid in slow or item.nodeid.partition("[")[0] in slow:
             item.add_marker(pytest.mark.slow)
-        if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
-            item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_SECONDS))
+        if not item.get_closest_marker("slow"):
+            continue
+        least = max(SLOW_TIMEOUT_SECONDS, _BUSY_FACTOR * stored_seconds.get(item.nodeid, 0))
+        own_limit = item.get_closest_marker("timeout")
+        if own_limit is None or 0 < own_limit.args[0] < least:  # 0 means no limit
+            item.add_marker(pytest.mark.timeout(least), append=False)

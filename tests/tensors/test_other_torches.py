@@ -59,7 +59,6 @@ except CwError as error:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 def test_each_checkpoint_has_its_step_with_the_oldest_torch(tmp_path: Path) -> None:
     version = f"{sys.version_info.major}.{sys.version_info.minor}"
     name = f"python{version}-torch{OLDEST}"

@@ -53,7 +53,6 @@ def move(fabric: Fabric, link: str, node: int) -> None:
         fabric.set(port, lid=100 * node + rail, grh_required=node == 3)
 
 
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("link", ["ib", "roce"])
 def test_it_connects_again_with_other_addresses(nccl: str, link: str, tmp_path: Path) -> None:
     fabric = Fabric(tmp_path / "fabric", ["a"], rails=2, link=link, routed=True)

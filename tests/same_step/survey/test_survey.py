@@ -62,7 +62,6 @@ def test_the_table_has_every_script():
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("script", EXPECTED)
 def test_none_is_wrong_or_says_ready_and_rolls_back(trials, tmp_path, script):
     """SURVEY_SEED chooses other moments."""
@@ -91,7 +90,6 @@ def test_the_survey_installs_the_deepspeed_that_the_hook_accepts():
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     ("settings", "why"),
     [
