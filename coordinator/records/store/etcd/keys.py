@@ -14,7 +14,13 @@ from cw_snapshot.coordinator.records.store.etcd import etcd_subset_pb2 as api
 from cw_snapshot.coordinator.records.store.etcd.client import EtcdClient
 
 PAGE = 256
-"""How many keys one request lists."""
+"""The most keys that one request lists."""
+_FIRST_PAGE = 16
+"""How many keys are asked for while their size is unknown. A part of a large job's record has 700 kB."""
+_PAGE_BYTES = 4 << 20
+"""The intended size of an answer. A much larger one arrives so late that the client asks again, which delays
+it further.
+"""
 _MARKERS = 64
 """The number of deletion markers. With one, every deletion would make a concurrent creation start again."""
 _AFTER_SLASH = b"0"
@@ -62,8 +68,9 @@ class EtcdKeys:
         """Read the keys that begin with `prefix` and have no further slash."""
         folder = start = self.name(prefix)
         entries = {}
+        limit = min(PAGE, _FIRST_PAGE)
         while True:
-            page = await self._range(api.Range(key=start, end=folder[:-1] + _AFTER_SLASH, limit=PAGE))
+            page = await self._range(api.Range(key=start, end=folder[:-1] + _AFTER_SLASH, limit=limit))
             for entry in page.entries:
                 name, nested, _ = entry.key.removeprefix(folder).partition(b"/")
                 if nested:
@@ -73,6 +80,9 @@ class EtcdKeys:
                     entries[prefix + name.decode(errors="surrogateescape")] = entry
             if not page.more:
                 return entries
+            # etcd limits a page by keys, not by bytes. Expect the next entries to be like these.
+            largest = max(len(entry.key) + len(entry.value) for entry in page.entries)
+            limit = min(PAGE, 1 + _PAGE_BYTES // largest)
 
     async def write(self, key: str, value: bytes, replaces: int, lease: int = 0) -> EtcdWrite:
         """Write a key if its last write has the revision `replaces`, or with 0 if it does not exist.

@@ -258,9 +258,7 @@ def restored(nics: int, restores: int) -> Iterator[ClusterJob]:
         )
 
 
-@pytest.mark.parametrize(
-    "restores", [4, pytest.param(100, marks=[pytest.mark.slow, pytest.mark.timeout(900)])]
-)
+@pytest.mark.parametrize("restores", [4, pytest.param(100, marks=pytest.mark.slow)])
 def test_a_record_of_2048_nodes_fits_after_many_restores(a, b, restores):
     for job in restored(8, restores):
         if job.incarnation <= 10 or job.incarnation > restores - 2:
@@ -275,6 +273,23 @@ def test_a_record_of_2048_nodes_fits_after_many_restores(a, b, restores):
     with a.jobs.lock("j"):
         assert a.jobs.find("j") == job
     assert a.calls == {"get": 2, "put": 1}, "a take moves no part"
+
+
+@pytest.mark.parametrize(("size", "expected_pages"), [(10, [16, 14]), (700_000, [16, 6, 6, 2])])
+def test_large_documents_are_listed_in_short_pages(a, monkeypatch, size, expected_pages):
+    for number in range(30):
+        a.put(f"folder/{number}.json", {"text": "x" * size}, None)
+    pages = []
+    read_range = a._keys._range
+
+    async def counted(request):
+        page = await read_range(request)
+        pages.append(len(page.entries))
+        return page
+
+    monkeypatch.setattr(a._keys, "_range", counted)
+    assert len(a.list("folder")) == 30
+    assert pages == expected_pages
 
 
 def test_parts_outlive_neither_their_record_nor_a_dead_writer(a, b):
