@@ -57,7 +57,10 @@ class NameSearch:
             prefix = folder + slash if slash else name[:_PREFIX_BYTES]
             groups.setdefault(prefix, []).append(name)
         # Take the longest prefix that a group has: `bytes.find` skips up to that length at each step.
-        self._missing = {os.path.commonprefix(group): set(group) for group in groups.values()}  # noqa: RUF071
+        self._missing = {
+            os.path.commonprefix(group) or prefix: set(group)  # noqa: RUF071
+            for prefix, group in groups.items()
+        }
         """The names that were not found yet, grouped by prefix. Each prefix costs a pass over the memory."""
         self._lengths = sorted(set(map(len, self._names)), reverse=True)
         self.known: set[str] = set()
