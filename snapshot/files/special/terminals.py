@@ -19,7 +19,7 @@ from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path, stat_path
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.kernel.work_folder import private_base_folder
 
@@ -132,7 +132,7 @@ def available_numbers(folder: Path, root: Root, limit: timedelta) -> Iterator[li
     if not job_numbers:
         yield []
         return
-    with _numbering_lock(limit):
+    with _numbering_lock(root, limit):
         used_numbers: set[int] = set()
         with suppress(OSError), open_path("/dev/pts", root) as terminals:
             used_numbers = {int(name) for name in os.listdir(terminals.path) if name.isdecimal()}
@@ -141,12 +141,16 @@ def available_numbers(folder: Path, root: Root, limit: timedelta) -> Iterator[li
 
 
 @contextmanager
-def _numbering_lock(limit: timedelta) -> Iterator[None]:
-    """Hold this node's lock for the numbers of terminals. After `limit`, go on without it: its holder hangs,
+def _numbering_lock(root: Root, limit: timedelta) -> Iterator[None]:
+    """Hold the lock for the numbers in a root's /dev/pts. After `limit`, go on without it: its holder hangs,
     and that must not stop other jobs' restores.
     """
+    # A container has its own /dev/pts, and so its own lock.
+    device = 0
+    with suppress(OSError):  # criu will report that /dev/pts is missing
+        device = stat_path("/dev/pts", root).st_dev
     # Not /dev/pts itself, which any user could lock.
-    fd = os.open(private_base_folder(), os.O_RDONLY | os.O_DIRECTORY)
+    fd = os.open(private_base_folder() / f"terminals-{device}.lock", os.O_RDONLY | os.O_CREAT, 0o600)
     try:
         deadline = time.monotonic() + limit.total_seconds()
         while time.monotonic() < deadline:

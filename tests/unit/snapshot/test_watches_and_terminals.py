@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import os
+from datetime import timedelta
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.files.special import terminals, watches
+from cw_snapshot.snapshot.kernel import work_folder
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 
 LINE = (
     "inotify wd:a ino:1f sdev:10300101 mask:2 ignored_mask:0 fhandle-bytes:2 fhandle-type:81 f_handle:beef\n"
@@ -35,3 +39,15 @@ def test_only_terminals_that_criu_cannot_get_are_moved() -> None:
 def test_a_new_number_stays_in_reach_when_other_terminals_are_closed() -> None:
     assert terminals.new_numbers({0}, {0, 1}) == {0: 31}
     assert terminals.new_numbers({0}, range(40)) == {0: 71}, "no such number is free"
+
+
+@pytest.mark.timeout(30)
+def test_a_restore_that_hangs_with_the_lock_blocks_no_take_and_no_restore(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(work_folder, "PARENT", tmp_path)
+    limit = timedelta(milliseconds=50)
+    with (
+        terminals._numbering_lock(ROOT, limit),
+        work_folder.registration_lock(),
+        terminals._numbering_lock(ROOT, limit),
+    ):
+        assert work_folder.work_folders() == []
