@@ -27,7 +27,7 @@ def test_migrate_and_recover(engine, make_lab):
     subprocess.run(["nsenter", f"--target={agent}", "--mount", "sh", "-c", script], check=True)
 
     def missed(report) -> list[str]:
-        return [note.rpartition(": ")[2] for note in report["notes"] if "updates" in note]
+        return [note.rpartition(": ")[2] for note in report["notes"] if "snapshot's copies" in note]
 
     def move(source: str, destination: str):
         return engine.ok("migrate", "train", "--from", source, "--to", destination, "--json", *PATIENT).json

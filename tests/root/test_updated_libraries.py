@@ -96,7 +96,7 @@ def test_a_node_on_which_all_is_patched_and_a_second_restore(engine: Engine, hom
     assert old_copies(within(engine, patched, "restore", "latest:job", "--plan")) == system
     assert not list(engine.state.rglob("old-libraries"))
     report = within(engine, patched, "restore", "latest:job")
-    (note,) = (note for note in report["notes"] if "updates" in note)
+    (note,) = (note for note in report["notes"] if "snapshot's copies" in note)
     assert set(note.partition(": ")[2].split(", ")) == system
     assert answers(engine) == {"1"}
     (folder,) = engine.state.rglob("old-libraries")
@@ -111,7 +111,9 @@ def test_a_node_on_which_all_is_patched_and_a_second_restore(engine: Engine, hom
     assert taken["stopped_job"] and "old-libraries" not in str(taken["findings"])
     report = engine.restore("latest:job")
     assert answers(engine) == {"1"}
-    assert not any("updates" in note for note in report["notes"]), "this node has the job's versions"
+    assert not any("snapshot's copies" in note for note in report["notes"]), (
+        "this node has the job's versions"
+    )
     assert not folder.exists()
 
 
