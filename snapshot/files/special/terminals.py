@@ -5,6 +5,7 @@ with tmux, script and pexpect.
 from __future__ import annotations
 
 import fcntl
+import logging
 import os
 import re
 import time
@@ -22,6 +23,8 @@ from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path, stat_path
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.kernel.work_folder import private_base_folder
+
+_log = logging.getLogger(__name__)
 
 _MASTERS = ("/dev/ptmx", "/dev/pts/ptmx")
 _SLAVE_MAJOR = 136
@@ -159,6 +162,11 @@ def _numbering_lock(root: Root, limit: timedelta) -> Iterator[None]:
                 break
             except BlockingIOError:
                 time.sleep(_LOCK_POLL_SECONDS)
+        else:
+            _log.warning(
+                "warning: other restores have held the lock for /dev/pts for %g s: going on without it",
+                limit.total_seconds(),
+            )
         yield
     finally:
         os.close(fd)

@@ -42,7 +42,9 @@ def test_a_new_number_stays_in_reach_when_other_terminals_are_closed() -> None:
 
 
 @pytest.mark.timeout(30)
-def test_a_restore_that_hangs_with_the_lock_blocks_no_take_and_no_restore(tmp_path, monkeypatch) -> None:
+def test_a_restore_that_hangs_with_the_lock_blocks_no_take_and_no_restore(
+    tmp_path, monkeypatch, caplog
+) -> None:
     monkeypatch.setattr(work_folder, "PARENT", tmp_path)
     limit = timedelta(milliseconds=50)
     with (
@@ -51,3 +53,4 @@ def test_a_restore_that_hangs_with_the_lock_blocks_no_take_and_no_restore(tmp_pa
         terminals._numbering_lock(ROOT, limit),
     ):
         assert work_folder.work_folders() == []
+    assert caplog.text.count("going on without it") == 1
