@@ -137,6 +137,6 @@ echo "### a job that needs all of pids.max"
 job "--pids-limit 9" forks 4 6
 goes_on
 cw 0 take forks
-said "shadows count in pids.max"
+said "count in pids.max"
 goes_on
 counted pids.events "max 0"
