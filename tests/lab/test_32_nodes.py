@@ -54,7 +54,7 @@ def test_a_take_a_recovery_and_a_migration(
     cluster.train(",".join(NODES), run=("--nproc-per-node", "1", "--lease", "2m"), world=len(NODES))
 
     command("take", "train", "--max-pause", "5m")
-    engine.ok("lab", "kill", "n7")  # the relay of the second group
+    engine.ok("lab", "kill", "n7")  # a relay of the take: the recovery must form its groups without it
     assert places(command("recover", "train", "--spares", "n33")) == [*NODES[:6], "n33", *NODES[7:]]
     command("migrate", "train", "--from", "n20", "--to", "n34", "--max-pause", "5m")
     cluster.assert_empty("n20")

@@ -27,7 +27,7 @@ for n in itertools.count(): print(n, flush=True); time.sleep(0.02)
 FILL_AT = """
 import os, sys
 from cw_snapshot.cli import main
-from cw_snapshot.snapshot.take.tree_take import TreeTake as NodeTake
+from cw_snapshot.snapshot.take.tree_take import TreeTake
 def full():
     fd = os.open('/dev/shm/rubbish', os.O_WRONLY | os.O_CREAT)
     try:
@@ -37,11 +37,11 @@ def full():
         while True: os.write(fd, bytes(1))
     except OSError: pass
 phase = sys.argv[1]
-original = getattr(NodeTake, phase)
+original = getattr(TreeTake, phase)
 def then_full(node):
     original(node)
     full()
-setattr(NodeTake, phase, then_full)
+setattr(TreeTake, phase, then_full)
 main.arguments = lambda: sys.argv[2:]
 sys.exit(main.run())
 """

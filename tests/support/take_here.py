@@ -38,7 +38,7 @@ def take_here(
 def after(monkeypatch: pytest.MonkeyPatch, phase: str, act: Callable[[], object]) -> None:
     """Have something done when a phase of a take is over, before the next begins.
 
-    :param phase: a method of NodeTake: after `stop` the job stands still, after `streams` its shadows are
+    :param phase: a method of TreeTake: after `stop` the job stands still, after `streams` its shadows are
         there and not yet read.
     """
     original = getattr(TreeTake, phase)
