@@ -1,14 +1,15 @@
 """Pickling a command's result for the socket between the agent and an ordinary user's client, which may be of
 different cw-snapshot releases.
 
-The agent sends two pickles of the same result, one after the other:
+The agent sends three pickles of the same result, one after the other:
 
 1. The *portable* one names only classes that every release has. An error becomes a `RemoteError`, a report
-   loses its newer field, and a take's `local` (the report of its only tree) becomes a plain namespace.
-2. The *exact* one has today's classes.
+   loses its newer fields, and a take's `local` (the report of its only tree) becomes a plain namespace.
+2. The second has today's classes, with the fields that they had at commit a357bd17.
+3. The *exact* one has today's classes and fields.
 
-Releases before 0.2.0 send one pickle, and read only the first. Today's client uses the second if there is one
-that it can load. Both pickles name modules as 0.2.0 (commit 56b7c01c) had them.
+Releases before 0.2.0 send and read only the first, and those up to a357bd17 the first two. A client uses the
+last one that it can load. All name modules as 0.2.0 (commit 56b7c01c) had them.
 """
 
 from __future__ import annotations
@@ -29,10 +30,12 @@ from cw_snapshot.legacy.finding_texts import variant_from_words
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.storage.errors import SnapshotNotFoundError
 
-_NEWER_FIELDS = {"TakeReport": "retries", "RestoreReport": "start_findings"}
-"""For each result class, by name: the field that is left out of the pickle for old clients, whose version of
-the class lacks it.
+_NOT_IN_PORTABLE = {"TakeReport": {"retries"}, "RestoreReport": {"start_findings", "later_entries"}}
+"""For each result class, by name: the fields that the first pickle leaves out. The classes have slots, so a
+client fails on a field that its release lacks.
 """
+_NOT_IN_SECOND = {"RestoreReport": {"later_entries"}}
+"""The same for the second pickle."""
 _MOVED = {
     "TreeReport": ("coordinator.node.operations.take_report", "TreeTakeReport"),
     "Collapsing": ("coordinator.node.operations.take_report", "CollapseReport"),
@@ -50,9 +53,10 @@ old class name.
 
 def dumps(result: object) -> bytes:
     """Pickle a result for a client of any release."""
-    portable = io.BytesIO()
-    _PortablePickler(portable).dump(result)
-    return portable.getvalue() + pickles.dumps(result)
+    stream = io.BytesIO()
+    for pickler in (_PortablePickler, _SecondPickler, pickles.ReleasedPickler):
+        pickler(stream).dump(result)
+    return stream.getvalue()
 
 
 def loads(data: bytes, status: int) -> object:
@@ -62,8 +66,9 @@ def loads(data: bytes, status: int) -> object:
     """
     stream = io.BytesIO(data)
     result = _PortableUnpickler(stream).load()
-    with suppress(EOFError, ImportError, AttributeError):  # the agent is older or newer than we are
-        result = pickles.ReleasedUnpickler(stream).load()
+    with suppress(ImportError, AttributeError):  # the agent is older or newer than we are
+        while stream.tell() < len(data):
+            result = pickles.ReleasedUnpickler(stream).load()
     if isinstance(result, CwError):
         result.exit_code = ExitCode(status)
         result.code = vars(result).get("_code", result.code)
@@ -84,17 +89,34 @@ class _PortablePickler(pickles.ReleasedPickler):
             create, arguments, state = _as_relayed(obj)
             state["_code"] = state.pop("code")  # a property in old releases
             return create, arguments, state
-        if type(obj).__name__ in _NEWER_FIELDS:
-            state = {field.name: getattr(obj, field.name) for field in fields(obj)}
-            del state[_NEWER_FIELDS[type(obj).__name__]]
+        if type(obj).__name__ in _NOT_IN_PORTABLE:
+            state = _fields_without(obj, _NOT_IN_PORTABLE[type(obj).__name__])
             local = state.get("local")
             if local:
                 state["local"] = SimpleNamespace(
                     findings=local.findings, to_json=partial(deepcopy, local.to_json())
                 )
-            # `(None, state)` is pickle's form for the state of a class with slots.
-            return object.__new__, (type(obj),), (None, state)
+            return _reduce_with_state(obj, state)
         return super().reducer_override(obj)
+
+
+class _SecondPickler(pickles.ReleasedPickler):
+    """A pickler that leaves out the fields which were added after a357bd17."""
+
+    def reducer_override(self, obj: Any) -> Any:
+        if type(obj).__name__ in _NOT_IN_SECOND:
+            state = _fields_without(obj, _NOT_IN_SECOND[type(obj).__name__])
+            return _reduce_with_state(obj, state)
+        return super().reducer_override(obj)
+
+
+def _fields_without(report: Any, left_out: set[str]) -> dict[str, Any]:
+    return {field.name: getattr(report, field.name) for field in fields(report) if field.name not in left_out}
+
+
+def _reduce_with_state(report: object, state: dict[str, Any]) -> Any:
+    # `(None, state)` is pickle's form for the state of a class with slots.
+    return object.__new__, (type(report),), (None, state)
 
 
 class _PortableUnpickler(pickles.ReleasedUnpickler):
