@@ -61,6 +61,7 @@ class Finding:
 
     `what`, `evidence` and `fix` are for people. Code decides by `code` and by the fields after those, which
     stay on the node that made the check: older releases refuse JSON with more fields.
+    Add a field only at the end: a pickle has the values by position, and other releases read it.
     """
 
     code: str

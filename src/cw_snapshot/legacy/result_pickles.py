@@ -8,8 +8,9 @@ The agent sends three pickles of the same result, one after the other:
 2. The second has today's classes, with the fields that they had at commit a357bd17.
 3. The *exact* one has today's classes and fields.
 
-Releases before 0.2.0 send and read only the first, and those up to a357bd17 the first two. A client uses the
-last one that it can load. All name modules as 0.2.0 (commit 56b7c01c) had them.
+Releases before 0.2.0 send and read only the first, and those up to a357bd17 the first two. A client reads
+until one fails to load, and uses the last that it has read. So a field that is added after a release needs
+another pickle. All name modules as 0.2.0 (commit 56b7c01c) had them.
 """
 
 from __future__ import annotations

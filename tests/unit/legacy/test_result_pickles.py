@@ -54,7 +54,7 @@ def fields_in(report: Any) -> set[str]:
     ids=["take", "restore"],
 )
 def test_each_release_gets_exactly_its_fields(sent: Any, at_97428dd: str, added_until_a357bd17: str) -> None:
-    """These lists never change. A new field belongs in the tables of result_pickles.py."""
+    """These lists never change. result_pickles.py says what a new field needs."""
     data = result_pickles.dumps(sent)
     stream = io.BytesIO(data)
     assert fields_in(ReleasedClient(stream).load()) == set(at_97428dd.split())
