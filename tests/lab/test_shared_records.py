@@ -177,6 +177,7 @@ def test_a_recovery_that_wakes_up_changes_nothing(machines, undisturbed, moment)
 def test_a_run_that_wakes_up_starts_nothing(machines, successor):
     a, b, _ = machines
     with stale(a, "before call=Start", "run", "--job-id", "train", "--nodes", "n1,n2", *SLEEP):
+        assert records(a).find("train"), "it is past the store's checks, so only the nodes can refuse it"
         if successor == "run":
             b.engine.ok("run", "--job-id", "train", "--nodes", "n3", *SLEEP)
         else:

@@ -210,14 +210,17 @@ def _strike_command(victim: str) -> None:
 
 def arrange_command(victim: str, side: str, phase: str) -> None:
     """Have something happen to the coordinator at its moment."""
-    from cw_snapshot.coordinator.cluster.agents import AgentCall, AgentClient
+    from cw_snapshot.coordinator.cluster.agents import AgentCall
+    from cw_snapshot.coordinator.cluster.calls.routing import CallRound
     from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
     from cw_snapshot.coordinator.operations.phase_driver import PhaseDriver
     from cw_snapshot.coordinator.protocol.transport import PhaseAnswer
     from cw_snapshot.storage.catalog.repository import Repository
 
     struck: list[str] = []
-    first, call = threading.Lock(), AgentCall.__init__
+    first = threading.Lock()
+    call_directly = AgentCall.directly
+    begin_round = CallRound.__init__
     tell, handle, commit = AgentTransport.send_phase, PhaseDriver._handle, Repository.commit
 
     def told(links: AgentTransport, what: Phase) -> None:
@@ -226,13 +229,21 @@ def arrange_command(victim: str, side: str, phase: str) -> None:
         _told.append(what.value)
         tell(links, what)
 
-    def called(prepared: AgentCall, client: AgentClient, name: str, *words: Any) -> Any:
-        if (side, phase) == ("before", f"call={name}"):
+    def before_sending(calls: Sequence[AgentCall]) -> None:
+        """Strike only now: after preparing a call, a command may still check its hold or save a record."""
+        if side == "before" and any(phase == f"call={call.method}" for call in calls):
             with first:
                 if not struck:
                     struck.append(phase)
                     _strike_command(victim)
-        return call(prepared, client, name, *words)
+
+    def called_directly(call: AgentCall) -> Any:
+        before_sending([call])
+        return call_directly(call)
+
+    def round_begun(call_round: CallRound, calls: Sequence[AgentCall], **options: Any) -> None:
+        before_sending(calls)
+        begin_round(call_round, calls, **options)
 
     def handled(conductor: PhaseDriver, arrived: InboxMessage) -> Phase | None:
         voted = isinstance(arrived.what, PhaseAnswer) and arrived.what.vote.phase == phase
@@ -250,7 +261,8 @@ def arrange_command(victim: str, side: str, phase: str) -> None:
         return result
 
     AgentTransport.send_phase, PhaseDriver._handle, Repository.commit = told, handled, committed  # type: ignore
-    AgentCall.__init__ = called  # type: ignore
+    AgentCall.directly = called_directly  # type: ignore
+    CallRound.__init__ = round_begun  # type: ignore
 
 
 def main(words: Sequence[str]) -> int:
