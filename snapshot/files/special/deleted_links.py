@@ -35,7 +35,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import absolute, path_under
 from cw_snapshot.snapshot.files.special import ghosts
-from cw_snapshot.snapshot.files.special.link_search import InodeId, LinkedFile, find
+from cw_snapshot.snapshot.files.special.link_search import InodeId, LinkedFile, find, is_still_linked
 from cw_snapshot.snapshot.files.special.links_file import FIRST_COPY, LinksFile, copied_line, named_line
 from cw_snapshot.snapshot.files.special.links_file import LINKS_FILE as LINKS_FILE
 from cw_snapshot.snapshot.finding_variants import as_variant
@@ -113,6 +113,10 @@ def findings(
     """
     for linked_file in find(pid, descriptors, mappings):
         if _other_name_for(pid, linked_file) is not None:
+            continue
+        # The job runs during this check. It may have reused the descriptor or the address for another file,
+        # or deleted the file's last name.
+        if not is_still_linked(linked_file):
             continue
         if not _can_be_copied(linked_file):
             finding = Finding(

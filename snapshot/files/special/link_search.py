@@ -90,6 +90,19 @@ def find(pid: int, descriptors: Sequence[OpenDescriptor], mappings: Sequence[Map
     return list(by_inode.values())
 
 
+def is_still_linked(linked_file: LinkedFile) -> bool:
+    """Return whether the process still holds this file by a deleted name, and the file has another name."""
+    try:
+        # Read the name first. In the other order, a file that is deleted in between would seem linked.
+        name = str(linked_file.path.readlink())
+        file_stat = linked_file.path.stat()
+    except OSError:  # closed or unmapped
+        return False
+    is_same_file = (file_stat.st_dev, file_stat.st_ino) == linked_file.identity
+    has_only_other_names = _is_deleted(name) and file_stat.st_nlink > 0
+    return is_same_file and has_only_other_names
+
+
 def _is_deleted(name: str) -> bool:
     return name.startswith("/") and name.endswith(_DELETED)
 

@@ -174,3 +174,28 @@ def test_what_is_deleted_on_nfs_is_copied_in_the_pause(tmp_path: Path) -> None:
     (remap,) = images.load(tmp_path / "remap-fpath.img", "remap_file_path", "remap_file_path_entry")
     assert remap.remap_type == 1
     assert (tmp_path / f"ghost-file-{remap.remap_id:x}.img").read_bytes().endswith(b"last words")
+
+
+def test_a_descriptor_that_is_reused_during_the_check_is_not_refused(tmp_path: Path) -> None:
+    (tmp_path / "far").mkdir()
+    with (tmp_path / "gone").open("w") as gone, (tmp_path / "far/log").open("w") as log:
+        (tmp_path / "gone").unlink()
+        listed = [entry for entry in procfs.descriptors(os.getpid()) if entry.fd == gone.fileno()]
+        os.dup2(log.fileno(), gone.fileno())
+        assert list(linked_files.findings("pid 1", os.getpid(), listed, [])) == []
+
+
+def test_a_file_that_loses_its_last_name_during_the_check_is_not_refused(
+    start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A semaphore does so between sem_open and sem_unlink."""
+    pid = start("kept = open('first', 'w'); os.link('first', 'second'); os.unlink('first')")
+    search = linked_files.other_name
+
+    def search_too_late(*arguments):
+        (tmp_path / "second").unlink()
+        return search(*arguments)
+
+    monkeypatch.setattr(linked_files, "other_name", search_too_late)
+    assert findings(pid) == []
+    assert not (tmp_path / "second").exists()
