@@ -484,6 +484,8 @@ class ClusterExecutor(Executor):
                     confirm=confirm,
                 )
                 record = incarnations.new_record(request, commit, placed, lease_term)
+                if request.replaces:
+                    placed = replace(placed, announce_kill=partial(jobs.mark_leaving, record, record.nodes))
                 with incarnations.provisional_record(
                     jobs, record, old_record, withdrawals, due=bool(request.replaces)
                 ):
@@ -532,6 +534,17 @@ class ClusterExecutor(Executor):
         if outcome is not BarrierOutcome.DONE:
             # LOST means a failure after the order to resume. A node that has already got the last phase,
             # COMPLETE, then keeps its tree, so we kill all trees. Before that order, the nodes do so.
-            running = dict(enumerate(placed.nodes)) if outcome is BarrierOutcome.LOST else {}
-            kill_errors = self.agents.kill(job, placed.incarnation, running, self.store.cluster.epoch(job))
+            kill_errors = self._kill_resumed_trees(job, placed) if outcome is BarrierOutcome.LOST else {}
             raise failures.restore_error(job, done, kill_errors) from done.raised
+
+    def _kill_resumed_trees(self, job: str, placed: RestorePlacement) -> dict[str, str]:
+        """Kill the trees of a failed restore. Return why that has failed, for each node where it has."""
+        try:
+            placed.announce_kill()
+        except (CwError, OSError) as error:
+            # Killed trees would seem to have failed by themselves, and no policy heals that. So they stay, as
+            # if this process had died: either all of them run, or the next recovery finds one missing.
+            cause = error.message if isinstance(error, CwError) else str(error)
+            return dict.fromkeys(placed.nodes, f"not killed, since that could not be recorded: {cause}")
+        trees = dict(enumerate(placed.nodes))
+        return self.agents.kill(job, placed.incarnation, trees, self.store.cluster.epoch(job))

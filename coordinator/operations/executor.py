@@ -84,6 +84,8 @@ class RestorePlacement:
     """In a cluster: for each tree, the local and remote port of each TCP connection to a peer outside the
     job.
     """
+    announce_kill: Callable[[], None] = lambda: None
+    """Called before a failed restore kills trees that it has resumed. If it raises, they must be left."""
 
 
 class Executor(ABC):

@@ -123,7 +123,8 @@ def provisional_record(
     except RestoreInDoubtError as error:
         if due:
             # If those nodes returned with their trees, the trees that we killed would seem to have ended by
-            # themselves. `leaving` says that they have not.
+            # themselves. `leaving` says that they have not. Since `announce_kill` it has named all nodes, but
+            # only these may have to be replaced.
             with dropping(OSError, ClusterStoreUnreachableError, HoldLostError):
                 jobs.update(record, leaving=error.nodes)
         raise

@@ -101,6 +101,22 @@ _OF_THE_POLICY = {
         before("recover", "plan", _CRASH_WITH_RUNNER, at(0, "die_unconfirmed", "n3")),
         seconds=40,
     ),
+    "recovery-loses-its-hold-in-the-last-phase": story(
+        _SHARED, _DEATH, before("recover", "complete", Fault("cut_off", "caller", seconds=12)), seconds=40
+    ),
+    "recovery-dies-after-undoing-its-restore": story(
+        _SHARED,
+        _DEATH,
+        before("recover", "complete", at(0, "cut_link", "n3", lasts=12)),
+        before("recover", "End n3", at(0, "store_away", lasts=2), replace(_CRASH, delay=1)),
+        seconds=60,
+    ),
+    "store-and-spare-fail-in-the-last-phase": story(
+        _SHARED,
+        _DEATH,
+        before("recover", "complete", at(0, "cut_link", "n3", lasts=12), at(0, "store_away", lasts=45)),
+        seconds=70,
+    ),
     "drain": story(_MIGRATING, at(0, "drain", "n2")),
     "drain-with-restart": story(_MIGRATING, at(0, "drain_unmigratable", "n2")),
     "drain-with-killed-restart": story(

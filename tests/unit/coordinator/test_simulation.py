@@ -17,6 +17,7 @@ FAILED_ONCE = {
     803: "likewise",
     2996: "a dead tree of a failed restore passed for a later incarnation, whose death nothing could prove",
     3803: "a new leader waited for minutes for its next try, without an alert",
+    4333: "a recovery that had lost its hold killed the restored trees, which passed for the job's failure",
     4823: "as 2996, without a cluster store",
     4860: "the simulation did not allow for the policy's longest wait",
 }
