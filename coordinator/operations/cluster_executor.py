@@ -543,7 +543,7 @@ class ClusterExecutor(Executor):
             placed.announce_kill()
         except (CwError, OSError) as error:
             # Killed trees would seem to have failed by themselves, and no policy heals that. So they stay, as
-            # if this process had died: either all of them run, or the next recovery finds one missing.
+            # if this process had died. A node that has not completed removes its tree, which counts as lost.
             cause = error.message if isinstance(error, CwError) else str(error)
             return dict.fromkeys(placed.nodes, f"not killed, since that could not be recorded: {cause}")
         trees = dict(enumerate(placed.nodes))

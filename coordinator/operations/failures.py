@@ -41,8 +41,8 @@ class RestoreAbortedError(CwError):
 
 
 class RestoreInDoubtError(CwError):
-    """The restore failed after the job was resumed. The job's processes may still run on {nodes}, where
-    they could not be killed. All other trees were killed. Cause: {cause}
+    """The restore failed after the job was resumed. The job's processes may still run on {nodes}, but on
+    no other node. Cause: {cause}
 
     Fix: bring back what does not answer, then run `cw-snapshot stop {job}`. If you know that a node is dead,
     restore again with --assume-dead NODE instead.

@@ -123,8 +123,7 @@ def provisional_record(
     except RestoreInDoubtError as error:
         if due:
             # If those nodes returned with their trees, the trees that we killed would seem to have ended by
-            # themselves. `leaving` says that they have not. Since `announce_kill` it has named all nodes, but
-            # only these may have to be replaced.
+            # themselves. `leaving` says that they have not.
             with dropping(OSError, ClusterStoreUnreachableError, HoldLostError):
                 jobs.update(record, leaving=error.nodes)
         raise

@@ -12,10 +12,11 @@ from collections.abc import Callable
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.interrupted_migration import repeat_outcome
-from cw_snapshot.coordinator.cluster.jobs import tree_states
+from cw_snapshot.coordinator.cluster.jobs import describe_nodes, tree_states
 from cw_snapshot.coordinator.cluster.loss.node_survey import listed_state, survey_of_answers
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.errors import CwError
 
 _log = logging.getLogger(__name__)
 _MIGRATION_INTERVAL = 15.0
@@ -73,7 +74,19 @@ class CommandLeftovers:
             self._abandoned_at = now
         elif now - self._abandoned_at > _KILL_ARRIVES_WITHIN and self._runs(job):
             _log.info("job %s: it runs on, although a command was about to kill it", job.id)
-            self._jobs.clear_intents(job)
+            # A kill may arrive until the nodes are fenced, so they are asked again after that.
+            self._jobs.clear_intents(job, lambda: self._fence_all_nodes(job) and self._runs(job))
+
+    def _fence_all_nodes(self, job: ClusterJob) -> bool:
+        """Make the job's nodes refuse its earlier holders, and return whether all have answered.
+
+        A command that has lost its hold may only be suspended, and send its orders to kill when it wakes up.
+        """
+        epoch = self._jobs.epoch(job.id)
+        if not epoch:  # without a shared store, a command keeps its lock for as long as it lives
+            return True
+        answers = describe_nodes(job.id, self._cluster().only(job.nodes), set(job.nodes), epoch)
+        return not any(isinstance(answer, CwError) for answer in answers.values())
 
     def _runs(self, job: ClusterJob) -> bool:
         """Ask the nodes whether the job runs. Their own reports lag behind if this runner was suspended."""

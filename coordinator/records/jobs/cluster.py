@@ -232,24 +232,27 @@ class ClusterJobStore:
         return job
 
     def mark_leaving(self, job: ClusterJob, nodes: list[str]) -> None:
-        """Record that a job is about to be restored without these nodes. It should run from now on, even if
-        its trees have failed.
+        """Record that a job's trees are about to be killed for a restore, and that those on these nodes then
+        count as lost. The job should run from now on, even if its trees have failed.
         """
         # None marks the record of an older release, and is kept; see `ClusterJob.should_run`.
         should_run = None if job.should_run is None else True
         self.update(job, leaving=nodes, should_run=should_run, exit_code=None, stopping=False)
 
-    def clear_intents(self, job: ClusterJob) -> None:
+    def clear_intents(self, job: ClusterJob, may_clear: Callable[[], bool]) -> None:
         """Remove `leaving` and `stopping` from a running job's record, unless a command is still working on
         the job.
 
         A command that died before it could kill the trees leaves them behind. They would make the job's next
         failure look like an unfinished move, or like a stop.
+
+        :param may_clear: is called with the job locked, and has the last word.
         """
         has_intents = job.leaving or job.stopping
         if has_intents and not self.is_changing(job.id):
-            with dropping(BusyError, OSError, ClusterStoreUnreachableError), self.lock(job.id):
-                self.update(job, leaving=[], stopping=False)
+            with dropping(BusyError, OSError, ClusterStoreUnreachableError, HoldLostError), self.lock(job.id):
+                if may_clear():
+                    self.update(job, leaving=[], stopping=False)
 
     def roll_back(self, job: str, before: ClusterJob | None) -> bool:
         """Put back a job's previous record after a new incarnation failed to start, or delete the record if

@@ -345,6 +345,13 @@ _OF_MIGRATIONS = {
         at(8, "look"),
         types(10, "recover job"),
     ),
+    "restart-wakes-up-after-its-intent-was-cleared": story(
+        replace(_MIGRATING, shared_store=True),
+        at(0, "drain_unmigratable", "n2"),
+        before("migrate", "complete", at(0, "cut_link", "n3", lasts=12)),
+        before("migrate", "End", _stall(100)),
+        seconds=170,
+    ),
     "restart-without-snapshot": story(
         _BY_HAND, at(0, "migrate_or_restart"), before("worker", "vote shadow", _CRASH), seconds=8
     ),

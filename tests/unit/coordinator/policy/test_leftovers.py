@@ -6,8 +6,9 @@ from unittest.mock import Mock
 import pytest
 
 from cw_snapshot.coordinator.policy.healing import leftovers
-from cw_snapshot.coordinator.protocol.wire.agent_pb2 import JobFacts
+from cw_snapshot.coordinator.protocol.wire.agent_pb2 import JobFacts, NodeFacts
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.errors import UsageError
 
 JOB = ClusterJob("j", 0, ["a"], [], "")
 
@@ -52,3 +53,27 @@ def test_an_intent_is_cleared_a_minute_after_its_command_if_the_job_runs(jobs, i
         jobs.is_changing.return_value = now == 1030
         watch.clear_intents(replace(JOB, **intent))
     assert jobs.clear_intents.called == (bool(intent) and tree == JobFacts.RUNNING)
+
+
+@pytest.mark.parametrize(
+    ("answer", "tree_afterwards", "is_cleared"),
+    [
+        (NodeFacts(), JobFacts.RUNNING, True),
+        (NodeFacts(), JobFacts.ENDED, False),
+        (UsageError(what="no answer"), JobFacts.RUNNING, False),
+    ],
+)
+def test_an_intent_stays_unless_the_job_runs_on_fenced_nodes(
+    jobs, monkeypatch, answer, tree_afterwards, is_cleared
+):
+    def fence(*_):
+        jobs.tree = tree_afterwards
+        return {"a": answer}
+
+    monkeypatch.setattr(leftovers, "describe_nodes", fence)
+    watch = leftovers.CommandLeftovers(jobs, Mock())
+    for now in (1000, 1061):
+        jobs.now = now
+        watch.clear_intents(replace(JOB, leaving=["a"]))
+    _, may_clear = jobs.clear_intents.call_args.args
+    assert may_clear() == is_cleared

@@ -84,7 +84,8 @@ def test_a_stop_that_did_not_happen_is_forgotten(tmp_path):
     stopping = replace(OURS, stopping=True)
     jobs.save(stopping)
     with jobs.lock("job"):
-        jobs.clear_intents(stopping)
+        jobs.clear_intents(stopping, lambda: True)
+    jobs.clear_intents(stopping, lambda: False)
     assert jobs.find("job") == stopping
-    jobs.clear_intents(stopping)
+    jobs.clear_intents(stopping, lambda: jobs.is_locked("job"))
     assert jobs.find("job") == OURS
