@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.cluster.jobs import describe_nodes, tree_states
 from cw_snapshot.coordinator.cluster.loss.node_survey import listed_state, survey_of_answers
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError
 
 _log = logging.getLogger(__name__)
@@ -86,7 +87,12 @@ class CommandLeftovers:
         if not epoch:  # without a shared store, a command keeps its lock for as long as it lives
             return True
         answers = describe_nodes(job.id, self._cluster().only(job.nodes), set(job.nodes), epoch)
-        return not any(isinstance(answer, CwError) for answer in answers.values())
+        unfenced = [node for node, answer in answers.items() if isinstance(answer, CwError)]
+        if unfenced:
+            _log.info(
+                "job %s: the command's intent stays until %s can be fenced", job.id, nodes_text(unfenced)
+            )
+        return not unfenced
 
     def _runs(self, job: ClusterJob) -> bool:
         """Ask the nodes whether the job runs. Their own reports lag behind if this runner was suspended."""

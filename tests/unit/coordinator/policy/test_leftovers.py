@@ -64,7 +64,7 @@ def test_an_intent_is_cleared_a_minute_after_its_command_if_the_job_runs(jobs, i
     ],
 )
 def test_an_intent_stays_unless_the_job_runs_on_fenced_nodes(
-    jobs, monkeypatch, answer, tree_afterwards, is_cleared
+    jobs, monkeypatch, caplog, answer, tree_afterwards, is_cleared
 ):
     def fence(*_):
         jobs.tree = tree_afterwards
@@ -76,4 +76,6 @@ def test_an_intent_stays_unless_the_job_runs_on_fenced_nodes(
         jobs.now = now
         watch.clear_intents(replace(JOB, leaving=["a"]))
     _, may_clear = jobs.clear_intents.call_args.args
-    assert may_clear() == is_cleared
+    with caplog.at_level("INFO", leftovers.__name__):
+        assert may_clear() == is_cleared
+    assert ("until a can be fenced" in caplog.text) == isinstance(answer, UsageError)
