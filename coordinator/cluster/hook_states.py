@@ -29,6 +29,7 @@ from cw_snapshot.coordinator.protocol.messages.same_step import (
     HookAnswer,
     HookQuestion,
 )
+from cw_snapshot.coordinator.protocol.wire.remote_errors import message_without_node
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.errors import CwError
 from cw_snapshot.same_step.plan import (
@@ -136,7 +137,7 @@ def _unobstructed_states(
     states = []
     for tree, state in sorted(hook_states(job, cluster, fingerprints).items()):
         if isinstance(state, CwError):
-            raise _NotReadyError(job.nodes[tree], state.message)
+            raise _NotReadyError(job.nodes[tree], message_without_node(state))
         why = state["refusal"] or state["obstacle"]
         if why:
             raise _NotReadyError(job.nodes[tree], why)

@@ -23,6 +23,7 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire.remote_errors import message_without_node
 from cw_snapshot.coordinator.records.jobs import running_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
@@ -135,7 +136,7 @@ def refuse_if_running(
 
     silent = [f"{node}: is not in the cluster any more" for node in needed if node not in answers]
     silent += [
-        f"{node}: {answer.message}"
+        f"{node}: {message_without_node(answer)}"
         for node, answer in answers.items()
         if node in needed and isinstance(answer, CwError)
     ]

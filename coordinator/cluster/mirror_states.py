@@ -20,6 +20,7 @@ from cw_snapshot.coordinator.protocol.messages.mirror import (
     TreeMirrorJson,
     mirror_budget,
 )
+from cw_snapshot.coordinator.protocol.wire.remote_errors import message_without_node
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError
 
@@ -66,7 +67,10 @@ def mirror_state(job: ClusterJob, cluster: Cluster) -> MirrorState | None:
     for tree, node in enumerate(job.nodes):
         answer = answers[tree]
         if isinstance(answer, CwError):
-            why = "its agent is too old for a mirror; upgrade it" if is_too_old(answer) else answer.message
+            if is_too_old(answer):
+                why = "its agent is too old for a mirror; upgrade it"
+            else:
+                why = message_without_node(answer)
             return MirrorState(f"on {node}: {why}", budget)
         trees.append(answer)
     return judge_mirror(job.nodes, trees, budget)

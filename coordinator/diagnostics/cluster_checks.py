@@ -30,7 +30,7 @@ from cw_snapshot.coordinator.node.monitoring.checkup import certificates_json
 from cw_snapshot.coordinator.protocol.messages.checkup import CertificatesJson, PortsAnswer, RepositoryAnswer
 from cw_snapshot.coordinator.protocol.tls import common_names
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError
+from cw_snapshot.coordinator.protocol.wire.remote_errors import message_without_node
 from cw_snapshot.coordinator.schedulers.host_lists import compress
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding, Severity, refusal
@@ -146,7 +146,7 @@ def error_reason(error: CwError) -> str:
     """Return what an error says, without the node's name and address."""
     if isinstance(error, NodeUnreachableError):
         return re.sub(r"^.*ipv[46]:\S+ ", "", error.fields["why"])
-    return error.plain if isinstance(error, RemoteError) else error.message
+    return message_without_node(error)
 
 
 def _agents(descriptions: Mapping[str, wire.NodeFacts | CwError], out_of_service: set[str]) -> NodeFindings:

@@ -43,6 +43,7 @@ from cw_snapshot.coordinator.protocol.messages.same_step import (
 )
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, JobQuestion, QuestionT, Topic
+from cw_snapshot.coordinator.protocol.wire.remote_errors import message_without_node
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.recovery.replay_steps import ReplayStepCounter
 from cw_snapshot.coordinator.recovery.rescue_holders import RescueHolders
@@ -245,7 +246,7 @@ class SameStepRecovery:
         failure = ""
         for node, saved in self._ask(messages.SAVE, questions, _COPY_LIMIT).items():
             if isinstance(saved, CwError):  # not fatal: another node may have the same tensors
-                failure = f"{node}: {saved.message}"
+                failure = f"{node}: {message_without_node(saved)}"
             else:
                 self._holders.note_offered(node, saved["files"])
                 for rank in saved.get("damaged", ()):

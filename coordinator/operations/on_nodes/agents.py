@@ -17,7 +17,7 @@ from cw_snapshot.coordinator.operations.remembered_addresses import listening_po
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import ListenersQuestion
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.protocol.wire.remote_errors import NewerProtocolError
+from cw_snapshot.coordinator.protocol.wire.remote_errors import NewerProtocolError, message_without_node
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError
 
@@ -83,7 +83,9 @@ class ConnectedAgents:
         }
         answers = ask_all(calls)
         return {
-            nodes[tree]: answer.message for tree, answer in answers.items() if isinstance(answer, CwError)
+            nodes[tree]: message_without_node(answer)
+            for tree, answer in answers.items()
+            if isinstance(answer, CwError)
         }
 
     def listeners(self, job: str, nodes: Collection[str], tree: int | None = None) -> dict[str, list[str]]:

@@ -207,5 +207,5 @@ def answer_of(vote: wire.Vote, node: str) -> PhaseAnswer:
     if vote.yes:
         return PhaseAnswer(Vote(vote.epoch, node, Phase(vote.phase), True), parse_json(vote.json))
     error = remote_errors.from_text(vote.json, node)
-    why = error.message.removeprefix(f"{node}: ")  # the barrier adds the name
+    why = remote_errors.message_without_node(error)  # the barrier adds the name
     return PhaseAnswer(Vote(vote.epoch, node, Phase(vote.phase), False, why), error=error)

@@ -43,6 +43,11 @@ class RemoteError(CwError):
         self.blames = _blame_of(document)
 
 
+def message_without_node(error: CwError) -> str:
+    """Return an error's message for a line that names the node already. A `RemoteError` would repeat it."""
+    return error.plain if isinstance(error, RemoteError) else error.message
+
+
 def _retry_of(document: ErrorJson) -> Retry:
     # Older agents send no `retry`, so it is looked up by the error's code.
     stated = document.get("retry") or RETRY_BY_CODE.get(document["code"])
