@@ -277,6 +277,7 @@ def test_an_import_that_is_not_seen_and_a_driver_that_hangs(
     subprocess.run(["cp", "-a", native_dir(), tmp_path / "native"], check=True)
     (tmp_path / "native/libcwnccl.so").unlink()
     monkeypatch.setenv("CW_SNAPSHOT_NATIVE_DIR", str(tmp_path / "native"))
-    why = failed("checkpoint -1 hang", "--only=shared", "--limit=90")
+    # Long enough for a busy machine, but below the minute after which the driver's call times out by itself.
+    why = failed("checkpoint -1 hang", "--only=shared", "--limit=50")
     assert "has not noticed the import" in why["shared memory: a take is refused"]
-    assert why[LIVE_IMPORT] == "the step did not finish within 90 s (--limit)"
+    assert why[LIVE_IMPORT] == "the step did not finish within 50 s (--limit)"
