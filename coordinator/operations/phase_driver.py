@@ -37,7 +37,6 @@ from cw_snapshot.coordinator.protocol.transport import (
     StreamEnded,
     Transport,
 )
-from cw_snapshot.coordinator.protocol.wire.remote_errors import message_without_node
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError
 
@@ -240,7 +239,8 @@ class PhaseDriver:
                 self._record_error(node, body.error)
             why = "its worker ended"
             if body.error:
-                why = message_without_node(body.error)
+                # Not `message_without_node`: a take on one machine imports nothing from `protocol.wire`.
+                why = getattr(body.error, "plain", body.error.message)
             return self._barrier.fail(f"{node}: {why}")
 
         # What is left is a participant's answer to a phase.
