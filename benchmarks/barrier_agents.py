@@ -37,7 +37,7 @@ from cw_snapshot.coordinator.protocol.wire import service
 
 _TAKE_RESULTS: dict[Phase, dict[str, Any]] = {
     Phase.OPEN: {
-        "predicted": dict.fromkeys(PredictionJson.__annotations__, 0),
+        "predicted": dict.fromkeys(PredictionJson.__annotations__.keys() - {"rates"}, 0),
         "findings": [],
         "processes": 1,
         "record": None,
