@@ -74,8 +74,9 @@ class ProcessMemory:
 
     def close(self) -> None:
         if self._fd >= 0:
-            os.close(self._fd)
-            self._fd = -1
+            fd = self._fd
+            self._fd = -1  # first, since a signal's exception may follow the close
+            os.close(fd)
 
     def read_into(self, address: int, buffer: memoryview) -> None:
         """Fill `buffer` with the other process's memory, starting at `address`.

@@ -99,8 +99,9 @@ class LibrarySource:
 
     def close(self) -> None:
         if self._fd >= 0:
-            os.close(self._fd)
-            self._fd = -1
+            fd = self._fd
+            self._fd = -1  # first, since a signal's exception may follow the close
+            os.close(fd)
 
 
 class TakenLibraries:

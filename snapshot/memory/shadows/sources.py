@@ -69,8 +69,9 @@ class FileBytes:
 
     def finish(self) -> None:
         if self._fd >= 0:
-            os.close(self._fd)
-            self._fd = -1
+            fd = self._fd
+            self._fd = -1  # first, since a signal's exception may follow the close
+            os.close(fd)
 
 
 class CopiedPages:

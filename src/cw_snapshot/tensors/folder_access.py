@@ -9,7 +9,7 @@ from __future__ import annotations
 import grp
 import os
 import stat
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -68,21 +68,19 @@ def open_own_folder(path: Path, *, create: bool) -> int:
         may have made a link on the way.
     """
     # Walk down by descriptors, so that a folder that has been passed can't be swapped by its name.
-    folder = os.open(path.anchor, _FOLDER_FLAGS)
-    try:
+    # The stack closes each of them once, even if a signal's exception comes right after a close.
+    with ExitStack() as descriptors:
+        folder = os.open(path.anchor, _FOLDER_FLAGS)
+        descriptors.callback(os.close, folder)
         for depth, name in enumerate(path.parts[1:], 2):
             parent = descriptor_path(folder)
             if create and not os.path.lexists(parent / name):
                 with suppress(FileExistsError):
                     _make_folder(parent, name, 0o700 if depth == len(path.parts) else 0o755)
-            child = _open_folder_in(parent, name, path)
-            os.close(folder)
-            folder = child
+            folder = _open_folder_in(parent, name, path)
+            descriptors.callback(os.close, folder)
         _refuse_other_users(os.fstat(folder), path)
-    except BaseException:
-        os.close(folder)
-        raise
-    return folder
+        return os.dup(folder)
 
 
 def _make_folder(parent: Path, name: str, mode: int) -> None:

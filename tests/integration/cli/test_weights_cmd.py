@@ -72,6 +72,28 @@ def test_a_command_that_fails_is_run_again(
     assert (done.code, done.out, done.err.count("warning:")) == (4, "", 1)
 
 
+def test_a_signal_while_any_folder_on_the_way_is_closed_is_no_refusal(
+    run: Run, trainer: Trainer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    trainer.step(1)
+    folder = tmp_path / "models" / "llama" / "served"
+    real_close = os.close
+    signal_at: set[Path] = set()
+
+    def close(descriptor: int) -> None:
+        path = Path(f"/proc/self/fd/{descriptor}").resolve()
+        real_close(descriptor)
+        if path in signal_at:
+            signal_at.clear()
+            signal.raise_signal(signal.SIGTERM)
+
+    monkeypatch.setattr(os, "close", close)
+    for closed in (folder, *folder.parents[:2]):
+        signal_at.add(closed)
+        done = run("weights", "follow", NAME, str(folder), "--once")
+        assert done.code == 4, done.err
+
+
 @pytest.mark.quick("weights")
 def test_it_waits_for_the_first_version_and_follows(trainer: Trainer, tmp_path: Path) -> None:
     words = [Path(sys.executable).with_name("cw-snapshot"), "weights", "follow", NAME, tmp_path / "served"]
