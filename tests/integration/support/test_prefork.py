@@ -9,6 +9,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+from cw_snapshot.lab import agents, labs
+from cw_snapshot.snapshot.kernel import procfs
 from tests.support import prefork
 
 PROBE = """import json, os, sys
@@ -34,3 +38,17 @@ def test_only_repeats_of_a_command_are_forks() -> None:
     lines = ["take a --to n1", "take a --to n2", "take a --stop", "restore a", "take a --stop"]
     with prefork.using("socket", only_repeats=True):
         assert ["socket" in prefork.forked(line.split()) for line in lines] == [0, 1, 0, 0, 1]
+
+
+@pytest.mark.root
+@pytest.mark.lab
+def test_only_repeats_of_an_agent_are_forks(prefork_server: str) -> None:
+    name = f"test{os.getpid()}"
+    with prefork.using(prefork_server, only_repeats=True):
+        lab, _ = labs.up(name, 2, 1)
+    try:
+        pids = [agents.agent_pid(lab.folder, node) for node in lab.plan.members]
+        # A fork is a child of the server.
+        assert [procfs.read_stat(pid).ppid == os.getpid() for pid in pids] == [True, False]
+    finally:
+        labs.down(name)

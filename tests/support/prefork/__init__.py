@@ -6,8 +6,8 @@ Imports are most of what a command costs, and the tests start thousands of comma
 limits, user or cgroup, executes the command itself.
 
 A fork cannot show a fault of a command's start, such as an import that comes too late. So tests that are
-marked `quick` start their agents afresh, and each command the first time that it has these options. With
-`--no-prefork` everything starts afresh.
+marked `quick` start their first agent afresh, and each command the first time that it has these options. With
+`--no-prefork` everything starts afresh, as it always does in the demo.
 """
 
 from __future__ import annotations
@@ -65,10 +65,18 @@ def forked(command: Sequence[str | Path]) -> list[str | Path]:
 
     :param command: `cw-snapshot ...`, `python [-I] -m MODULE ...` or `python SCRIPT ...`.
     """
-    if _started is not None and (kind := _kind(command)) not in _started:
-        _started.add(kind)
+    if not address or _claim_fresh_start(command):
         return [*command]
-    return [sys.executable, *_client("wait"), *command] if address else [*command]
+    return [sys.executable, *_client("wait"), *command]
+
+
+def _claim_fresh_start(command: Sequence[str | Path]) -> bool:
+    """Return True once for each kind of command, while the current test forks only repeats."""
+    kind = _kind(command)
+    if _started is None or kind in _started:
+        return False
+    _started.add(kind)
+    return True
 
 
 def _kind(command: Sequence[str | Path]) -> tuple[str, ...]:
@@ -84,15 +92,13 @@ def _client(mode: str) -> tuple[str, ...]:
 def using(socket: str, *, only_repeats: bool = False) -> Iterator[None]:
     """Let `forked`, and the labs that this process brings up, use the server at `socket`.
 
-    :param only_repeats: start agents afresh, and the first command of each kind.
+    :param only_repeats: start the first agent afresh, and the first command of each kind.
     """
-    if only_repeats:
-        with patch(f"{__name__}._started", set()), patch(f"{__name__}.address", socket):
-            yield
-        return
     start = agents._start
 
     def start_forked(*arguments: Any) -> subprocess.Popen[bytes]:
+        if _claim_fresh_start(agents._AGENT):
+            return start(*arguments)
         with patch.object(agents, "_AGENT", (*_client("agent"), sys.executable, *agents._AGENT)):
             process = start(*arguments)
         if (line := process.stdout.readline()) and int(line) != process.pid:
@@ -100,5 +106,9 @@ def using(socket: str, *, only_repeats: bool = False) -> Iterator[None]:
             process.pid, process.returncode = int(line), None
         return process
 
-    with patch.object(agents, "_start", start_forked), patch(f"{__name__}.address", socket):
+    with (
+        patch.object(agents, "_start", start_forked),
+        patch(f"{__name__}.address", socket),
+        patch(f"{__name__}._started", set() if only_repeats else None),
+    ):
         yield
