@@ -5,11 +5,13 @@ from __future__ import annotations
 import errno
 import socket
 from collections.abc import Collection, Iterator, Sequence
+from ipaddress import ip_address
 from typing import TYPE_CHECKING
 
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import holders
 from cw_snapshot.snapshot.kernel.net import tcp_diag
+from cw_snapshot.snapshot.network.addresses import unmapped
 from cw_snapshot.snapshot.network.socket_peers import bound_to
 
 if TYPE_CHECKING:
@@ -34,7 +36,7 @@ def findings(sockets: Sequence[SocketEndsJson]) -> Iterator[Finding]:
         address, _, port = local.rpartition(":")
         error = _try_bind(kind, address, int(port))
         if error == errno.EADDRINUSE:
-            if kind == "tcp" and _only_lingering(int(port), own_ports):
+            if kind == "tcp" and _only_lingering(address, int(port), own_ports):
                 continue  # the restore destroys those sockets (free_port)
             yield Finding(
                 "port-in-use",
@@ -70,20 +72,21 @@ def free_port(address: str, port: int, own: Collection[tuple[int, int]]) -> None
     :param own: the local and the remote port of each connection of the job.
     """
     if _try_bind("tcp", address, port) == errno.EADDRINUSE:
-        lingering = _only_lingering(port, own)
+        lingering = _only_lingering(address, port, own)
         tcp_diag.destroy_closed(
             (sock.local, sock.local_port, sock.remote, sock.remote_port) for sock in lingering
         )
 
 
-def _only_lingering(port: int, own: Collection[tuple[int, int]]) -> list[tcp_diag.TcpSocket]:
-    """Return the sockets on a TCP port if all are closed and can be destroyed. Otherwise return an empty
-    list.
+def _only_lingering(address: str, port: int, own: Collection[tuple[int, int]]) -> list[tcp_diag.TcpSocket]:
+    """Return the sockets on an address and TCP port if all are closed and can be destroyed. Otherwise return
+    an empty list.
 
     A socket must have delivered everything, unless it is the job's `own`. A killed job's sockets never finish
     if their peer's node is dead, and the restore replaces them.
     """
-    sockets = tcp_diag.sockets(*tcp_diag.TcpState, port=port) if port else []
+    on_port = tcp_diag.sockets(*tcp_diag.TcpState, port=port) if port else []
+    sockets = [sock for sock in on_port if _may_conflict(sock.local, unmapped(ip_address(address)))]
     for sock in sockets:
         if sock.inode:  # a process still has it open
             return []
@@ -91,6 +94,13 @@ def _only_lingering(port: int, own: Collection[tuple[int, int]]) -> list[tcp_dia
         if sock.state not in _FINISHED and not left_by_job:
             return []
     return sockets if tcp_diag.can_destroy_time_wait() else []
+
+
+def _may_conflict(bound: tcp_diag.Address, wanted: tcp_diag.Address) -> bool:
+    """Return whether a socket on one address can keep its port from being bound on another."""
+    if bound.is_unspecified or wanted.is_unspecified:  # a wildcard covers every address
+        return True
+    return bound.packed == wanted.packed  # sock_diag's addresses have no scope
 
 
 def _try_bind(kind: str, address: str, port: int) -> int:

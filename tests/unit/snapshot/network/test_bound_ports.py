@@ -53,6 +53,22 @@ def test_a_closed_connection_that_still_delivers_gives_way_only_to_its_own_job()
         socket.create_server(("127.0.0.1", port)).close()
 
 
+@pytest.mark.parametrize(("address", "codes"), [("127.0.0.1", []), ("0.0.0.0", ["port-in-use"])])
+def test_the_same_port_on_another_address_stops_only_a_wildcard(address: str, codes: list[str]) -> None:
+    if os.geteuid() or not tcp_diag.can_destroy_time_wait():
+        pytest.skip("sockets can't be destroyed here")
+    with socket.socket() as server, socket.socket() as client:
+        server.bind(("127.0.0.1", 0))
+        server.listen()
+        port = server.getsockname()[1]
+        client.connect(("127.0.0.1", port))
+        server.accept()[0].close()  # lingers
+    with socket.create_server(("127.0.83.1", port)):
+        assert [finding.code for finding in bound_ports.findings(told(f"{address}:{port}"))] == codes
+        bound_ports.free_port("127.0.0.1", port, set())
+        socket.create_server(("127.0.0.1", port)).close()
+
+
 def test_other_sockets_do_not_matter() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         local = f"127.0.0.1:{server.getsockname()[1]}"
