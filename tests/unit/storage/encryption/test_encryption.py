@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 import pytest
 
@@ -83,7 +84,10 @@ def told(repository: Repository) -> Iterator[bytes]:
             yield from (row["id"].tobytes() for row in indexed.entries)
 
 
-def test_nothing_can_be_read(backend: MemoryBackend, encrypted: Repository) -> None:
+def test_nothing_can_be_read(backend: MemoryBackend) -> None:
+    # A small seed is mostly zeros, as is the sealed config's header, and would match that by chance.
+    chunker = replace(SMALL_CHUNKS, seed=0x1234_5678_9ABC_DEF1)
+    encrypted = Repository.init(backend, chunker=chunker, keys=[KEY])
     take(encrypted, STREAMS, summary=SUMMARY)
     everything = b"".join(backend.objects.values())
     assert [word for word in told(encrypted) if word in everything] == []
