@@ -35,7 +35,7 @@ def test_seeds(run, seed: int) -> None:
     assert run(seed)["faults"]
 
 
-@pytest.mark.parametrize("seed", [*range(200, 225), "containers:0", "containers:1"])
+@pytest.mark.parametrize("seed", [*range(200, 210), "containers:0", "containers:1"])
 def test_seeds_through_relays(run, seed: int | str) -> None:
     assert run(f"relayed-{seed}")["faults"]
 

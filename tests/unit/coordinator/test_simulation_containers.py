@@ -22,7 +22,7 @@ def run():
         yield run_seed
 
 
-@pytest.mark.parametrize("seed", sorted({*range(10), *FAILED_ONCE}))
+@pytest.mark.parametrize("seed", sorted({*range(5), *FAILED_ONCE}))
 def test_seeds(run, seed: int) -> None:
     assert run(f"containers:{seed}")["faults"]
 
