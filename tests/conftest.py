@@ -133,14 +133,20 @@ def prefork_server() -> Iterator[str]:
         yield address
 
 
+@pytest.fixture(scope="session")
+def started_afresh() -> set[tuple[str, ...]]:
+    """The kinds of commands that quick tests have started without the prefork server."""
+    return set()
+
+
 @pytest.fixture
-def forks(request: pytest.FixtureRequest) -> Iterator[None]:
+def forks(request: pytest.FixtureRequest, started_afresh: set[tuple[str, ...]]) -> Iterator[None]:
     """Let this test's commands and lab agents start without their imports (tests/support/prefork)."""
     if request.config.getoption("--no-prefork"):
         yield
         return
-    quick = request.node.get_closest_marker("quick") is not None
-    with prefork.using(request.getfixturevalue("prefork_server"), only_repeats=quick):
+    started = started_afresh if request.node.get_closest_marker("quick") else None
+    with prefork.using(request.getfixturevalue("prefork_server"), started=started):
         yield
 
 

@@ -36,15 +36,18 @@ def test_a_fork_gets_the_callers_state_and_gives_its_status(prefork_server: str,
 
 def test_only_repeats_of_a_command_are_forks() -> None:
     lines = ["take a --to n1", "take a --to n2", "take a --stop", "restore a", "take a --stop"]
-    with prefork.using("socket", only_repeats=True):
+    started = set()
+    with prefork.using("socket", started=started):
         assert ["socket" in prefork.forked(line.split()) for line in lines] == [0, 1, 0, 0, 1]
+    with prefork.using("socket", started=started):
+        assert ["socket" in prefork.forked([verb, "a"]) for verb in ("restore", "recover")] == [1, 0]
 
 
 @pytest.mark.root
 @pytest.mark.lab
 def test_only_repeats_of_an_agent_are_forks(prefork_server: str) -> None:
     name = f"test{os.getpid()}"
-    with prefork.using(prefork_server, only_repeats=True):
+    with prefork.using(prefork_server, started=set()):
         lab, _ = labs.up(name, 2, 1)
     try:
         pids = [agents.agent_pid(lab.folder, node) for node in lab.plan.members]

@@ -5,9 +5,9 @@ Imports are most of what a command costs, and the tests start thousands of comma
 `server.py`, and exits as the fork does. A client that differs from the server in anything else, such as its
 limits, user or cgroup, executes the command itself.
 
-A fork cannot show a fault of a command's start, such as an import that comes too late. So tests that are
-marked `quick` start their first agent afresh, and each command the first time that it has these options. With
-`--no-prefork` everything starts afresh, as it always does in the demo.
+A fork cannot show a fault of a command's start, such as an import that comes too late. So in the tests that
+are marked `quick`, each pytest process starts its first agent afresh, and each command the first time that it
+has these options. With `--no-prefork` everything starts afresh, as it always does in the demo.
 """
 
 from __future__ import annotations
@@ -89,10 +89,11 @@ def _client(mode: str) -> tuple[str, ...]:
 
 
 @contextmanager
-def using(socket: str, *, only_repeats: bool = False) -> Iterator[None]:
+def using(socket: str, *, started: set[tuple[str, ...]] | None = None) -> Iterator[None]:
     """Let `forked`, and the labs that this process brings up, use the server at `socket`.
 
-    :param only_repeats: start the first agent afresh, and the first command of each kind.
+    :param started: fork only these kinds of commands. Another kind starts afresh, and is then added. Agents
+        are one kind.
     """
     start = agents._start
 
@@ -109,6 +110,6 @@ def using(socket: str, *, only_repeats: bool = False) -> Iterator[None]:
     with (
         patch.object(agents, "_start", start_forked),
         patch(f"{__name__}.address", socket),
-        patch(f"{__name__}._started", set() if only_repeats else None),
+        patch(f"{__name__}._started", started),
     ):
         yield
