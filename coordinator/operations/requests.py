@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -39,6 +39,10 @@ class TakeRequest:
     """True if `take --stop` ends the job only to restore it at once. The job is then not recorded as stopped
     on purpose, so a recovery may still bring it back.
     """
+    before_release: Callable[[], None] | None = None
+    """With `stop`: the job is not killed, but goes on once its snapshot is durable and this has returned."""
+    has_deadline: bool = False
+    """Whether a signal also interrupts the commit. A store that hangs must not keep the job paused."""
 
     def node_request(self, tree: int = 0, *, plan_only: bool = False) -> NodeTakeRequest:
         """Return the request for one tree's node."""

@@ -298,7 +298,7 @@ class _TakeSteps:
         """Commit the snapshot. Return whether it can be restored, so that `--stop` may kill the trees."""
         executor = self.executor
         report = self.report
-        if executor.in_cluster:
+        if executor.in_cluster and not self.request.has_deadline:
             defer_signals()  # all nodes have stored their part: too much to throw away
         executor.stage("commit")
         # The snapshot reuses stored chunks, which may have been marked for deletion meanwhile. So the commit
@@ -314,7 +314,11 @@ class _TakeSteps:
         report.durable_seconds = round(runtime.monotonic() - executor.begun, 3)
         # Record the stop before any tree is killed: its node may vanish at once, and this command with it.
         executor.mark_stopping(self.request.job, stopping=stops_job(self.request, report))
-        return not restore_obstacles(report.findings)
+        is_restorable = not restore_obstacles(report.findings)
+        if is_restorable and self.request.before_release:
+            self.request.before_release()
+            return False
+        return is_restorable
 
 
 def _finish_stop(request: TakeRequest, executor: Executor, done: OperationResult, report: TakeReport) -> None:
@@ -322,6 +326,8 @@ def _finish_stop(request: TakeRequest, executor: Executor, done: OperationResult
     obstacles = restore_obstacles(report.findings)
     if obstacles:
         raise NotEndedError(evidence=[*obstacles, f"the snapshot {report.snapshot} is durable"])
+    if request.before_release:
+        return
     if not request.restart:
         report.notes += executor.mark_stopped(request.job)
     survivor_notes = executor.kill_unconfirmed(request.job, done)

@@ -21,7 +21,7 @@ from cw_snapshot.coordinator.operations.take import take
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.surveys import NoticeSummary
 from cw_snapshot.coordinator.records.directory import BusyError
-from cw_snapshot.coordinator.records.operations.abort import request_abort_of_migrations
+from cw_snapshot.coordinator.records.operations.abort import request_abort_of
 from cw_snapshot.coordinator.recovery.resume.preemption import PreemptionNotice
 from cw_snapshot.coordinator.schedulers.node_lines import error_text, merge_lines
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
@@ -101,7 +101,7 @@ def _take(caller: StandbyClient) -> None:
         report = take(request, executor, open_repository(settings), NoProgress())
     except BusyError:
         with dropping(CwError):  # a migration may outlast the grace period
-            request_abort_of_migrations(settings, caller.job)
+            request_abort_of(settings, caller.job, ["migrate"])
         raise
     for finding in merge_similar(report.findings):
         caller.log(f"{label(finding)}: {finding}")

@@ -44,7 +44,8 @@ def refuse_large_commit(records: Sequence[JobRecordJson | None], job_size: int =
 
 def stops_job(request: TakeRequest, report: TakeReport) -> bool:
     """Return whether the take, once it is durable, ends the job so that no recovery may bring it back."""
-    return request.stop and not request.restart and not restore_obstacles(report.findings)
+    kills_job = request.stop and not request.before_release
+    return kills_job and not request.restart and not restore_obstacles(report.findings)
 
 
 def build_commit(

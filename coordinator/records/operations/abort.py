@@ -16,7 +16,7 @@ from __future__ import annotations
 import os
 import select
 import signal
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
@@ -335,10 +335,10 @@ def _wait_for_exit(folder: Path, pidfd: int) -> None:
             return
 
 
-def request_abort_of_migrations(settings: Settings, job: str) -> None:
-    """Ask a job's running migration to abort, through the cluster's store, and don't wait for that."""
+def request_abort_of(settings: Settings, job: str, kinds: Collection[str]) -> None:
+    """Ask a job's running `take` or `migrate` to abort, through the cluster's store, and don't wait."""
     shared = SharedOperations.of(settings)
     if shared:
         for name, record in shared.all().items():
-            if record["kind"] == "migrate" and _is_running_take_or_migration(record, job):
+            if record["kind"] in kinds and _is_running_take_or_migration(record, job):
                 shared.request_abort(name)

@@ -10,9 +10,8 @@ from typing import TypeVar
 
 from cw_snapshot.coordinator.config.settings import parse_duration
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.host.signals import causing_signal
-from cw_snapshot.coordinator.records.directory import BusyError
-from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.coordinator.recovery.saving.retries import save_for_preemption
+from cw_snapshot.errors import UsageError
 
 T = TypeVar("T")
 
@@ -28,9 +27,6 @@ _MAX_FORECAST_INTERVAL = timedelta(minutes=5)
 """The longest interval between two estimates of whether a take would fit into the grace period of a
 preemption. The interval doubles until it gets here.
 """
-_NEXT_TRY = timedelta(seconds=1)
-_TRANSIENT_FAILURES = (ExitCode.ABORTED, ExitCode.LOST, ExitCode.UNREACHABLE)
-"""The exit codes of failures that may not recur on the next take."""
 _ALLOWED_SIGNALS = ("USR1", "USR2", "TERM", "HUP", "INT", "XCPU")
 
 
@@ -114,32 +110,5 @@ class PreemptionNotice:
                 return False
 
     def retry_take(self, take: Callable[[], T], most_failures: int | None = None) -> T:
-        """Call `take` and return its result. After a failure that may pass, such as a busy job or an
-        unreachable store, call it again until the preemption's grace period is over.
-
-        :param most_failures: give up after this many failures. Waiting for another operation is no failure.
-        :raises CwError: why the last take did not succeed.
-        """
-        started_at = runtime.monotonic()
-        last_logged = ""
-        failures = 0
-        while True:
-            try:
-                return take()
-            except CwError as error:
-                busy = isinstance(error, BusyError)
-                full = error.code == "limit"  # an agent has no room for the take yet
-                is_transient = full or error.exit_code in _TRANSIENT_FAILURES
-                is_final = error.code in ("job-ended", "not-ended")
-                may_pass = is_transient and not is_final and not causing_signal(error)
-                retry_may_help = busy or may_pass
-                if not (busy or full):
-                    failures += 1
-                if failures == most_failures:
-                    raise
-                if not retry_may_help or runtime.monotonic() - started_at >= self.grace.total_seconds():
-                    raise
-                if error.message != last_logged:
-                    self.log(f"{error.message} Trying again until the notice period ends")
-                last_logged = error.message
-                runtime.sleep((_POLL_INTERVAL if busy else _NEXT_TRY).total_seconds())
+        """Call `take` until it succeeds or the grace period is over, as :func:`save_for_preemption` does."""
+        return save_for_preemption(take, self.grace, self.log, most_failures)

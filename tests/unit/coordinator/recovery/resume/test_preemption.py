@@ -15,6 +15,7 @@ from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.jobs.errors import JobNotRunningError
 from cw_snapshot.coordinator.recovery.resume import preemption as notice_module
 from cw_snapshot.coordinator.recovery.resume.preemption import PreemptionNotice, grace_forecast
+from cw_snapshot.coordinator.recovery.saving import retries
 from cw_snapshot.errors import CwError, UsageError
 
 
@@ -64,7 +65,7 @@ def test_it_waits_for_another_operation() -> None:
 
 
 def test_it_tries_again_what_may_help(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(notice_module, "_NEXT_TRY", timedelta())
+    monkeypatch.setattr(retries, "_NEXT_TRY", timedelta())
     told: list[str] = []
     fails: list[CwError] = [TakeAbortedError(cause="x", fix="y")] * 2
 

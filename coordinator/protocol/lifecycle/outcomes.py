@@ -1,0 +1,48 @@
+"""The outcomes that are counted for each preemption and failure of an unchanged job (P16), and their causes.
+
+The values are labels of metrics and fields of JSON documents, so they never change.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+
+class JobOutcome(StrEnum):
+    SAVED = "saved"
+    NOT_SAVED = "not-saved"
+    RESUMED = "resumed"
+    STARTED_ANEW = "started-anew"
+    """The job had a snapshot, and has started from the top all the same."""
+    HARMED = "harmed"
+    """An operation of ours has ended the job, or may have."""
+
+
+class OutcomeCause(StrEnum):
+    # Why a job was saved, or had to be resumed.
+    PREEMPTION = "preemption"
+    NODE_FAILURE = "node-failure"
+    TIME_LIMIT = "time-limit"
+    REQUESTED = "requested"
+
+    # Why a job was not saved.
+    SHORT_NOTICE = "short-notice"
+    NOT_BEGUN = "not-begun"
+    LATE = "late"
+    STORE_BUSY = "store-busy"
+    """It has made way for saves that rescue more work with the same bandwidth."""
+    TAKE_FAILED = "take-failed"
+    HOOK_FAILED = "hook-failed"
+
+    # Why a job has started from the top.
+    NO_SNAPSHOT = "no-snapshot"
+    OWN_END = "own-end"
+    """It has finished or failed by itself, or its owner has restarted it."""
+    CHANGED = "changed"
+    """It has another command, size or image than its snapshot."""
+    OWN_CHECKPOINT = "own-checkpoint"
+    OWN_RESTART = "own-restart"
+    """Its handler has submitted a successor."""
+    RESTORE_FAILED = "restore-failed"
+    NOT_RESUMED_IN_TIME = "not-resumed-in-time"
+    FAILED_REPEATING_WORK = "failed-repeating-work"

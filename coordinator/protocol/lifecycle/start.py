@@ -1,0 +1,112 @@
+"""Decides whether a job that its scheduler has started again resumes from a snapshot, or starts from the top.
+
+A start from the top is what the job's twin does: it then loads its own newest checkpoint, if it has one.
+
+Invariant: saved work is given up only for a named cause, and never while a restore may be under way (P10).
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
+
+MOST_RESTORE_FAILURES = 2
+"""How many restores may fail. More than one, since the first may have failed only because an agent died."""
+_LATE_SECONDS = 60.0
+"""A take may begin this late and not count as missed, as when it has waited for another job's."""
+
+
+@dataclass(frozen=True, slots=True)
+class StartAnew:
+    """The decision to start a job from the top."""
+
+    cause: OutcomeCause
+    why: str
+    """For the job's owner; it continues the words "because"."""
+
+
+@dataclass(frozen=True, slots=True)
+class RestartFacts:
+    """What is known about a job whose new tasks or pods wait for our decision."""
+
+    resume_wait: float
+    waited: float = 0
+    """For how many seconds a restore could have begun, as far as the scheduler is concerned."""
+    is_restoring: bool = False
+    objection: StartAnew | None = None
+    """What rules out every snapshot, such as a changed command, or a newer checkpoint of the job's own."""
+    has_snapshot: bool = True
+    save_is_due: bool = False
+    """Whether the old tasks may still be saved. Kubernetes may make the next pod before the old one ends."""
+    failures: int = 0
+    """How many restores have failed for a cause that is not temporary."""
+    obstacle: str = ""
+    """Why the last try has not resumed the job."""
+
+
+def why_start_anew(facts: RestartFacts) -> StartAnew | None:
+    """Return why the job starts from the top now; None if it is still to be resumed."""
+    if facts.is_restoring:
+        return None
+    if facts.objection:
+        return facts.objection
+    if not facts.has_snapshot:
+        return None if facts.save_is_due else StartAnew(OutcomeCause.NO_SNAPSHOT, "it has no snapshot")
+    if facts.failures >= MOST_RESTORE_FAILURES:
+        return StartAnew(OutcomeCause.RESTORE_FAILED, facts.obstacle or "its restore has failed")
+    if facts.waited > facts.resume_wait:
+        why = f"it was not resumed within resume_wait: {facts.obstacle or 'an agent does not answer'}"
+        return StartAnew(OutcomeCause.NOT_RESUMED_IN_TIME, why)
+    return None
+
+
+def fresh_until(safe_at: float, next_take_after: float, take_seconds: float) -> float:
+    """Return until when a snapshot is fresh by its policy. After that, a regular take was missed.
+
+    :param safe_at: when the snapshot's take began, or when the job was resumed from it, whichever is later.
+    :param next_take_after: the seconds from then until the policy's next take is due.
+    """
+    return safe_at + next_take_after + 2 * take_seconds + _LATE_SECONDS
+
+
+@dataclass(frozen=True, slots=True)
+class LastEnd:
+    """How a job lost its nodes."""
+
+    is_saved: bool = False
+    had_signal: bool = False
+    missed_take: bool = False
+    """Whether its newest snapshot was no longer fresh, or its takes were failing."""
+
+    @property
+    def prefers_own_checkpoint(self) -> bool:
+        """Whether a checkpoint that the job has written after its snapshot wins over that snapshot.
+
+        Some jobs write checkpoints and never load them. So a fresh snapshot wins after a node's death, where
+        it costs at most the policy's interval.
+        """
+        return not self.is_saved and (self.had_signal or self.missed_take)
+
+
+@dataclass(frozen=True, slots=True)
+class OwnFailure:
+    """What is known about a resumed job that has exited with an error."""
+
+    is_repeating_work: bool
+    """It has not yet regained the work that it had lost since its snapshot."""
+    has_checkpoints: bool
+    would_have_restarted: bool
+    """Its scheduler would have started it again without us, after the end from which it was resumed."""
+    has_lost_node: bool
+
+    @property
+    def starts_anew(self) -> bool:
+        """Whether the job gets the start from the top that its twin has had.
+
+        The restore may have caused the failure: the job may delete a checkpoint for the second time, for
+        example. This happens at most once, since a job that has started from the top repeats no work.
+        """
+        if self.has_lost_node:  # a rank has only lost its peer, so the snapshot is as good as before
+            return False
+        return self.is_repeating_work and self.has_checkpoints and self.would_have_restarted

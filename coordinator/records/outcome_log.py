@@ -1,0 +1,40 @@
+"""Counts what became of unchanged jobs at their preemptions and failures, in the cluster's store (P16).
+
+Each outcome is a small document of its own. So hundreds of jobs that are preempted at once don't compete for
+one key, and whoever repeats a step does not count it twice.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+import msgspec
+
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.records.commands import digest
+from cw_snapshot.coordinator.records.store.interface import ClusterStore
+from cw_snapshot.errors import CwError
+
+FOLDER = "outcomes/new"
+
+
+@dataclass(frozen=True, slots=True)
+class CountedOutcome:
+    job: str
+    occasion: str
+    """Tells this preemption or restart from the job's others, as the number of a Slurm job's attempt does."""
+    outcome: str
+    """A `JobOutcome`."""
+    cause: str
+    """An `OutcomeCause`."""
+    at: float
+    evidence: str = ""
+    version: Literal[1] = 1
+
+
+def count_outcome(store: ClusterStore, counted: CountedOutcome) -> None:
+    """Record an outcome. Never raises, since no job may wait or fail for the sake of its statistics."""
+    name = digest(f"{counted.job} {counted.occasion} {counted.outcome}")
+    with dropping(CwError):
+        store.update(f"{FOLDER}/{name}.json", lambda stored: stored or msgspec.to_builtins(counted))

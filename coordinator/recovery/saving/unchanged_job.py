@@ -1,0 +1,165 @@
+"""Saves an unchanged job of Slurm or Kubernetes at a notice, within the notice's deadline.
+
+The take pauses the job until its snapshot is durable. A job without a handler is then killed. One with a
+handler gets its signal while it is still paused, and goes on, so that it can write its own checkpoint too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from typing import Protocol
+
+from cw_snapshot.coordinator.config.open_repository import open_repository
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.signals import InterruptedBySignalError, causing_signal
+from cw_snapshot.coordinator.operations.executor_choice import executor_for, with_gpus_of_job
+from cw_snapshot.coordinator.operations.reports import TakeReport
+from cw_snapshot.coordinator.operations.requests import TakeRequest
+from cw_snapshot.coordinator.operations.take import plan_take, take
+from cw_snapshot.coordinator.protocol.lifecycle.notice import MOST_FAILURES, SaveCost, SaveState, give_up_at
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
+from cw_snapshot.coordinator.records.directory import BusyError
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.operations.abort import request_abort_of
+from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.recovery.saving.deadline import SaveDeadline
+from cw_snapshot.coordinator.recovery.saving.retries import save_for_preemption
+from cw_snapshot.errors import CwError
+
+_LONGEST_EVIDENCE = 600
+_WAITING_SHARE = 0.5
+"""For this part of the time that a save has to spare, it waits for a regular take that is under way."""
+
+
+class NoticedJob(Protocol):
+    """A scheduler's side of one save."""
+
+    def change_save(self, edit: Callable[[SaveState], SaveState]) -> SaveState:
+        """Edit the stored state, which all ranks follow, and return it.
+
+        :raises CwError: the store is away.
+        """
+
+    def await_signal(self) -> None:
+        """Wait a few seconds at most until all ranks have their signal. The job is paused meanwhile, so it
+        does not run on after its snapshot, which would make it repeat those steps and their output.
+        """
+
+
+@dataclass(frozen=True, slots=True)
+class SaveOrder:
+    job: str
+    state: SaveState
+    """As stored when the saver began."""
+    cost: SaveCost | None
+    """By the job's last takes. Without it, the nodes are asked for a prediction."""
+    work: float
+    """As `SaveProgress.work`."""
+    can_signal: bool = True
+    """Whether the job's wrappers can withhold its exit. Those of release c2abaf65 can't, so their jobs are
+    killed without the signal: a handler's exit would end them for good.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class SaveResult:
+    state: SaveState
+    report: TakeReport | None = None
+    error: CwError | None = None
+
+
+def save_unchanged_job(
+    order: SaveOrder, noticed: NoticedJob, settings: Settings, log: Callable[[str], None]
+) -> SaveResult:
+    """Save a job if that fits into its notice, and record the outcome. Call this in the main thread."""
+    return _Save(order, noticed, settings, log).run()
+
+
+class _Save:
+    def __init__(
+        self, order: SaveOrder, noticed: NoticedJob, settings: Settings, log: Callable[[str], None]
+    ) -> None:
+        self._order = order
+        self._noticed = noticed
+        self._settings = settings
+        self._log = log
+        self._records = JobRecords.of(settings)
+        self._state = order.state
+        self._cost = order.cost or SaveCost()
+        self._deadline = SaveDeadline(order.job, self._give_up_at, open_store(settings), order.work)
+        self._waits_until = 0.0
+
+    def run(self) -> SaveResult:
+        try:
+            with self._deadline.enforced():
+                report = self._save()
+        except CwError as error:
+            if not self._state.is_saved:
+                cause = self._deadline.cause or OutcomeCause.TAKE_FAILED
+                evidence = "" if self._deadline.cause else error.message[:_LONGEST_EVIDENCE]
+                self._change(lambda state: state.given_up(cause, evidence))
+            return SaveResult(self._state, error=error)
+        return SaveResult(self._state, report)
+
+    def _give_up_at(self) -> float:
+        return give_up_at(self._state.notice, self._cost)
+
+    def _change(self, edit: Callable[[SaveState], SaveState]) -> None:
+        self._state = edit(self._state)
+        with dropping(CwError):  # a take can go on without the cluster's store
+            self._state = self._noticed.change_save(edit)
+
+    def _save(self) -> TakeReport | None:
+        request = with_gpus_of_job(TakeRequest(self._order.job, stop=True, has_deadline=True), self._records)
+        self._cost = self._order.cost or self._predict(request)
+        now = runtime.time()
+        self._change(lambda state: state.begun(self._cost, now))
+        if not self._state.is_open:
+            return None
+
+        if self._state.notice.has_handler and self._order.can_signal:
+            request = replace(request, before_release=self._deliver_signal)
+        spare_seconds = self._give_up_at() - self._cost.seconds - now
+        self._waits_until = now + _WAITING_SHARE * spare_seconds
+        patience = timedelta(seconds=spare_seconds)
+        report = save_for_preemption(lambda: self._take(request), patience, self._log, MOST_FAILURES)
+        self._deadline.end()
+        if not request.before_release:
+            self._change(lambda state: state.durable(is_stopped=True))
+        return report
+
+    def _predict(self, request: TakeRequest) -> SaveCost:
+        try:
+            plan = plan_take(request, executor_for(request, self._records, self._settings))
+        except CwError as error:  # the take says what is wrong, and the deadline still bounds it
+            if causing_signal(error):
+                raise
+            return SaveCost()
+        predictions = [tree["predicted"] for tree in plan.nodes.values() if tree["predicted"]]
+        return SaveCost(
+            max((predicted["durable_seconds"] for predicted in predictions), default=0.0),
+            max((predicted["pause_seconds"] for predicted in predictions), default=0.0),
+        )
+
+    def _take(self, request: TakeRequest) -> TakeReport:
+        if self._deadline.cause:  # the signal has come during the last take's cleanup, which ignores it
+            raise InterruptedBySignalError(name="SIGTERM")
+        executor = executor_for(request, self._records, self._settings)
+        try:
+            return take(request, executor, open_repository(self._settings), self._deadline)
+        except BusyError:
+            # A migration may outlast the notice. A regular take gets some time, since its chunks shorten the
+            # save, and its snapshot is the fallback.
+            kinds = ("migrate", "take") if runtime.time() > self._waits_until else ("migrate",)
+            with dropping(CwError):
+                request_abort_of(self._settings, request.job, kinds)
+            raise
+
+    def _deliver_signal(self) -> None:
+        self._deadline.end()
+        self._change(lambda state: state.durable(is_stopped=False))
+        self._noticed.await_signal()

@@ -1,0 +1,57 @@
+"""The rules for a job that its scheduler has started again."""
+
+from dataclasses import replace
+
+import pytest
+
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
+from cw_snapshot.coordinator.protocol.lifecycle.start import (
+    LastEnd,
+    OwnFailure,
+    RestartFacts,
+    StartAnew,
+    why_start_anew,
+)
+
+CHANGED = StartAnew(OutcomeCause.CHANGED, "its command has changed")
+
+
+@pytest.mark.parametrize(
+    ("facts", "cause"),
+    [
+        ({}, None),
+        ({"objection": CHANGED}, OutcomeCause.CHANGED),
+        ({"has_snapshot": False}, OutcomeCause.NO_SNAPSHOT),
+        ({"has_snapshot": False, "save_is_due": True}, None),
+        ({"failures": 1}, None),
+        ({"failures": 2}, OutcomeCause.RESTORE_FAILED),
+        ({"waited": 599}, None),
+        ({"waited": 601}, OutcomeCause.NOT_RESUMED_IN_TIME),
+        ({"is_restoring": True, "objection": CHANGED, "failures": 2, "waited": 601}, None),
+    ],
+)
+def test_saved_work_is_given_up_only_for_a_cause(facts, cause):
+    anew = why_start_anew(RestartFacts(resume_wait=600, **facts))
+    assert (anew and anew.cause) == cause
+
+
+@pytest.mark.parametrize(
+    ("end", "expected"),
+    [
+        (LastEnd(), False),
+        (LastEnd(had_signal=True), True),
+        (LastEnd(missed_take=True), True),
+        (LastEnd(is_saved=True, had_signal=True, missed_take=True), False),
+    ],
+)
+def test_when_the_jobs_own_checkpoint_wins(end, expected):
+    assert end.prefers_own_checkpoint is expected
+
+
+def test_a_resumed_job_that_fails_starts_anew_only_if_its_twin_did():
+    failure = OwnFailure(
+        is_repeating_work=True, has_checkpoints=True, would_have_restarted=True, has_lost_node=False
+    )
+    assert failure.starts_anew
+    for name in ("is_repeating_work", "has_checkpoints", "would_have_restarted", "has_lost_node"):
+        assert not replace(failure, **{name: not getattr(failure, name)}).starts_anew
