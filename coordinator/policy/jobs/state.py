@@ -5,6 +5,7 @@ verification or drill begins or ends.
 from __future__ import annotations
 
 import json
+import math
 import sys
 from dataclasses import dataclass, field
 from enum import Enum
@@ -20,7 +21,10 @@ from cw_snapshot.coordinator.policy.jobs.documents import SCHEDULES, PolicyState
 from cw_snapshot.coordinator.policy.jobs.obstacles import Obstacle
 from cw_snapshot.coordinator.policy.schedule import due
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
+from cw_snapshot.coordinator.policy.schedule.cron import Cron
 from cw_snapshot.coordinator.policy.schedule.due import LastRun
+from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost
+from cw_snapshot.coordinator.protocol.lifecycle.start import fresh_until
 from cw_snapshot.coordinator.records.directory import StateDamagedError
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.records.store.typed import parse_as
@@ -120,6 +124,28 @@ class JobStats:
         if not self.pauses:
             return TakeTimes()
         return TakeTimes(median(self.pauses), median(self.durables))
+
+    def save_cost(self) -> SaveCost | None:
+        """Return what a save is expected to take, by the job's latest takes; None before the first."""
+        times = self.measured()
+        return None if times.pause is None else SaveCost(times.durable, times.pause)
+
+    def fresh_until(self) -> float:
+        """Return the time after which a regular take was missed; infinity if the job has no schedule."""
+        every = self.schedule.get("every")
+        cron = self.schedule.get("cron")
+        if cron:
+            due_at = Cron(cron, self.schedule.get("timezone", "UTC")).next_after(self.safe_at)
+            due_after = due_at - self.safe_at
+            )
+        elif every:
+            due_after = every
+        else:
+            return math.inf
+        if self.begun_at > self.newest_at:  # the first take after a start or a restore has a time of its own
+            due_after = max(due_after, self.schedule.get("start_after", 0.0))
+        due_after += self.schedule.get("jitter", 0.0)
+        return fresh_until(self.safe_at, due_after, self.measured().durable)
 
     def record_take(self, snapshot: str, at: float, pause: float | None, durable: float) -> None:
         """Add a successful take to the job's statistics.

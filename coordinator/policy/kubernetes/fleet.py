@@ -7,6 +7,7 @@ lets snapshots expire. No pod's start or eviction depends on any of that.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
@@ -88,8 +89,16 @@ class KubernetesFleet:
                 continue
             stats = states[job.id].stats
             failure = stats.public_failure(PolicyTask.TAKE.value)[:LONGEST_TEXT]
+            fresh_until = stats.fresh_until()
             takes = PodJobTakes(
-                job.id, job.namespace, job.labels.get(POD_LABEL, ""), bool(stats.newest), failure
+                job.id,
+                job.namespace,
+                job.labels.get(POD_LABEL, ""),
+                bool(stats.newest),
+                failure,
+                safe_at=stats.safe_at,
+                stale_at=fresh_until if math.isfinite(fresh_until) else None,  # JSON has no infinity
+                cost=stats.save_cost(),
             )
             takes_with_runs.append((takes, job.labels.get(RUN_LABEL, "")))
         self._takes = takes_with_runs

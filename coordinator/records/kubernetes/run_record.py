@@ -10,9 +10,11 @@ own. So no pod ever gets a snapshot from before such a start.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
+from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost
 from cw_snapshot.coordinator.records.jobs.ids import shorten_id
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 
@@ -162,4 +164,17 @@ class PodJobTakes:
     has_snapshot: bool
     failure: str
     at: float = 0
+    safe_at: float = 0
+    """When the take of its newest snapshot began, or its last start or restore, if that is later."""
+    stale_at: float | None = None
+    """When a regular take counts as missed; None without a schedule, and from a runner of c2abaf65."""
+    cost: SaveCost | None = None
     version: Literal[1] = 1
+
+    def save_cost(self) -> SaveCost | None:
+        """Return what a save is expected to take, by the job's latest takes; None before the first."""
+        return self.cost
+
+    def fresh_until(self) -> float:
+        """Return the time after which a regular take was missed; infinity if that is unknown."""
+        return math.inf if self.stale_at is None else self.stale_at
