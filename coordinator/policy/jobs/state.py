@@ -137,7 +137,6 @@ class JobStats:
         if cron:
             due_at = Cron(cron, self.schedule.get("timezone", "UTC")).next_after(self.safe_at)
             due_after = due_at - self.safe_at
-            )
         elif every:
             due_after = every
         else:
