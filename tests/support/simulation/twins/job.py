@@ -1,0 +1,368 @@
+"""A model of a training job that has never heard of us, and the truth about what has become of it.
+
+A scheduler's stand-in makes an `Attempt` for each start from the top, and a `Rank` for each of its tasks or
+pods. The stand-in for a restore does the same from a dump's memory. All else follows from `JobCopy.tick`.
+"""
+
+from __future__ import annotations
+
+import json
+import signal
+from collections.abc import Callable
+from copy import deepcopy
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from cw_snapshot.snapshot.process.launch import LaunchedTree
+from tests.support.simulation.job import Cause, job
+from tests.support.simulation.scheduler import Machine, scheduler
+from tests.support.simulation.twins.plan import Episode, Handler, JobKind, Loading, TwinPlan
+
+SCRATCH = "scratch"
+RESULT = "result"
+_CHECKPOINT = "checkpoint-"
+_KEPT_CHECKPOINTS = 2
+_ASKS_STATUS_BEFORE = 2
+"""So many steps before an episode's end, the product is asked whether the job is protected."""
+_EXIT_CODES = {Handler.EXITS_1: 1, Handler.CLEANS_UP: 143}
+
+
+@dataclass(frozen=True)
+class JobFile:
+    content: str
+    written_at: float
+
+
+def checkpoint_steps(files: dict[str, JobFile]) -> list[int]:
+    return sorted(int(name.removeprefix(_CHECKPOINT)) for name in files if name.startswith(_CHECKPOINT))
+
+
+@dataclass
+class Memory:
+    """All that a snapshot holds of a job."""
+
+    arguments: str
+    step: int = 0
+    checkpoints: list[int] = field(default_factory=list)
+    """Those that it believes to exist."""
+    has_signal: bool = False
+    handled_for: int = 0
+
+
+@dataclass(frozen=True)
+class TrueSnapshot:
+    """A committed snapshot, as the stand-ins saw it."""
+
+    step: int
+    at: float
+    """When it was dumped."""
+    seconds: float
+    """From then until its commit."""
+
+
+@dataclass
+class Interruption:
+    """One episode's end of one attempt, and what came of it."""
+
+    episode: Episode
+    attempt: Attempt
+    at: float
+    was_protected: bool = False
+    """What the product's status said just before."""
+    asked_at: float = 0.0
+    explanation: str = ""
+    """The cause that the product's status gives afterwards, if the job was not resumed."""
+
+
+class Rank:
+    """One task or pod's command. To the product it is a tree, like a `simulation.job.Tree`.
+
+    It is paused until `resume` is called. `process.at_exit` tells of its end, and `process.status` how.
+
+    :param status: the file into which a restored tree's cw-init writes its exit status.
+    """
+
+    guard = None
+    migrating = False
+
+    def __init__(self, attempt: Attempt, number: int, machine: Machine, status: Path | None = None) -> None:
+        self.attempt = attempt
+        self.number = number
+        self.machine = machine
+        self.paused = True
+        self.released = status is None
+        self.cause: Cause | None = None
+        self.process = scheduler.new_process(machine, "tree")
+        self.launched = LaunchedTree(self.process.pid, self.process.pid, 2)
+        self._status = status
+        self._has_pending_signal = False
+        self.process.handlers[signal.SIGTERM] = lambda *_: self._on_sigterm()
+        self.process.at_exit.append(self._ended)
+        attempt.ranks.append(self)
+        job.trees[self.process.pid] = self
+
+    def __str__(self) -> str:
+        return f"rank {self.number} of {self.attempt} on {self.machine.name}"
+
+    @property
+    def alive(self) -> bool:
+        return self.process.alive
+
+    @property
+    def runs(self) -> bool:
+        return self.alive and not self.paused
+
+    @property
+    def step(self) -> int:
+        return self.attempt.memory.step
+
+    def dump(self) -> Memory:
+        memory = deepcopy(self.attempt.memory)
+        memory.has_signal |= self._has_pending_signal
+        return memory
+
+    def pause(self) -> None:
+        self.paused = True
+        scheduler.note(f"{self} is paused at step {self.step}", "job")
+
+    def resume(self) -> None:
+        if self.alive and self.paused:
+            self.paused = False
+            scheduler.note(f"{self} runs from step {self.step}", "job")
+            self.attempt.on_resume(self)
+            if self._has_pending_signal:
+                self._on_sigterm()
+
+    def end(self, cause: Cause, status: int = -signal.SIGKILL) -> None:
+        if self.alive:
+            self.cause = cause
+            scheduler.end_process(self.process, status)
+
+    def _on_sigterm(self) -> None:
+        self._has_pending_signal = self.paused
+        if self.paused:
+            return
+        scheduler.note(f"{self} gets SIGTERM", "job")
+        self.attempt.memory.has_signal = True
+        self.attempt.signalled_at = self.attempt.signalled_at or scheduler.now
+        if not self.attempt.copy.kind.has_handler:
+            self.end(Cause.SIGNAL, -signal.SIGTERM)
+
+    def _ended(self) -> None:
+        self.cause = self.cause or (Cause.SIGNAL if self.machine.up else Cause.NODE)
+        scheduler.note(f"{self} has ended with {self.process.status}: {self.cause.value}", "job")
+        self.attempt.ended_at = self.attempt.ended_at or scheduler.now
+        number = max(0, -self.process.status)
+        if self._status and self.cause not in (Cause.NODE, Cause.CONTAINER, Cause.UNDO):
+            exit_code = 128 + number if number else self.process.status
+            self._status.write_text(json.dumps({"exit_code": exit_code, "signal": number}))
+
+
+class Attempt:
+    """The ranks that one start or restore has made. They make their steps together."""
+
+    def __init__(self, copy: JobCopy, memory: Memory, snapshot_at: float | None = None) -> None:
+        self.copy = copy
+        self.memory = memory
+        self.snapshot_at = snapshot_at
+        """When the snapshot was dumped from which it was resumed; None after a start from the top."""
+        self.first_step = memory.step
+        self.ranks: list[Rank] = []
+        self.began_at: float | None = None
+        """When all its ranks first ran."""
+        self.ended_at: float | None = None
+        """When the first of its ranks ended."""
+        self.signalled_at: float | None = None
+        self.has_handled_signal = False
+        self.has_failed_by_itself = False
+        self._seconds_without_peer = 0
+        self._number = len(copy.attempts)
+        copy.attempts.append(self)
+
+    def __str__(self) -> str:
+        return f"{self.copy.name}#{self._number}"
+
+    @property
+    def is_resumed(self) -> bool:
+        return self.snapshot_at is not None
+
+    def living(self) -> list[Rank]:
+        return [rank for rank in self.ranks if rank.alive]
+
+    @property
+    def runs(self) -> bool:
+        return sum(rank.runs for rank in self.ranks) == self.copy.kind.ranks
+
+    def on_resume(self, rank: Rank) -> None:
+        if self.runs and self.began_at is None:
+            self.began_at = scheduler.now
+        for other in self.copy.attempts:
+            if other is not self and other.runs:
+                self.copy.overlaps.append(f"{rank} runs while {other} does")
+
+    def tick(self) -> None:
+        if self.runs:
+            self._handle_signal() if self.memory.has_signal else self._make_step()
+        elif self.ended_at is not None:
+            self._seconds_without_peer += 1
+            if self._seconds_without_peer >= self.copy.kind.crashes_after:
+                self._exit(Cause.PEER_GONE, 1)
+
+    def _exit(self, cause: Cause, status: int) -> None:
+        for rank in self.ranks:
+            if rank.runs:
+                rank.end(cause, status)
+
+    def _make_step(self) -> None:
+        copy = self.copy
+        memory = self.memory
+        memory.step += 1
+        copy.output.append(f"step {memory.step}")
+        every = copy.kind.checkpoint_every
+        if every and memory.step % every == 0:
+            self._write_checkpoint()
+            self._delete_old_checkpoints()
+        if memory.step >= copy.plan.length and self.runs:
+            self._finish()
+        elif self.runs:
+            copy.on_progress(self)
+
+    def _finish(self) -> None:
+        if self.copy.files.pop(SCRATCH, None) is None:
+            self._fail(SCRATCH)
+            return
+        self.copy.write(RESULT, f"trained with {self.memory.arguments}")
+        self.copy.output.append("done")
+        self._exit(Cause.FINISHED, 0)
+
+    def _write_checkpoint(self) -> None:
+        step = self.memory.step
+        self.copy.write(f"{_CHECKPOINT}{step}", str(step))
+        self.memory.checkpoints = [*(other for other in self.memory.checkpoints if other != step), step]
+
+    def _delete_old_checkpoints(self) -> None:
+        while len(self.memory.checkpoints) > _KEPT_CHECKPOINTS:
+            name = f"{_CHECKPOINT}{self.memory.checkpoints.pop(0)}"
+            if self.copy.files.pop(name, None) is None and self.copy.kind.deletes_strictly:
+                self._fail(name)
+                return
+
+    def _fail(self, missing_file: str) -> None:
+        scheduler.note(f"{self} fails, since {missing_file} is gone", "job")
+        self.has_failed_by_itself = True
+        self._exit(Cause.BUG, 1)
+
+    def _handle_signal(self) -> None:
+        kind = self.copy.kind
+        if not kind.has_handler:  # the snapshot has held the signal
+            self._exit(Cause.SIGNAL, -signal.SIGTERM)
+            return
+        self.memory.handled_for += 1
+        if self.memory.handled_for < kind.handler_seconds:
+            return
+        if kind.checkpoints_at_sigterm:
+            self._write_checkpoint()
+        if kind.handler is Handler.CLEANS_UP:
+            self.copy.files.pop(SCRATCH, None)
+        self.has_handled_signal = True
+        scheduler.note(f"{self}'s handler {kind.handler}", "job")
+        if kind.handler in (Handler.REQUEUES, Handler.SUBMITS):
+            self.copy.arrange_restart(self)
+        self._exit(Cause.SIGNAL, _EXIT_CODES.get(kind.handler, 0))
+
+
+@dataclass(eq=False)
+class JobCopy:
+    """A job, or its twin: its files and output, and its attempts under whichever of the scheduler's ids.
+
+    The scheduler's stand-in sets the four callbacks, and `final_state`.
+    """
+
+    name: str
+    kind: JobKind
+    plan: TwinPlan
+    arguments: str = "--rate=1"
+    """What the next start from the top gets."""
+    files: dict[str, JobFile] = field(default_factory=dict)
+    set_aside: dict[str, JobFile] = field(default_factory=dict)
+    """The files that a restore has moved away, since they were written after its snapshot."""
+    output: list[str] = field(default_factory=list)
+    attempts: list[Attempt] = field(default_factory=list)
+    snapshots: list[TrueSnapshot] = field(default_factory=list)
+    interruptions: list[Interruption] = field(default_factory=list)
+    overlaps: list[str] = field(default_factory=list)
+    final_state: str = ""
+    """The scheduler's last word on it, such as COMPLETED; empty while it may still run."""
+    begin_trouble: Callable[[Episode], None] = lambda _: None
+    ask_status: Callable[[Interruption], None] = lambda _: None
+    """Is to set `was_protected`. It must not block."""
+    strike: Callable[[Interruption], None] = lambda _: None
+    arrange_restart: Callable[[Attempt], None] = lambda _: None
+    """Does what `Handler.REQUEUES` or `Handler.SUBMITS` says."""
+    _highest_step: int = 0
+    _next: Interruption | None = None
+
+    def command(self) -> list[str]:
+        """Return what its script would run now."""
+        steps = checkpoint_steps(self.files)
+        passes_checkpoint = steps and self.kind.loading is Loading.ARGUMENT
+        return ["train", self.arguments, *([f"--from={_CHECKPOINT}{steps[-1]}"] if passes_checkpoint else [])]
+
+    def start_from_the_top(self, command: list[str] | None = None) -> Attempt:
+        """Return a new attempt, which has no ranks yet.
+
+        :param command: what `command` returned when the script ran, if that was earlier.
+        """
+        _, arguments, *passed = command or self.command()
+        steps = [] if self.kind.loading is Loading.NEVER else checkpoint_steps(self.files)
+        first_step = steps[-1] if steps else 0
+        if self.kind.loading is Loading.ARGUMENT:
+            first_step = int(passed[0].rpartition("-")[2]) if passed else 0
+        self.write(SCRATCH, "")
+        attempt = Attempt(self, Memory(arguments, first_step, steps))
+        if first_step and first_step not in steps:
+            attempt.has_failed_by_itself = True
+            scheduler.after(0.5, lambda: attempt._fail(f"{_CHECKPOINT}{first_step}"))
+        return attempt
+
+    def write(self, name: str, content: str) -> None:
+        self.files[name] = JobFile(content, scheduler.now)
+
+    def files_after(self, moment: float) -> list[str]:
+        """Return the names of the checkpoints that were written after a moment."""
+        written = (name for name, file in self.files.items() if file.written_at > moment)
+        return [name for name in written if name.startswith(_CHECKPOINT)]
+
+    def rewind(self, moment: float) -> None:
+        """Do to the files what a restore does. A checkpoint that the job has deleted does not come back."""
+        self.set_aside |= {name: self.files.pop(name) for name in self.files_after(moment)}
+
+    def put_back(self) -> list[str]:
+        """Undo `rewind`, apart from files that the job has written again."""
+        names = [name for name in self.set_aside if name not in self.files]
+        self.files |= {name: self.set_aside.pop(name) for name in names}
+        return names
+
+    def tick(self) -> None:
+        """Let a second pass."""
+        for attempt in list(self.attempts):
+            if attempt.living():
+                attempt.tick()
+
+    def on_progress(self, attempt: Attempt) -> None:
+        step = attempt.memory.step
+        if step <= self._highest_step:
+            return
+        self._highest_step = step
+        for episode in self.plan.episodes:
+            if step == episode.step - _ASKS_STATUS_BEFORE:
+                self._next = Interruption(episode, attempt, 0.0, asked_at=scheduler.now)
+                self.ask_status(self._next)
+            if step == episode.step - episode.lead:
+                self.begin_trouble(episode)
+            if step == episode.step:
+                self._next.attempt = attempt
+                self._next.at = scheduler.now
+                self.interruptions.append(self._next)
+                scheduler.note(f"{episode.end} of {attempt} at step {step}", "fault")
+                self.strike(self._next)

@@ -1,0 +1,247 @@
+"""Compares a job with its twin (P15), and with what the product's status has promised (P16).
+
+It reads only the models of the two jobs, never a record of the product's, and shares no rule with it.
+The price that P15 allows is spelled out here and nowhere else.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from tests.support.simulation.twins.job import (
+    RESULT,
+    Attempt,
+    Interruption,
+    JobCopy,
+    TrueSnapshot,
+    checkpoint_steps,
+)
+from tests.support.simulation.twins.plan import End, Loading, Trouble
+
+_TICK = 1.0
+"""The job acts once a second, so its times are no more exact than this."""
+_AT_ONCE = 4.0
+"""The seconds in which a node finds out that a save can't fit."""
+_LATE_TAKE = 60.0
+"""A snapshot is fresh for the policy's interval, two takes, and this."""
+_TAKE_AWAY_A_RESUME = (Trouble.RESTORES_FAIL, Trouble.CHANGED_ARGUMENTS)
+
+
+def differences(ours: JobCopy, twin: JobCopy) -> list[str]:
+    """Return each way in which a job has fared worse than allowed. Call this when both have ended.
+
+    Each begins with the promise's number and a kind, as in `P15 work:`.
+    """
+    lines = [f"P10 twice: {overlap}" for overlap in ours.overlaps]
+    lines += _final_state(ours, twin)
+    for own, twins in zip(ours.interruptions, twin.interruptions, strict=False):
+        lines += _signal(own, twins)
+        lines += _work(own, twins)
+    for interruption in ours.interruptions:
+        lines += _promise(interruption)
+    lines += _unprovoked_ends(ours)
+    if RESULT in ours.files and RESULT in twin.files:
+        lines += _output_and_files(ours, twin)
+    return lines
+
+
+# -- what has happened ----------------------------------------------------------------------------
+
+
+def _next_attempt(interruption: Interruption) -> Attempt | None:
+    """Return the attempt with which the job has really gone on. One that has failed by itself has not."""
+    attempts = interruption.attempt.copy.attempts
+    later = attempts[attempts.index(interruption.attempt) + 1 :]
+    have_run = (attempt for attempt in later if attempt.began_at and attempt.memory.step > attempt.first_step)
+    return next((attempt for attempt in have_run if not attempt.has_failed_by_itself), None)
+
+
+def _was_resumed(interruption: Interruption) -> bool:
+    attempts = interruption.attempt.copy.attempts
+    later = attempts[attempts.index(interruption.attempt) + 1 :]
+    return next((attempt.is_resumed for attempt in later if attempt.began_at), False)
+
+
+def _goes_on_from(interruption: Interruption) -> int:
+    """Return the step from which the job has gone on; if it has not, from which its owner could start it."""
+    attempt = _next_attempt(interruption)
+    if attempt:
+        return attempt.first_step
+    copy = interruption.attempt.copy
+    if RESULT in copy.files:
+        return copy.plan.length
+    return 0 if copy.kind.loading is Loading.NEVER else max(checkpoint_steps(copy.files), default=0)
+
+
+def _lost_steps(interruption: Interruption) -> int:
+    return interruption.attempt.memory.step - _goes_on_from(interruption)
+
+
+def _newest_snapshot(copy: JobCopy, moment: float) -> TrueSnapshot | None:
+    return next((one for one in reversed(copy.snapshots) if one.at + one.seconds <= moment), None)
+
+
+def _is_fresh(snapshot: TrueSnapshot, attempt: Attempt, moment: float) -> bool:
+    # While a job waits in the queue, it does no work that it could lose.
+    safe_at = max(snapshot.at, attempt.began_at) if attempt.is_resumed else snapshot.at
+    return moment - safe_at <= attempt.copy.plan.take_every + 2 * snapshot.seconds + _LATE_TAKE + _AT_ONCE
+
+
+def _signal_delay(interruption: Interruption) -> float | None:
+    signalled_at = interruption.attempt.signalled_at
+    return None if signalled_at is None else signalled_at - interruption.at
+
+
+def _may_fit(interruption: Interruption) -> bool:
+    """Return whether a save could be expected to fit, by the job's quickest take so far."""
+    copy = interruption.attempt.copy
+    earlier = [snapshot.seconds for snapshot in copy.snapshots if snapshot.at < interruption.at]
+    usable = interruption.episode.grace / (2 if copy.kind.has_handler else 1)
+    return min(earlier, default=0.0) < usable
+
+
+# -- the checks -----------------------------------------------------------------------------------
+
+
+def _final_state(ours: JobCopy, twin: JobCopy) -> Iterator[str]:
+    if not ours.final_state:
+        yield f"P15 state: {ours.name} has not ended, and its twin has, as {twin.final_state}"
+    elif RESULT in twin.files and RESULT not in ours.files:
+        yield f"P15 state: {ours.name} has ended unfinished as {ours.final_state}, and its twin has finished"
+    elif _has_ended_alike(ours, twin) and ours.final_state != twin.final_state:
+        yield f"P15 state: {ours.name} has ended as {ours.final_state}, and its twin as {twin.final_state}"
+
+
+def _has_ended_alike(ours: JobCopy, twin: JobCopy) -> bool:
+    """Return whether both have finished, or the same event has ended both."""
+    if RESULT in ours.files:
+        return RESULT in twin.files
+    return len(ours.interruptions) == len(twin.interruptions)
+
+
+def _signal(own: Interruption, twins: Interruption) -> Iterator[str]:
+    attempt = own.attempt
+    twins_delay = _signal_delay(twins)
+    if own.episode.end is not End.PREEMPTION or twins_delay is None:
+        return
+    grace = own.episode.grace
+    delay = _signal_delay(own)
+    held = (attempt.ended_at - own.at if delay is None else delay) - twins_delay
+    if held > _AT_ONCE and not _may_fit(own):
+        yield f"P15 held: the signal of {attempt} was held for {held:.0f} s, for a save that could not fit"
+    if not attempt.copy.kind.has_handler:
+        return
+    if delay is None:
+        yield f"P15 signal: {attempt} handles SIGTERM, and has never got it"
+    elif held > grace / 2:
+        yield f"P15 signal: {attempt} has got its SIGTERM {held:.1f} s late, of a grace time of {grace} s"
+    elif (
+        twins.attempt.has_handled_signal and not attempt.has_handled_signal and not _needs_more_than_half(own)
+    ):
+        yield f"P15 signal: {attempt} was ended in its handler, which its twin has finished"
+
+
+def _needs_more_than_half(interruption: Interruption) -> bool:
+    """Return whether a handler was cut short by the price of a held notice: half of the grace time."""
+    attempt = interruption.attempt
+    if attempt.signalled_at is None or attempt.has_handled_signal or not _may_fit(interruption):
+        return False
+    return attempt.ended_at - attempt.signalled_at + _TICK >= interruption.episode.grace / 2
+
+
+def _work(own: Interruption, twins: Interruption) -> Iterator[str]:
+    # A job that has worked on through a held notice may repeat more, and yet be no further back. One that
+    # was saved early in its grace time may be further back, and yet repeat nothing.
+    excess = min(_lost_steps(own) - _lost_steps(twins), _goes_on_from(twins) - _goes_on_from(own))
+    if excess <= 0 or _needs_more_than_half(own) or _has_lost_only_since_a_fresh_snapshot(own):
+        return
+    if _was_paused_over_a_checkpoint(own, twins):
+        return
+    yield (
+        f"P15 work: {own.attempt} has lost {_lost_steps(own)} steps and goes on from {_goes_on_from(own)}; "
+        f"its twin has lost {_lost_steps(twins)} and goes on from {_goes_on_from(twins)}"
+    )
+
+
+def _has_lost_only_since_a_fresh_snapshot(interruption: Interruption) -> bool:
+    attempt = interruption.attempt
+    resumed = _next_attempt(interruption)
+    if not (resumed and resumed.is_resumed):
+        return False
+    # A job that had its signal has written the checkpoint that it wants to go on from.
+    if attempt.has_handled_signal and attempt.copy.kind.checkpoints_at_sigterm:
+        return False
+    snapshot = next(one for one in reversed(attempt.copy.snapshots) if one.step == resumed.first_step)
+    return _is_fresh(snapshot, attempt, attempt.ended_at)
+
+
+def _was_paused_over_a_checkpoint(own: Interruption, twins: Interruption) -> bool:
+    """Return whether only pauses have kept the job from a checkpoint of its twin's grace time."""
+    attempt = own.attempt
+    every = attempt.copy.kind.checkpoint_every
+    has_lived_as_long = attempt.ended_at - own.at + _TICK >= twins.attempt.ended_at - twins.at
+    is_behind = attempt.memory.step < _goes_on_from(twins)
+    return has_lived_as_long and is_behind and _lost_steps(own) < max(every, 1)
+
+
+def _unprovoked_ends(ours: JobCopy) -> Iterator[str]:
+    """Only an event may end a job. One that fails while it repeats work is judged by what becomes of it."""
+    interrupted = [interruption.attempt for interruption in ours.interruptions]
+    for attempt in ours.attempts:
+        has_worked = attempt.memory.step > attempt.first_step
+        is_explained = attempt in interrupted or attempt.has_failed_by_itself
+        if has_worked and attempt.ended_at and not is_explained and attempt.memory.step < ours.plan.length:
+            yield f"P15 ended: {attempt} was ended at step {attempt.memory.step}, without any event"
+
+
+def _output_and_files(ours: JobCopy, twin: JobCopy) -> Iterator[str]:
+    missing = set(twin.output) - set(ours.output)
+    if missing:
+        yield f"P15 output: {ours.name} lacks {len(missing)} lines of its twin's, such as {min(missing)!r}"
+    if ours.output.count("done") != twin.output.count("done"):
+        yield f"P15 output: {ours.name} has finished {ours.output.count('done')} times"
+    own_files = _lasting_files(ours)
+    for name, content in _lasting_files(twin).items():
+        if own_files.get(name) != content:
+            yield f"P15 files: {name} of {ours.name} is {own_files.get(name)!r}, and its twin's {content!r}"
+
+
+def _lasting_files(copy: JobCopy) -> dict[str, str]:
+    """Return the result and the last regular checkpoint. Those at a SIGTERM depend on its instant."""
+    every = copy.kind.checkpoint_every
+    last = str(copy.plan.length // every * every) if every else None
+    return {name: file.content for name, file in copy.files.items() if name == RESULT or file.content == last}
+
+
+def _promise(interruption: Interruption) -> Iterator[str]:
+    attempt = interruption.attempt
+    copy = attempt.copy
+    if not interruption.was_protected:
+        return
+    snapshot = _newest_snapshot(copy, interruption.at)
+    if snapshot is None or not _is_fresh(snapshot, attempt, interruption.asked_at):
+        yield f"P16 stale: {attempt} was called protected without a fresh snapshot"
+        return
+    if _was_resumed(interruption) or attempt.memory.step >= copy.plan.length:
+        return
+    # The job's own checkpoint may win, if it is no older than the snapshot.
+    if _next_attempt(interruption) and _goes_on_from(interruption) >= snapshot.step:
+        return
+    if not _has_had_a_later_fault(interruption, snapshot):
+        yield f"P16 resume: {attempt} was called protected, and has not resumed"
+    elif not interruption.explanation:
+        yield f"P16 silent: {attempt} was called protected and has not resumed, and the status gives no cause"
+
+
+def _has_had_a_later_fault(interruption: Interruption, snapshot: TrueSnapshot) -> bool:
+    if interruption.episode.trouble in _TAKE_AWAY_A_RESUME:
+        return True
+    # Nothing tells us whether a job loads the checkpoint that it has written after its snapshot.
+    copy = interruption.attempt.copy
+    every = copy.kind.checkpoint_every
+    has_regular_one = every and interruption.attempt.memory.step // every * every > snapshot.step
+    has_last_one = interruption.attempt.has_handled_signal and copy.kind.checkpoints_at_sigterm
+    is_saved = any(
+        later.at > interruption.at for later in copy.snapshots if later.at < interruption.attempt.ended_at
+    )
+    return bool(has_regular_one or has_last_one) and not is_saved
