@@ -22,6 +22,7 @@ from cw_snapshot.coordinator.protocol.barrier import BarrierOutcome, Phase
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
+from cw_snapshot.snapshot.files.later.own_checkpoints import OwnCheckpointIsNewerError
 
 
 class RestoreAbortedError(CwError):
@@ -132,7 +133,9 @@ def restore_error(job: str, done: OperationResult, left: Mapping[str, str]) -> C
     barrier = done.barrier
     worst = max(done.errors.values(), key=lambda error: error.exit_code, default=None)
     if worst is not None and barrier.phase is Phase.PLAN:
-        return worst
+        # A newer checkpoint rules out every snapshot, whatever other nodes have against this one.
+        refusals = (error for error in done.errors.values() if error.code == OwnCheckpointIsNewerError.code)
+        return next(refusals, worst)
     evidence = barrier.why[1:]
     for error in done.errors.values():
         evidence += [line for line in error.evidence if line not in evidence]

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.signals import defer_signals
@@ -175,6 +175,7 @@ def _node_requests(
     # A job on nodes keeps the job-wide findings in its own record, not in those of its trees.
     findings = [] if executor.in_cluster else [finding.to_json() for finding in request.findings]
     start: StartChecks = {"findings": findings, "strict": executor.settings.strict_start}
+    otherwise: Literal["find", "ignore"] = "find" if request.finds_checkpoints else "ignore"
 
     node_requests = []
     for tree, node in enumerate(commit.nodes):
@@ -194,6 +195,7 @@ def _node_requests(
                 **records[tree],
                 "start": start,
                 "lost": time_since_snapshot,
+                "checkpoints": "yield" if request.yields_to_checkpoint else otherwise,
                 "outside": placed.outside[tree] if placed.outside else [],
             },
             files=request.files.for_open_files,
@@ -226,7 +228,7 @@ def _run_phases(
             # on the nodes don't wait long for the coordinator.
             plans = driver.result.results(restore_messages.PLAN)
             later_files.read_plans(plans)
-            if later_files.entries:
+            if later_files.entries or later_files.has_checkpoints:
                 # An older agent does not search for later files, so its plan lacks the key.
                 searchers = [name for name, plan in plans.items() if "later" in plan]
                 transport.attach_inputs(dict.fromkeys(searchers, later_files.node_input()))

@@ -35,6 +35,16 @@ _ONE_CHECKPOINT = re.compile(
     re.IGNORECASE,
 )
 _NUMBERED_CHECKPOINT = re.compile(r"/(checkpoints?|ckpts?)/\d+$", re.IGNORECASE)
+_WEIGHTS = r"\.(pt|pth|bin|safetensors|pkl|pickle|npz|h5|keras|msgpack|pdparams|tar)"
+_CHECKPOINT_FILE = re.compile(
+    # `last.ckpt`; `checkpoint-000123`; `model_final.pth`; any weights in a folder such as `checkpoints`
+    r"/[^/]*\.ckpt$"
+    r"|/([^/]*[-_.])?(checkpoint|ckpt|chkpt)([-_.]?(\d+|last|latest|best|final))*(\.(json|txt|dat))?$"
+    rf"|/[^/]*(checkpoint|ckpt|model|last|latest|best|snapshot|state|weights|epoch|step|iter)[^/]*{_WEIGHTS}$"
+    rf"|/(checkpoint|ckpt)[^/]*/[^/]*{_WEIGHTS}$",
+    re.IGNORECASE,
+)
+_UNFINISHED_NAME = re.compile(rf"^\.?te?mp[-_.]|({_UNFINISHED}|[_-]tmp|\.new)([-_.]|$)|~$", re.IGNORECASE)
 _STAGED_OBJECT = re.compile(r"/\.(tmp/)?\d+-[0-9a-f]{16}\.cw-staged$")
 _STDOUT_SUFFIX = re.compile(r"(\.(txt|out|output|[oe]?\d*))?")
 """Matches the file name suffixes, such as `.out`, for which a file that receives the job's stdout or stderr
@@ -149,3 +159,15 @@ def is_checkpoint_folder(path: str) -> bool:
     `checkpoints/12`. A run's name such as `step100_baseline` does not match.
     """
     return bool(_ONE_CHECKPOINT.fullmatch(path.rpartition("/")[2]) or _NUMBERED_CHECKPOINT.search(path))
+
+
+def is_checkpoint_file(path: str) -> bool:
+    """Return whether a file is named like a checkpoint, such as `last.ckpt`, `checkpoint-000123` or
+    `out/model.pt`. A log such as `checkpoint.log` is not.
+    """
+    return bool(_CHECKPOINT_FILE.search(path))
+
+
+def is_unfinished(name: str) -> bool:
+    """Return whether a file or folder is named like a checkpoint that will be renamed when it is whole."""
+    return bool(_UNFINISHED_NAME.search(name))

@@ -365,7 +365,12 @@ class RestoreParticipant(Participant):
         self._store.save(record)
         self._saved_record = record
         if "lost" in self._record:
-            lost_work.note(record, self._record["lost"]["seconds"], self._later_input["later_entries"])
+            lost_work.note(
+                record,
+                self._record["lost"]["seconds"],
+                self._later_input["later_entries"],
+                has_checkpoints=self._later_input.get("has_checkpoints", False),
+            )
 
     def _complete(self) -> RestoreCompleteResult:
         """Run the restore's last phase, after all trees of the job have resumed: detach this tree, so that it

@@ -91,6 +91,7 @@ class PostSnapshotFilesReview:
         self._checkpoints: list[str] = []
         self.entries: list[str] = []
         """The paths of all files and folders from after the snapshot, checkpoints first."""
+        self.has_checkpoints = False
         self.notes: list[str] = []
 
     def read_plans(self, plans: Mapping[str, RestorePlanResult]) -> None:
@@ -100,6 +101,7 @@ class PostSnapshotFilesReview:
         self._checkpoints = list(dict.fromkeys(path for later in results for path in later["checkpoints"]))
         others = (path for later in results for path in later["others"])
         self.entries = list(dict.fromkeys([*self._checkpoints, *others]))
+        self.has_checkpoints = any(later.get("has_checkpoints") for later in results)
         self.notes = []
         if self.entries:
             self.notes.append(
@@ -122,6 +124,8 @@ class PostSnapshotFilesReview:
     def node_input(self) -> PostSnapshotInput:
         """Return what the nodes need before they change files, such as the folders of other jobs."""
         message: PostSnapshotInput = {"later_entries": first_names(self.entries, _MAX_NAMES_SHOWN)}
+        if self.has_checkpoints:
+            message["has_checkpoints"] = True
         if not (self._sets_aside and self._checkpoints):
             return message
         # If this fails, the message lacks `other_jobs`, and the nodes then move nothing.

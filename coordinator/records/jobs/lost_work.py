@@ -3,7 +3,8 @@
 That *lost work* is what the job had done between the snapshot and its end. It had succeeded the first time.
 So the likely cause of a failure now is a file that the job had made or deleted then, which no restore undoes.
 
-A restore calls `note`. After the tree has ended, `findings` compares the time of its end with that note.
+A restore calls `note`. After the tree has ended, `findings` and `own_failure` compare the time of its end
+with that note.
 """
 
 from __future__ import annotations
@@ -11,10 +12,11 @@ from __future__ import annotations
 import signal
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.protocol.lifecycle.start import OwnFailure
 from cw_snapshot.coordinator.records.directory import StateDamagedError, read_json, write_json
 from cw_snapshot.coordinator.records.jobs.local import LOST_WORK, JobRecord, JobState, JobView
 from cw_snapshot.snapshot.findings import Finding, Severity
@@ -27,7 +29,10 @@ _EXTRA_SECONDS = 10
 seconds, which a launcher needs to exit.
 """
 _STOP_EXIT_CODES = (128 + signal.SIGTERM, 128 + signal.SIGKILL)
-_LostWorkJson = TypedDict("_LostWorkJson", {"version": int, "from": float, "seconds": float, "entries": str})
+_LostWorkJson = TypedDict(
+    "_LostWorkJson",
+    {"version": int, "from": float, "seconds": float, "entries": str, "has_checkpoints": NotRequired[bool]},
+)
 
 
 def ended_at(view: JobView) -> float | None:
@@ -48,7 +53,7 @@ def has_just_ended(view: JobView) -> bool:
     return runtime.time() - (ended_at(view) or 0) < timedelta(days=1).total_seconds()
 
 
-def note(record: JobRecord, seconds: float, entries: str) -> None:
+def note(record: JobRecord, seconds: float, entries: str, *, has_checkpoints: bool = False) -> None:
     """Record how many `seconds` of work a restored tree has to repeat.
 
     :param entries: a text that names the files and folders that the job had made after its snapshot.
@@ -59,32 +64,53 @@ def note(record: JobRecord, seconds: float, entries: str) -> None:
             "from": runtime.time(),
             "seconds": seconds,
             "entries": entries,
+            "has_checkpoints": has_checkpoints,
         }
         with dropping(OSError):  # no reason to fail a restore
             write_json(Path(record.status).with_name(LOST_WORK), document, durable=False)
+
+
+def _unregained(view: JobView) -> _LostWorkJson | None:
+    """Return the note of a tree that has ended, or is ending, before it had regained its lost work."""
+    with dropping(StateDamagedError, OSError, KeyError, TypeError, ValueError):
+        lost_work: _LostWorkJson | None = read_json(Path(view.record.status).with_name(LOST_WORK))
+        if not lost_work:
+            return None
+        seconds_since_restore = (ended_at(view) or runtime.time()) - lost_work["from"]
+        if seconds_since_restore <= _SLOWDOWN_FACTOR * lost_work["seconds"] + _EXTRA_SECONDS:
+            return lost_work
+    return None
+
+
+def own_failure(view: JobView, *, would_have_restarted: bool, has_lost_node: bool) -> OwnFailure:
+    """Return what is known about a tree of this node that has just exited with an error.
+
+    Its restore has looked for the job's checkpoints, if `RestoreRequest.finds_checkpoints` was set. Now the
+    container in which they could be seen may be gone.
+    """
+    lost_work = _unregained(view)
+    return OwnFailure(
+        is_repeating_work=lost_work is not None,
+        has_checkpoints=bool(lost_work and lost_work.get("has_checkpoints")),
+        would_have_restarted=would_have_restarted,
+        has_lost_node=has_lost_node,
+    )
 
 
 def findings(view: JobView) -> list[Finding]:
     """Return a finding if this tree has failed by itself, before it had regained its lost work."""
     if not view.exit_code or view.exit_code in _STOP_EXIT_CODES:
         return []
-    with dropping(StateDamagedError, OSError, KeyError, TypeError, ValueError):
-        lost_work: _LostWorkJson | None = read_json(Path(view.record.status).with_name(LOST_WORK))
-        if not lost_work:
-            return []
-        seconds_since_restore = (ended_at(view) or 0) - lost_work["from"]
-        seconds_to_catch_up = _SLOWDOWN_FACTOR * lost_work["seconds"] + _EXTRA_SECONDS
-        if seconds_since_restore <= seconds_to_catch_up:
-            snapshot = view.record.restored_from
-            what = (
-                "it has failed before it had regained the work that it lost, "
-                f"about {lost_work['seconds']:.0f} s "
-                f"since {snapshot}. It may have met a file that it had made or deleted in that time"
-            )
-            evidence = lost_work["entries"] and f"made after the snapshot: {lost_work['entries']}"
-            fix = (
-                "see its log. If such an entry is still in its way, move it, or use `--files set-aside`, and "
-                "restore it again; or start it anew, from its own checkpoint"
-            )
-            return [Finding(CODE, Severity.WARNING, what, evidence, fix)]
-    return []
+    lost_work = _unregained(view)
+    if not lost_work:
+        return []
+    what = (
+        f"it has failed before it had regained the work that it lost, about {lost_work['seconds']:.0f} s "
+        f"since {view.record.restored_from}. It may have met a file that it had made or deleted in that time"
+    )
+    entries = lost_work.get("entries", "")
+    fix = (
+        "see its log. If such an entry is still in its way, move it, or use `--files set-aside`, and "
+        "restore it again; or start it anew, from its own checkpoint"
+    )
+    return [Finding(CODE, Severity.WARNING, what, entries and f"made after the snapshot: {entries}", fix)]

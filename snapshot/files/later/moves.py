@@ -52,6 +52,14 @@ def real_folder(path: str, root: Root) -> str:
     return ""
 
 
+def writable_mounts(root: Root) -> list[str]:
+    """Return the mount points at which a container can write; none for a job that sees the node's files."""
+    if not isinstance(root, ContainerRoot) or root.is_nodes:
+        return []
+    points = (mount.point for mount in parse_mounts(root.mountinfo) if not mount.read_only)
+    return [point for point in points if not point.startswith(("/proc", "/sys", "/dev"))]
+
+
 class CheckpointMoves:
     """The moves of one job's checkpoints.
 
@@ -70,13 +78,9 @@ class CheckpointMoves:
             *job_folders["working"],
             *job_folders["named"],
             *map(dirname, job_folders["named"]),
+            *writable_mounts(root),  # a container's working folder may vanish with it
         ]
         """The folders that may have a journal."""
-        if isinstance(root, ContainerRoot) and not root.is_nodes:  # its working folder may vanish with it
-            points = (mount.point for mount in parse_mounts(root.mountinfo) if not mount.read_only)
-            self._journal_parents += [
-                point for point in points if not point.startswith(("/proc", "/sys", "/dev"))
-            ]
         self._pending: list[PendingMove] = []
         """The moves that are recorded but not final. :meth:`_record` adds to it."""
         self._opened = ExitStack()
@@ -268,6 +272,17 @@ class CheckpointMoves:
 
         try:
             return call_as(self._who, undo_all)
+        finally:
+            self._close()
+
+    def origins(self) -> dict[str, str]:
+        """Return where each checkpoint that is set aside belongs, by its present path."""
+
+        def read_all() -> dict[str, str]:
+            return {record["aside"]: record["origin"] for record, _, _ in self._read_journals()}
+
+        try:
+            return call_as(self._who, read_all)
         finally:
             self._close()
 

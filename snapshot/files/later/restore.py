@@ -9,6 +9,7 @@ it. Where a job writes is estimated from its `working` directories, the paths `n
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
@@ -21,7 +22,12 @@ from cw_snapshot.snapshot.files.contents import NODE_LOCAL, devices_below
 from cw_snapshot.snapshot.files.later import folders, mentions
 from cw_snapshot.snapshot.files.later.entries import STOPPED_KEY, PostSnapshotEntry, PostSnapshotSearch
 from cw_snapshot.snapshot.files.later.folders import JobFolders
-from cw_snapshot.snapshot.files.later.moves import MOST_MOVES, CheckpointMoves, real_folder
+from cw_snapshot.snapshot.files.later.moves import MOST_MOVES, CheckpointMoves, real_folder, writable_mounts
+from cw_snapshot.snapshot.files.later.own_checkpoints import (
+    OwnCheckpointIsNewerError,
+    OwnCheckpointSearch,
+    newest_whole,
+)
 from cw_snapshot.snapshot.files.records import is_volatile, is_within
 from cw_snapshot.snapshot.kernel.access.credentials import call_as
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
@@ -56,6 +62,7 @@ class PostSnapshotFiles:
         self._root = root
         self._who = OwnerAccess(root, owner).who
         self._snapshot_time = metadata.get(STOPPED_KEY, 0) / 1000 or paused_at
+        self._users = {process["uid"] for process in metadata["processes"] if "uid" in process}
         self._real_folder = cache(partial(real_folder, root=root))
         self._job_folders = folders.of_tree(metadata)
         self.moves = CheckpointMoves(
@@ -64,6 +71,44 @@ class PostSnapshotFiles:
         self.entries: list[PostSnapshotEntry] = []
         self.unfinished: list[str] = []
         """Folders that were too large to search."""
+
+    def has_own_checkpoint(self, skipped: Collection[str], *, only_local: bool, yields: bool) -> bool:
+        """Return whether the job has a whole checkpoint that it would load at a start from the top. This
+        changes nothing. The first two parameters are as in :meth:`search`.
+
+        :raises OwnCheckpointIsNewerError: with `yields`, if it has written that after the snapshot.
+        """
+        devices = devices_below(self._root, NODE_LOCAL) if only_local else None
+        search = OwnCheckpointSearch(self._root, self._users, skipped, devices)
+        origins = self.moves.origins()  # a start from the top puts these back
+        paths = [*origins, *call_as(self._who, partial(self._own_checkpoint_paths, search))]
+        newest = call_as(self._who, partial(newest_whole, paths, origins, self._root))
+        if yields and newest and newest.written > self._snapshot_time:
+            raise OwnCheckpointIsNewerError(path=origins.get(newest.path, newest.path))
+        return newest is not None
+
+    def _own_checkpoint_paths(self, search: OwnCheckpointSearch) -> list[str]:
+        """Return what is named like a checkpoint and may be this job's. The last changed comes first."""
+        job = self._resolve_job_folders()
+        # An option such as `--save out/checkpoint` names a file, or the start of several names.
+        prefixes = [
+            path for path in folders.of_tree(self._metadata)["outputs"] if not self._real_folder(path)
+        ]
+        beside = list(filter(None, (self._real_folder(dirname(path)) for path in prefixes)))
+        # A pod's script may be the only thing that names its volume.
+        volumes = [] if job["outputs"] else writable_mounts(self._root)
+        search.run({**job, "named": [*job["named"], *volumes], "written": [*beside, *job["written"]]})
+        # What the job was writing at the snapshot is not newer than that.
+        in_progress = [file["path"] for file in self._metadata["files"] if file["flags"] & os.O_ACCMODE]
+
+        def may_be_own(path: str) -> bool:
+            if any(is_within(file, path) for file in in_progress):
+                return False
+            # The runs of a sweep share a working folder, and each has its own output option.
+            is_near = dirname(path) in (*job["working"], *beside)
+            return not job["outputs"] or is_near or folders.covers(job["named"], path)
+
+        return sorted(filter(may_be_own, search.changed_at), key=search.changed_at.__getitem__, reverse=True)
 
     def put_back(self) -> list[str]:
         """Undo those moves of earlier restores that don't fit this snapshot, and return a line about each."""
@@ -79,8 +124,7 @@ class PostSnapshotFiles:
         if until <= self._snapshot_time:
             return
         devices = devices_below(self._root, NODE_LOCAL) if only_local else None
-        users = {process["uid"] for process in self._metadata["processes"] if "uid" in process}
-        search = PostSnapshotSearch(self._root, users, self._snapshot_time, until, skipped, devices)
+        search = PostSnapshotSearch(self._root, self._users, self._snapshot_time, until, skipped, devices)
         self._job_folders = call_as(self._who, self._resolve_job_folders)
         self.entries = call_as(self._who, partial(search.run, self._job_folders))
         self.unfinished = search.unfinished

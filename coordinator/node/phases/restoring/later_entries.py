@@ -29,6 +29,8 @@ class LaterEntries:
     def put_back_and_find(self, tree_restore: TreeRestore, our_paths: list[str]) -> PostSnapshotEntries:
         """Find what the job has made after the snapshot, outside `our_paths`. First put back what earlier
         restores have set aside and this snapshot needs.
+
+        :raises OwnCheckpointIsNewerError: the restore yields to a checkpoint. No file was changed.
         """
         request = self._request
         # The period whose work this restore discards.
@@ -40,14 +42,21 @@ class LaterEntries:
             request.job, job_folder, request.record.get("command", ()), lost_period["since"]
         )
         self._files = later
+        use = request.record.get("checkpoints", "ignore")
+        has_checkpoints = use != "ignore" and later.has_own_checkpoint(
+            our_paths, only_local=request.tree > 0, yields=use == "yield"
+        )
         if not request.plan_only:
             tree_restore.notes += later.put_back()
         later.search(lost_period["until"], our_paths, only_local=request.tree > 0)
-        return {
+        entries: PostSnapshotEntries = {
             "checkpoints": [entry.path for entry in later.entries if entry.is_checkpoint][:_MOST_REPORTED],
             "others": [entry.path for entry in later.entries if not entry.is_checkpoint][:_MOST_REPORTED],
             "unfinished": later.unfinished[:_MOST_REPORTED],
         }
+        if has_checkpoints:
+            entries["has_checkpoints"] = True
+        return entries
 
     def set_aside(self, other_jobs: dict[str, JobFolders]) -> None:
         if self._files:
