@@ -43,6 +43,15 @@ class StepSurvey:
         )
 
     @property
+    def has_exited(self) -> bool:
+        return not self.silent and all(task["state"] == "exited" for task in self.tasks)
+
+    @property
+    def withholds_exits(self) -> bool:
+        """Whether all wrappers and agents can hide an exit from Slurm. Those of release c2abaf65 can't."""
+        return all(task.get("withholds_exit") for task in self.tasks)
+
+    @property
     def layout(self) -> str:
         """Return a digest of which tasks share a node."""
         first_ranks: dict[str, int] = {}

@@ -78,6 +78,7 @@ ROUTES: dict[str, TopicRoute] = {
     # Unchanged Slurm jobs
     slurm.SLURM_ADOPT: TopicRoute("standby.slurm.tasks:adopt"),
     slurm.SLURM_RULES: TopicRoute("standby.slurm.service:store_rules"),
+    slurm.SLURM_SAVE: TopicRoute("standby.slurm.saver_start:start_saver"),
     slurm.SLURM_TASKS: TopicRoute("standby.slurm.tasks:find"),
     # GPUs
     gpu.GPU_VERDICTS: TopicRoute("node.gpu.stored_verdicts:answer", for_users=True),

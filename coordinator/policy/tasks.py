@@ -127,6 +127,10 @@ class CommandTaskExecutor(TaskExecutor):
             environment = {**environment, "CW_SNAPSHOT_CARRY_SIZE": str(rules.carry_size)}
         return await subprocesses.run([*CLI_ARGV, *words], environment, rules.timeout)
 
+    async def run_program(self, argv: Sequence[str], rules: JobRules) -> CommandResult:
+        """Run one of our helper programs as a subprocess, within the policy's timeout."""
+        return await subprocesses.run(argv, self._environment, rules.timeout)
+
     def _environment_for(self, rules: JobRules) -> dict[str, str]:
         """Return the environment of a command that must not work for a former leader of the runners. The
         command checks `TERM`, the token of this runner's leadership, against the cluster store.
@@ -152,9 +156,9 @@ class CommandTaskExecutor(TaskExecutor):
     async def _take(self, run: PolicyTaskRun, why: RunReason) -> RunOutcome:
         job = run.job
         rules = run.rules
-        hook_error = await self._notifier.run_hooks(rules.hooks.before, run, run.event("before"))
-        if hook_error:
-            return await self._notifier.report_failure(run, HOOK_FAILED, hook_error)
+        have_hooks_passed = await self.run_before_hooks(job, rules, why, run.stats)
+        if not have_hooks_passed:
+            return RunOutcome.FAILED
         is_urgent = why in URGENT_REASONS
         arguments = ["take", job, "--json"]
         stops_job = rules.stop_on_notice if is_urgent else rules.stop
@@ -166,6 +170,27 @@ class CommandTaskExecutor(TaskExecutor):
         completed = await self.run_command(arguments, rules, urgent=is_urgent)
         if completed.code < 0:  # the take was killed, perhaps with its guard, so the job may be left stopped
             await asyncio.to_thread(recover_dead_operations)
+        return await self.report_take(job, rules, why, run.stats, completed, begun_at)
+
+    async def run_before_hooks(self, job: str, rules: JobRules, why: RunReason, stats: JobStats) -> bool:
+        """Run the hooks that come before a take. Return whether all have succeeded, and report it if not."""
+        run = PolicyTaskRun(PolicyTask.TAKE.value, job, rules, why.value, stats)
+        hook_error = await self._notifier.run_hooks(rules.hooks.before, run, run.event("before"))
+        if hook_error:
+            await self._notifier.report_failure(run, HOOK_FAILED, hook_error)
+        return not hook_error
+
+    async def report_take(
+        self,
+        job: str,
+        rules: JobRules,
+        why: RunReason,
+        stats: JobStats,
+        completed: CommandResult,
+        begun_at: float,
+    ) -> RunOutcome:
+        """Do all that follows a take, also one that a job's own node has run: hooks, webhook, retention."""
+        run = PolicyTaskRun(PolicyTask.TAKE.value, job, rules, why.value, stats)
         if completed.code != ExitCode.OK or not completed.document.get("snapshot"):
             return await self._after_failed_take(run, completed)
 

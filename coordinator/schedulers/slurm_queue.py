@@ -141,7 +141,8 @@ def parse_job(row: Sequence[str]) -> SqueueJob:
     )
 
 
-def _rows(fields: Sequence[str], *options: str) -> list[list[str]]:
+def rows(fields: Sequence[str], *options: str) -> list[list[str]]:
+    """Return these fields of each job or step that squeue lists with these options."""
     # The separator is random: a user may put any text into an account's name, and must not forge another
     # job's row with it.
     separator = f"|{runtime.token_hex(6)}"
@@ -156,19 +157,20 @@ def active_jobs() -> list[SqueueJob]:
     :raises SlurmRefusedError: as do all functions that ask Slurm.
     """
     states = ",".join([*_RUNNING, *_PAUSED, "COMPLETING"])
-    return [parse_job(row) for row in _rows(_FIELDS, f"--states={states}")]
+    return [parse_job(row) for row in rows(_FIELDS, f"--states={states}")]
 
 
 def single_job(number: int) -> SqueueJob | None:
     # The number of an array's last task also selects the others.
-    jobs = map(parse_job, _rows(_FIELDS, f"--jobs={number}", "--states=all"))
+    jobs = map(parse_job, rows(_FIELDS, f"--jobs={number}", "--states=all"))
     return next((job for job in jobs if job.number == number), None)
 
 
-def running_steps() -> dict[int, dict[str, str]]:
-    """Return the hostlist of each step that srun has started, by job and step."""
+def running_steps(*numbers: int) -> dict[int, dict[str, str]]:
+    """Return the hostlist of each step that srun has started, by job and step; of all jobs by default."""
     steps: dict[int, dict[str, str]] = {}
-    for job, name, hostlist in _rows(("JobID", "StepID", "Nodes"), "--steps"):
+    selection = [f"--jobs={','.join(map(str, numbers))}"] if numbers else []
+    for job, name, hostlist in rows(("JobID", "StepID", "Nodes"), "--steps", *selection):
         step = name.partition(".")[2]
         if step[:1].isdecimal():
             steps.setdefault(_number(job), {})[step] = hostlist
@@ -179,7 +181,7 @@ def jobs_not_ended() -> set[int]:
     """Return the numbers of all jobs that run or wait. That costs the controller more than `active_jobs`."""
     return {
         _number(job)
-        for job, state in _rows(("JobID", "State"), "--array", "--states=all")
+        for job, state in rows(("JobID", "State"), "--array", "--states=all")
         if state not in _ENDED
     }
 

@@ -1,4 +1,5 @@
 /* Starts a task or waits for its restore, passes signals on to it, and holds a preemption's SIGTERM.
+ * While the agent wants the job requeued, it also withholds the task's exit, or the batch script would go on.
  *
  * Invariant: no step mixes resumed and new tasks. A restore needs the tether of every task, so a task that has
  * closed its tether unused may start anew on its own. One that has had a tree starts anew only when the agent
@@ -35,7 +36,7 @@ enum { PROTOCOL = 1, MESSAGE = 4096, PIDFD_OPEN = 434 };
 
 /* The first two bytes of the memfd in which the agent reads about us (records/slurm/local_tasks.py). */
 enum { OUR_STATE, AGENTS_MARK };
-enum { WAITING = 'w', STARTED = 's', RESTORED = 'r', TERMINATING = 't' };
+enum { WAITING = 'w', STARTED = 's', RESTORED = 'r', TERMINATING = 't', EXITED = 'e' };
 enum { UNKNOWN = '-', SAVED = 'S' };
 
 static const struct task *task;
@@ -47,6 +48,9 @@ static int init = -1; /* a pidfd, while a cw-init has the tether */
 static int has_had_tree;
 static int is_saved;
 static int holds_term, has_passed_term;
+static int slurms_terms; /* how many SIGTERMs Slurm has sent; the second ends the job */
+static int has_agent; /* it has answered about the first of them */
+static int holds_exit, exit_status;
 static sigset_t sent_to_group; /* these signals will come from the front too */
 static double began, give_up, hold_until;
 static struct {
@@ -79,6 +83,7 @@ static void tell_owner(const char *text)
 
 static void publish_facts(int has_gpu_variables)
 {
+	memfd_create("cw-task-withholds-exit", MFD_CLOEXEC);
 	facts = memfd_create("cw-task", MFD_CLOEXEC);
 	dprintf(facts, "%c%c %d %u %u %u %d %d %.0f %s%c", UNKNOWN, UNKNOWN, PROTOCOL, task->restarts, task->rank, task->size,
 		tether[1], has_gpu_variables, task->wait, task->choice, '\0');
@@ -88,7 +93,7 @@ static void publish_facts(int has_gpu_variables)
 
 static void set_state(char new_state)
 {
-	char shown = has_passed_term ? TERMINATING : new_state;
+	char shown = has_passed_term && new_state != EXITED ? TERMINATING : new_state;
 
 	state = new_state;
 	if (pwrite(facts, &shown, 1, OUR_STATE) != 1)
@@ -148,10 +153,15 @@ static void on_end(int status)
 			poll(&agent, 1, (int)(UNTIL_RECEIPT * 1000));
 		close_fd(&agent.fd);
 	}
-	if (!is_saved)
+	/* A restored task may have failed because of the restore, and then deserves a start from the top. */
+	int may_return = slurms_terms ? slurms_terms == 1 && has_agent : state == RESTORED && status;
+	if (!is_saved && !may_return)
 		cw_end_with(status);
+	holds_exit = !is_saved;
+	exit_status = status;
 	holds_term = 0;
 	close_fd(&question.agent);
+	question.due = 0;
 }
 
 static void pass_on(int number, int to_group)
@@ -233,9 +243,10 @@ static void on_fronts_signal(int front)
 		_exit(EXIT_FAILURE);
 	}
 	int number = (int)info.ssi_signo, is_slurms = (pid_t)info.ssi_pid == task->step_daemon;
+	slurms_terms += is_slurms && number == SIGTERM;
 	if (is_slurms && sigismember(&sent_to_group, number)) {
 		sigdelset(&sent_to_group, number);
-	} else if (number != SIGTERM || !is_slurms || is_saved) {
+	} else if (number != SIGTERM || !is_slurms || is_saved || holds_exit) {
 		pass_on(number, 0);
 	} else if (holds_term) { /* `scancel`, or the end of the grace time */
 		release_term();
@@ -274,11 +285,14 @@ static void on_answer(char *answer)
 	}
 	close_fd(&question.agent);
 	question.due = now() + BETWEEN_QUESTIONS;
-	if (holds_term) {
-		if (!strcmp(word, "hold"))
+	if (holds_term || holds_exit) {
+		has_agent |= *word != '\0';
+		if (!strcmp(word, "hold")) {
 			hold_until = now() + AGENTS_RESTART;
-		else if (*word || now() > hold_until)
-			release_term();
+			set_state(holds_exit ? EXITED : state);
+		} else if (*word || now() > hold_until) {
+			holds_exit ? cw_end_with(exit_status) : release_term();
+		}
 	} else if (!strcmp(word, "restoring")) {
 		give_up = now() + task->wait + AFTER_AGENTS_LIMIT;
 	} else if (!strcmp(word, "restored")) {
@@ -299,7 +313,7 @@ static void on_answer(char *answer)
 
 static int has_question(void)
 {
-	return holds_term || state == WAITING;
+	return holds_term || holds_exit || state == WAITING;
 }
 
 static void keep_asking(int has_answer)
@@ -309,7 +323,7 @@ static void keep_asking(int has_answer)
 	if (!has_answer && now() < question.due)
 		return;
 	if (question.agent < 0) {
-		question.agent = ask(holds_term ? "term" : "begin", (int)(now() - began));
+		question.agent = holds_exit ? ask("exit", exit_status) : ask(holds_term ? "term" : "begin", (int)(now() - began));
 		question.due = now() + UNTIL_RECEIPT;
 		if (question.agent >= 0)
 			return;
@@ -357,9 +371,9 @@ void cw_supervise(const struct task *given, int front, int signals)
 			close_fd(&init);
 		else if (has_question())
 			keep_asking(ready[AGENT].revents);
-		if (state == RESTORED && init < 0 && !is_saved) {
+		if (state == RESTORED && init < 0 && !is_saved && !holds_exit) {
 			read_tether();
-			if (init < 0 && !is_saved)
+			if (init < 0 && !is_saved && !holds_exit)
 				on_end(SIGKILL); /* its cw-init was killed */
 		}
 	}

@@ -209,6 +209,11 @@ def status(pid: int) -> dict[str, str]:
     return {key: value.strip() for key, _, value in (line.partition(":") for line in text.splitlines())}
 
 
+def catches(pid: int, signal_number: int) -> bool:
+    """Return whether a process has a handler for a signal. SigCgt has signal 1 in bit 0 (proc(5))."""
+    return bool(int(status(pid)["SigCgt"], 16) >> (signal_number - 1) & 1)
+
+
 def status_bytes(status: dict[str, str], *fields: str) -> int:
     """Return the sum in bytes of some size fields of a parsed /proc/PID/status; missing fields count as 0."""
     return 1024 * sum(int(status.get(field, "0 kB").split()[0]) for field in fields)

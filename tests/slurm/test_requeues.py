@@ -238,7 +238,8 @@ print("ready", flush=True); time.sleep(600)'""")
     site.wait("it runs", lambda: "ready" in site.output(job))
     site.preempt(site.slurm.facts(job)["NodeList"])
     assert site.finish(job) == ("FAILED", "5:0")
-    assert f"Slurm job {job}: not saved" in site.runner_log
+    assert f"Slurm job {job}: not saved" in site.site.logs(AGENT)
+    site.wait("the runner has its report", lambda: f"{job}.0: no snapshot" in site.runner_log)
 
 
 def test_without_a_grace_time_it_resumes_from_its_last_snapshot(site):

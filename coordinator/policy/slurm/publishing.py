@@ -8,9 +8,14 @@ from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
 from cw_snapshot.coordinator.cluster.slurm_steps import ANSWER_TIME
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
-from cw_snapshot.coordinator.policy.config.rules import rules_of
+from cw_snapshot.coordinator.policy.config.rules import JobRules, rules_of
 from cw_snapshot.coordinator.protocol.messages.slurm import SLURM_RULES, SlurmRulesQuestion
-from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, FleetRule, plugin_text
+from cw_snapshot.coordinator.records.slurm.fleet_rules import (
+    FleetDocument,
+    FleetRule,
+    SaveOptions,
+    plugin_text,
+)
 from cw_snapshot.errors import CwError
 
 
@@ -26,6 +31,7 @@ def fleet_of(document: PolicyDocument, repository: str, slurm_conf: Mapping[str,
             _patterns(policy.selector.user),
             rules_by_policy[policy.name].gpu,
             round(policy.resume_wait.total_seconds()),
+            _save_options(rules_by_policy[policy.name]),
         )
         for policy in document.policies
         if policy.unchanged_jobs and policy.is_for_slurms_plugin
@@ -50,6 +56,11 @@ def fleet_of(document: PolicyDocument, repository: str, slurm_conf: Mapping[str,
             "steps that `squeue --steps` omits are not protected; remove enable_stepmgr from slurm.conf"
         )
     return FleetDocument(rules, repository if document.store else "", obstacle, warnings if rules else [])
+
+
+def _save_options(rules: JobRules) -> SaveOptions:
+    max_pause = rules.max_pause.total_seconds() if rules.max_pause else None
+    return SaveOptions(rules.timeout.total_seconds(), max_pause, rules.carry_size, bool(rules.hooks.before))
 
 
 def _patterns(selector_field: str | list[str] | None) -> list[str]:

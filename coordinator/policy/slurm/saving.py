@@ -1,37 +1,48 @@
-"""Saves a Slurm job that is about to lose its nodes: takes and stops each step, then requeues the job.
+"""The leading runner's part in the save of a Slurm job that is about to lose its nodes.
 
-Each protected step (one `srun`) is a job of ours. The tasks of a stopped step wait for the requeue. Slurm
-gives a preempted job a grace time, which a requeue would cut short for the steps that still run.
+The job's own node saves it (`standby/slurm/saver.py`), at a preemption also without a runner. The runner
 
-The field `save` of the Slurm job's record tells how far the save has come:
-
-    ""          it has not begun
-    "saving"    the takes are under way, or the requeue waits for unprotected steps
-    "saved"     the job is to be requeued, with all or some of its steps saved
-    "failed"    the job is left to Slurm's signals; if it has stopped steps, it is requeued later
+- asks for the saves of which no signal tells the node: before a time limit, after an operator's
+  `take --stop` of another step, and of a batch script without steps, which Slurm does not signal;
+- runs the policy's hooks and calls its webhook;
+- starts a saver that has died again, and does the work of one that can't be started on the node.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from functools import partial
+from typing import cast
 
+from cw_snapshot._system.launcher import python_module
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
+from cw_snapshot.coordinator.cluster.slurm_steps import ANSWER_TIME
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.policy.config.rules import JobRules
-from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyTask
-from cw_snapshot.coordinator.policy.schedule.due import RunOutcome, RunReason
+from cw_snapshot.coordinator.policy.jobs.documents import cluster_documents
+from cw_snapshot.coordinator.policy.jobs.state import JobStats, read_stats
+from cw_snapshot.coordinator.policy.messages import CommandReply
+from cw_snapshot.coordinator.policy.schedule.due import RunReason
 from cw_snapshot.coordinator.policy.slurm.adoption import SelectedJob
-from cw_snapshot.coordinator.policy.tasks import TaskExecutor
+from cw_snapshot.coordinator.policy.slurm.notices import ask_for_saves
+from cw_snapshot.coordinator.policy.slurm.requeueing import JobRequeuer
+from cw_snapshot.coordinator.policy.subprocesses import CommandResult
+from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
+from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost, SaveState
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
+from cw_snapshot.coordinator.protocol.messages.slurm import SLURM_SAVE, SlurmSaveQuestion
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
+from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
-from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, SlurmJobRecord
-from cw_snapshot.coordinator.schedulers import slurm_queue
+from cw_snapshot.coordinator.records.slurm.job_record import ProtectedStep, SlurmJobRecord
+from cw_snapshot.coordinator.records.slurm.saves import SAVER, SaveReport, change_save, save_hold
+from cw_snapshot.errors import CwError, ExitCode
 
-_WHILE_BUSY_SECONDS = 1.0
-_AFTER_FAILURE_SECONDS = 4.0
-"""The wait before a failed take is repeated. An agent may be restarting."""
-_TRIES = 3
+_POLL_SECONDS = 2.0
 
 
 def is_due(selected: SelectedJob, rules: JobRules, now: float) -> bool:
@@ -41,8 +52,8 @@ def is_due(selected: SelectedJob, rules: JobRules, now: float) -> bool:
     if selected.rule.mode != "protect":
         return False
     if record.save == "failed":
-        # Stopped steps would wait for ever, so the job still needs its requeue.
-        return bool(selected.stopped_steps) and not _needs_grace_time(selected)
+        # Steps that an operator has stopped since would wait for ever.
+        return bool(selected.stopped_steps)
     # A short time limit must leave time for work.
     lead_seconds = min(rules.grace.total_seconds(), (job.ends - job.started) / 2)
     # `continues`: the owner wants the job to go on past its time limit.
@@ -50,89 +61,103 @@ def is_due(selected: SelectedJob, rules: JobRules, now: float) -> bool:
     return bool(record.save or job.preempted or is_at_limit or selected.stopped_steps)
 
 
-def _needs_grace_time(selected: SelectedJob) -> bool:
-    """Return whether a preempted job has steps that still run. A requeue would end their grace time."""
-    return bool(selected.job.preempted and selected.steps.keys() - selected.stopped_steps)
+def _run_reason(reason: str) -> RunReason:
+    return RunReason.NOTICE if reason == OutcomeCause.PREEMPTION else RunReason.TIME_LIMIT
+
+
+async def announce(report: SaveReport, rules: JobRules, executor: CommandTaskExecutor) -> None:
+    """Tell the log, the hooks and the webhook how a save has ended, and apply the policy's retention."""
+    code = ExitCode.OK if report.document.get("snapshot") else ExitCode.ABORTED
+    result = CommandResult(code, cast("CommandReply", report.document))
+    stats = JobStats(owner=report.owner)
+    await executor.report_take(report.job, rules, _run_reason(report.reason), stats, result, report.begun)
 
 
 @dataclass(frozen=True, slots=True)
-class JobSaver:
-    """One save. Another runner may repeat it from any point."""
+class SaveSupervisor:
+    """Moves one job's save on, after each poll of the queue. Another runner may repeat it from any point."""
 
     chosen: SelectedJob
     rules: JobRules
-    executor: TaskExecutor
+    executor: CommandTaskExecutor
+    settings: Settings
     documents: SlurmDocuments
-    jobs: ClusterJobStore
     log: Callable[[str], None]
-    leads: Callable[[], bool]
 
-    async def run(self, room: asyncio.Semaphore) -> None:
-        """Save and requeue the job.
-
-        :param room: limits how many saves run at once. The tasks hold back their SIGTERM during the wait.
-        """
-
-        def begin(stored: SlurmJobRecord) -> None:
-            stored.save = stored.save or "saving"
-
-        job = self.chosen.job
-        record = await self._change(begin)
-        if record.attempt != job.attempt:  # it has been requeued meanwhile
+    async def run(self) -> None:
+        record = await asyncio.to_thread(self._ask_for_saves)
+        if record.attempt != self.chosen.job.attempt:  # it has been requeued meanwhile
             return
+        has_savers = await asyncio.gather(*(self._supervise(record, step) for step in record.running))
+        if record.unfinished and not any(has_savers):
+            requeuer = JobRequeuer(self.settings, self.documents, self.chosen.job, self.log)
+            is_done = await asyncio.to_thread(requeuer.advance)
+            while requeuer.has_requeued and not is_done:
+                await asyncio.sleep(_POLL_SECONDS)
+                is_done = await asyncio.to_thread(requeuer.advance)
 
-        async with room:
-            stop_results = await asyncio.gather(*(self._save(step.id) for step in record.running))
-        if not (all(stop_results) or self.leads()):
-            return  # a former leader's takes are refused; the next leader saves the job
-        # If no step runs, `all` is true. A requeued job whose script has not yet reached its unfinished step
-        # thus counts as saved: that step's snapshot is still current.
-        is_saved = all(stop_results) and bool(record.unfinished)
-        unprotected_steps = self.chosen.steps.keys() - record.protected_numbers
-        has_steps_in_grace_time = job.preempted and unprotected_steps
-        if is_saved and has_steps_in_grace_time:
-            return  # a requeue would end that time; the next poll of the queue comes back here
-        # A partly saved job is requeued too, or the tasks of its stopped steps would wait for ever.
-        requeues = is_saved or (any(stop_results) and not _needs_grace_time(self.chosen))
+    def _ask_for_saves(self) -> SlurmJobRecord:
+        chosen = self.chosen
+        steps = [step.step for step in chosen.record.running]
+        record = ask_for_saves(self.documents, chosen.record, chosen.job, steps, chosen.rule)
+        if chosen.stopped_steps and record.save == "failed":
+            record = self.documents.change(record, lambda stored: setattr(stored, "save", "saving"))
+        for step in chosen.stopped_steps:
+            record = change_save(self.documents, record, step, partial(SaveState.durable, is_stopped=True))
+        return record
 
-        def conclude(stored: SlurmJobRecord) -> None:
-            stored.save = "saved" if requeues else "failed"
-            if requeues:
-                stored.note_cause(RequeueCause.SAVED)
+    async def _supervise(self, record: SlurmJobRecord, step: ProtectedStep) -> bool:
+        """Return whether the step has a saver, which also sees to the requeue."""
+        holder = await asyncio.to_thread(self.documents.store.holder, save_hold(record.number, step.step))
+        save = record.saves.get(step.step)
+        if holder or save is None:
+            return bool(holder)
+        if not save.state.at_time(runtime.time()).is_open:
+            return False
+        if save.awaits_hooks:
+            have_passed = await self._run_before_hooks(record, step)
+            if not have_passed:
+                return False
 
-        if (await self._change(conclude)).attempt != job.attempt:
-            return
-        if requeues:
-            await asyncio.to_thread(slurm_queue.requeue, job)
-            self.log(f"Slurm job {job.name}: {'saved' if is_saved else 'partly saved'} and requeued")
-        elif stop_results:
-            self.log(f"Slurm job {job.name}: not saved; it gets Slurm's signals")
+        is_on_node = await asyncio.to_thread(self._start_on_node, step)
+        if not is_on_node:  # its agent is of release c2abaf65, or is restarting
+            saver = python_module(SAVER, record.number, step.step, record.uid)
+            await self.executor.run_program(saver, self.rules)
+        return True
 
-    async def _change(self, edit: Callable[[SlurmJobRecord], None]) -> SlurmJobRecord:
-        return await asyncio.to_thread(self.documents.change, self.chosen.record, edit)
+    async def _run_before_hooks(self, record: SlurmJobRecord, step: ProtectedStep) -> bool:
+        """Run the policy's `before` hooks, unless the save could not fit. Return whether it is to go on."""
+        change = partial(change_save, self.documents, record, step.step)
+        stats = await asyncio.to_thread(read_stats, cluster_documents(self.settings), step.id)
+        cost = stats.save_cost() or SaveCost()
+        record = await asyncio.to_thread(change, lambda state: state.begun(cost, runtime.time()))
+        save = record.saves.get(step.step)
+        if save is None or not save.state.is_open:
+            return False
 
-    def _is_past_time_limit(self) -> bool:
-        return 0 < self.chosen.job.ends < runtime.time()
+        own_stats = JobStats(owner=of_uid(record.uid))
+        have_passed = await self.executor.run_before_hooks(
+            step.id, self.rules, _run_reason(save.reason), own_stats
+        )
+        if not have_passed:
+            give_up = partial(SaveState.given_up, cause=OutcomeCause.HOOK_FAILED)
+            await asyncio.to_thread(change, give_up, is_reported=True)
+            return False
 
-    async def _save(self, job: str) -> bool:
-        """Take one step and stop it. Return whether it is stopped."""
-        # The job's record says whether it has GPUs.
-        rules = replace(self.rules, stop_on_notice=True, gpu=False)
-        why = RunReason.NOTICE if self.chosen.job.preempted else RunReason.TIME_LIMIT
-        failures = 0
-        while self.leads() and not self._is_past_time_limit():
-            record = await asyncio.to_thread(self.jobs.find, job)
-            if record is None or record.should_run is False:
-                return record is not None and record.stop_asked
-            outcome = await self.executor.execute(
-                PolicyTask.TAKE, job, rules, why, JobStats(owner=record.owner)
-            )
-            if outcome in (RunOutcome.GOOD, RunOutcome.IN_SAVE):
-                return True
-            is_busy = outcome is RunOutcome.BUSY  # a regular take is under way
-            if not is_busy:
-                failures += 1
-            if failures == _TRIES:
-                break
-            await asyncio.sleep(_WHILE_BUSY_SECONDS if is_busy else _AFTER_FAILURE_SECONDS)
-        return False
+        def note_hooks(stored: SlurmJobRecord) -> None:
+            stored.saves[step.step].awaits_hooks = False
+
+        await asyncio.to_thread(self.documents.change, record, note_hooks)
+        return True
+
+    def _start_on_node(self, step: ProtectedStep) -> bool:
+        """Have the agent of the step's rank 0 start its saver. Return whether it has."""
+        assert self.settings.cluster is not None
+        job = ClusterJobStore.of(self.settings).find(step.id)
+        if job is None:
+            return False
+        node = job.nodes[0]
+        question = SlurmSaveQuestion(number=self.chosen.job.number, step=step.step, uid=self.chosen.job.uid)
+        with Cluster.load(self.settings.cluster).connect([node]) as clients:
+            answers = ask_each(SLURM_SAVE, {node: (clients[node], question)}, ANSWER_TIME)
+        return not isinstance(answers[node], CwError)

@@ -1,8 +1,8 @@
 """The leading runner's three loops for Slurm jobs that know nothing of cw-snapshot.
 
 - `_look` polls the queue, with two requests however many jobs there are. It updates our records of Slurm's
-  jobs (`attempts.py`), and adopts each new step as a job of ours (`adoption.py`). A job that is about to lose
-  its nodes is saved: taken, stopped and requeued (`saving.py`).
+  jobs (`attempts.py`), and adopts each new step as a job of ours (`adoption.py`). It supervises the save of a
+  job that is about to lose its nodes (`saving.py`).
 - `_send_rules` sends the nodes the `FleetDocument`: the rules by which our Slurm plugin selects jobs.
   `_look` does nothing until this loop has computed them.
 - `_expire` deletes the snapshots of jobs that have ended long ago.
@@ -30,12 +30,13 @@ from cw_snapshot.coordinator.policy.slurm import expiry, publishing, saving
 from cw_snapshot.coordinator.policy.slurm.adoption import SelectedJob, StepAdopter
 from cw_snapshot.coordinator.policy.slurm.attempts import JOBS_IN_A_LOOK, AttemptTracker
 from cw_snapshot.coordinator.policy.slurm.view import JobSnapshotStatus, by_slurms_facts, view_of
-from cw_snapshot.coordinator.policy.tasks import TaskExecutor
+from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor, TaskExecutor
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, rule_for
 from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
+from cw_snapshot.coordinator.records.slurm.saves import SaveReport, take_reports
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
@@ -48,7 +49,8 @@ _IDLE_LOOK_SECONDS = 60.0
 _RENEW_SECONDS = 300.0
 """How often Slurm's configuration is read and the rules are sent again. A node may have been reinstalled."""
 _EXPIRY_SECONDS = 3600.0
-_SAVES_AT_ONCE = 64
+_REPORTS_AT_ONCE = 8
+"""How many ended saves get their hooks, webhook and retention at a time. No job waits for those."""
 
 
 class SlurmWatcher:
@@ -80,13 +82,15 @@ class SlurmWatcher:
 
         # The saves in progress, by Slurm's job number.
         self._saves: dict[int, asyncio.Task[None]] = {}
-        self._save_slots = asyncio.Semaphore(_SAVES_AT_ONCE)
+        self._announcements: set[asyncio.Task[None]] = set()
+        self._report_slots = asyncio.Semaphore(_REPORTS_AT_ONCE)
 
     def set_policy(self, document: PolicyDocument, settings: Settings, executor: TaskExecutor) -> None:
         """Apply a policy file from now on. `settings` must have that file's repository."""
         self._policy = document
         self._rules = rules_of(document)
         self._settings = settings
+        assert isinstance(executor, CommandTaskExecutor)
         self._executor = executor
         self._mark_rules_stale()
 
@@ -110,7 +114,8 @@ class SlurmWatcher:
                 ),
             )
         finally:
-            await asyncio.gather(*self._saves.values())  # their jobs are about to be killed
+            # Their jobs are about to be killed, and no other runner will find their reports.
+            await asyncio.gather(*self._saves.values(), *self._announcements)
 
     def view(self, taken: Sequence[JobSnapshotStatus]) -> FleetView | None:
         """Return which of Slurm's jobs are protected; None unless this runner has a recent list of them."""
@@ -208,22 +213,27 @@ class SlurmWatcher:
                 self._saves[selected_job.job.number] = asyncio.create_task(
                     self._save(selected_job, replace(rules, term=documents.term))
                 )
+        if documents and fleet.rules:
+            self._announcements = {task for task in self._announcements if not task.done()}
+            for report in await asyncio.to_thread(take_reports, self._documents):
+                self._announcements.add(asyncio.create_task(self._announce(report, documents.term)))
 
     def _running_ids(self) -> set[tuple[str, int]]:
         return {(step.id, step.attempt) for record in self._records.values() for step in record.running}
 
     async def _save(self, selected_job: SelectedJob, rules: JobRules) -> None:
-        saver = saving.JobSaver(
-            selected_job,
-            rules,
-            self._executor,
-            self._documents,
-            self._jobs,
-            self._log,
-            lambda: self._election.leads,
+        supervisor = saving.SaveSupervisor(
+            selected_job, rules, self._executor, self._settings, self._documents, self._log
         )
         with isolate_job_errors(f"{selected_job.job.name} of Slurm", self._log):
-            await saver.run(self._save_slots)
+            await supervisor.run()
+
+    async def _announce(self, report: SaveReport, term: str) -> None:
+        rules = self._rules.get(report.policy)
+        if rules:
+            with isolate_job_errors(report.job, self._log):
+                async with self._report_slots:
+                    await saving.announce(report, replace(rules, term=term), self._executor)
 
     def _follow_queue(self, fleet: FleetDocument) -> list[SelectedJob]:
         leaders_state = self._election.documents

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, NoAnswer, Topic
 
@@ -34,6 +34,9 @@ class WrappedTask(TypedDict):
     folder: str
     variables: str
     """A digest of the task's environment; only for rank 0."""
+    has_handler: NotRequired[bool]
+    """Whether the task's command catches SIGTERM."""
+    withholds_exit: NotRequired[bool]
 
 
 class StepOnNode(TypedDict):
@@ -65,3 +68,14 @@ class AdoptTasksQuestion(JobQuestion):
 
 
 SLURM_ADOPT = Topic[AdoptTasksQuestion, NoAnswer]("slurm-adopt")
+
+
+class SlurmSaveQuestion(TypedDict):
+    """Asks the node of a step's rank 0 to start the save that the job's record asks for. May be repeated."""
+
+    number: int
+    step: str
+    uid: int
+
+
+SLURM_SAVE = Topic[SlurmSaveQuestion, NoAnswer]("slurm-save")

@@ -15,6 +15,16 @@ RULES_FILE = "slurm-rules"
 
 
 @dataclass(frozen=True, slots=True)
+class SaveOptions:
+    """What a node must know of a policy to save a job. That includes no command."""
+
+    timeout_seconds: float
+    max_pause: float | None = None
+    carry_size: int | None = None
+    has_before_hooks: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class FleetRule:
     """The section `unchanged_jobs` of one policy. The lists hold shell-style patterns."""
 
@@ -25,6 +35,8 @@ class FleetRule:
     users: list[str]
     gpu: bool
     wait_seconds: int
+    save: SaveOptions | None = None
+    """None if a runner of release c2abaf65 has published the rule. It saves the jobs itself."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,8 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Literal
 
+from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveState
+from cw_snapshot.coordinator.protocol.lifecycle.start import LastEnd
 from cw_snapshot.coordinator.records.commands import CommandDigests, digests_of
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
@@ -77,6 +79,27 @@ class ProtectedStep:
     variables: str = ""
     """A digest of its environment. It tells apart steps with one command, as in `SEED=$seed srun train`."""
     state: Literal["unfinished", "finished", "abandoned"] = "unfinished"
+    last_end: LastEnd = field(default_factory=LastEnd)
+    """How it last lost its nodes. `missed_take` is left False: the restorer works that out."""
+    end_cause: RequeueCause = RequeueCause.UNKNOWN
+    ended_at: float = 0
+    """When that was; 0 if it is unknown, as after a node's death."""
+    would_have_restarted: bool = False
+    """Whether Slurm would have started the job again then, without us."""
+
+
+@dataclass(slots=True)
+class StepSave:
+    """The save of one step, before the job loses its nodes."""
+
+    state: SaveState
+    policy: str
+    reason: str
+    """The `OutcomeCause` for which it is saved, such as `preemption`."""
+    is_restarted: bool = False
+    """Whether Slurm's policy is to requeue the job in that case."""
+    awaits_hooks: bool = False
+    """Whether the policy runner has yet to run the policy's `before` hooks."""
 
 
 @dataclass(slots=True)
@@ -114,7 +137,12 @@ class SlurmJobRecord:
     # The following fields are about the last attempt. The keys of the dictionaries are step numbers.
     cause: RequeueCause = RequeueCause.UNKNOWN
     save: Literal["", "saving", "saved", "failed"] = ""
-    """The state of the take that saves the job before its requeue; empty if none has begun."""
+    """`saving` from a notice on, then `saved` if we requeue the job, or `failed` if we leave it to Slurm."""
+    saves: dict[str, StepSave] = field(default_factory=dict)
+    signalled: list[str] = field(default_factory=list)
+    """The steps of which a task has handled a SIGTERM, and then exited."""
+    own_failure: Literal["", "starts-anew", "stands"] = ""
+    """What was decided when a resumed task failed while it repeated work (`OwnFailure`)."""
     reasons: dict[str, UnprotectedReason] = field(default_factory=dict)
     """Why each unprotected step is not protected."""
     starts: dict[str, StepStartDecision] = field(default_factory=dict)
@@ -135,6 +163,9 @@ class SlurmJobRecord:
     @property
     def running(self) -> list[ProtectedStep]:
         return [step for step in self.unfinished if step.attempt == self.attempt]
+
+    def running_step(self, number: str) -> ProtectedStep | None:
+        return next((step for step in self.running if step.step == number), None)
 
     @property
     def resumable(self) -> list[ProtectedStep]:
@@ -171,23 +202,44 @@ class SlurmJobRecord:
         The policy runner or the batch script's agent calls this, whichever sees the attempt first.
         """
         self.note_cause(cause)
+        for step in self.running:
+            self._note_end(step)
         self.why_anew = ""
         # An attempt in which nothing has run, as after a failed prolog, does not cost the saved steps.
         has_run = self.has_begun or self.reasons or self.running
-        if has_run and not self.cause.resumes:
-            for step in self.unfinished:
-                step.state = "abandoned"
-                self.why_anew = "the job was requeued without a preemption or a node's failure"
+        if self.own_failure == "starts-anew":
+            self._abandon_all("it has failed before it had regained the work that it had lost")
+        elif has_run and not self.cause.resumes:
+            self._abandon_all("the job was requeued without a preemption or a node's failure")
 
         self.attempt = attempt
         self.started = started
         self.nodes = nodes
         self.cause = RequeueCause.UNKNOWN
         self.save = ""
+        self.saves = {}
+        self.signalled = []
+        self.own_failure = ""
         self.reasons = {}
         self.starts = {}
         self.has_begun = False
         self.is_over = False
+
+    def _abandon_all(self, why: str) -> None:
+        for step in self.unfinished:
+            step.state = "abandoned"
+            self.why_anew = why
+
+    def _note_end(self, step: ProtectedStep) -> None:
+        """Keep what the next attempt must know of how a step has ended."""
+        save = self.saves.get(step.step)
+        # Release c2abaf65 has recorded one word for all steps.
+        is_saved = save.state.is_saved if save else self.save == "saved"
+        had_signal = self.cause is RequeueCause.PREEMPTION or step.step in self.signalled
+        step.last_end = LastEnd(is_saved, had_signal)
+        step.end_cause = self.cause
+        step.ended_at = save.state.notice.at if save else 0
+        step.would_have_restarted = save.is_restarted if save else self.cause is not RequeueCause.SAVED
 
     def match(self, number: str, size: int, digests: CommandDigests, variables: str) -> None:
         """Choose which saved step, if any, the waiting step `number` continues, and note that in `starts`.

@@ -13,7 +13,7 @@ import os
 import re
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.snapshot.kernel import procfs
@@ -21,10 +21,12 @@ from cw_snapshot.snapshot.kernel import procfs
 ADOPTED = b"A"
 SAVED = b"S"
 _MEMFD_NAME = "/memfd:cw-task (deleted)"
+_WITHHOLDS_EXIT = "/memfd:cw-task-withholds-exit (deleted)"
+"""A wrapper that has this empty memfd asks the question `exit`. Older agents refuse any other first one."""
 _MOST_BYTES = 64 << 10
-_STATES = {"w": "waiting", "s": "started", "r": "restored", "t": "terminating"}
+_STATES = {"w": "waiting", "s": "started", "r": "restored", "t": "terminating", "e": "exited"}
 _HEAD = re.compile(
-    r"(?P<state>[wsrt])(?P<mark>.) 1 (?P<restarts>\d{1,9}) (?P<rank>\d{1,9}) (?P<size>\d{1,9}) "
+    r"(?P<state>[wsrte])(?P<mark>.) 1 (?P<restarts>\d{1,9}) (?P<rank>\d{1,9}) (?P<size>\d{1,9}) "
     r"(?P<tether>-?\d{1,9}) (?P<gpu>[01]) (?P<wait_seconds>\d{1,9}) (?P<choice>\w+)",
     re.ASCII,
 )
@@ -37,7 +39,9 @@ class WrapperFacts:
     """What a wrapper has written to its memfd."""
 
     state: str
-    """`waiting` for the decision after a requeue, `started`, `restored`, or `terminating` after a SIGTERM."""
+    """`waiting` for the decision after a requeue, `started`, `restored`, `terminating` after a SIGTERM, or
+    `exited` while it withholds the command's exit.
+    """
     is_saved: bool
     restarts: int
     """How often Slurm has requeued the job. Only a batch script's wrapper knows."""
@@ -50,6 +54,7 @@ class WrapperFacts:
     choice: str
     """The value of `--snapshot`."""
     command: list[str]
+    withholds_exit: bool = False
 
 
 def parse(data: bytes) -> WrapperFacts | None:
@@ -74,7 +79,9 @@ def parse(data: bytes) -> WrapperFacts | None:
 def read(pid: int) -> WrapperFacts | None:
     """Return a wrapper's facts, given the pid of its process cw-reaper; None for any other process."""
     with dropping(OSError, procfs.ProcessGoneError), _open_memfd(pid) as fd:
-        return parse(os.pread(fd, _MOST_BYTES, 0))
+        facts = parse(os.pread(fd, _MOST_BYTES, 0))
+        withholds_exit = any(descriptor.target == _WITHHOLDS_EXIT for descriptor in procfs.descriptors(pid))
+        return facts and replace(facts, withholds_exit=withholds_exit)
     return None
 
 

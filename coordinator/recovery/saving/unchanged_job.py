@@ -139,11 +139,7 @@ class _Save:
             if causing_signal(error):
                 raise
             return SaveCost()
-        predictions = [tree["predicted"] for tree in plan.nodes.values() if tree["predicted"]]
-        return SaveCost(
-            max((predicted["durable_seconds"] for predicted in predictions), default=0.0),
-            max((predicted["pause_seconds"] for predicted in predictions), default=0.0),
-        )
+        return SaveCost(plan.durable_seconds, plan.pause_seconds)
 
     def _take(self, request: TakeRequest) -> TakeReport:
         if self._deadline.cause:  # the signal has come during the last take's cleanup, which ignores it

@@ -1,9 +1,8 @@
 """Decides whether a task holds back the SIGTERM that Slurm has sent it. In any doubt it does not.
 
 Our wrapper cw-task gets the signal first, and asks the agent again and again. If the job is preempted, the
-signal waits so that the policy runner can save the job. The grace time for that lasts from the time
-`job.preempted` (0 without a preemption) to `job.ends`. The tasks of a step on this node share their answers,
-which are cached by the pid of the step's slurmstepd (`caller.daemon`).
+signal waits while this node saves the step; `protocol/lifecycle/notice.py` says for how long. The tasks of a
+step on this node share their answers, which are cached by the pid of the step's slurmstepd (`caller.daemon`).
 """
 
 from __future__ import annotations
@@ -12,18 +11,28 @@ import logging
 from functools import partial
 
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.policy.slurm.notices import ask_for_saves, preemption_notice
+from cw_snapshot.coordinator.protocol.lifecycle.notice import (
+    BEGINS_WITHIN,
+    SaveState,
+    StopNotice,
+    holds_signal,
+)
+from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetRule, rule_for
 from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, SlurmJobRecord
+from cw_snapshot.coordinator.records.slurm.saves import change_save
 from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.coordinator.standby.slurm.caller import CallingTask, SingleFlightCache
+from cw_snapshot.coordinator.standby.slurm.handlers import has_handler
+from cw_snapshot.coordinator.standby.slurm.saver_start import keep_saver
+from cw_snapshot.legacy.slurm_saves import state_of_runners_save
 
 _log = logging.getLogger(__name__)
-_RUNNER_SECONDS = 30
-"""How long after a preemption the policy runner must have begun to save the job."""
-_JOBS_SHARE = 0.1
-"""The part of the grace time that is left to the job's own handler if the save is too slow."""
+_FIRST_RANKS_SECONDS = 3
+"""For so long after a preemption, only rank 0 records it. Thousands of nodes would compete for one key."""
 _jobs = SingleFlightCache[SqueueJob | None]()
-_verdicts = SingleFlightCache[bool]()
+_states = SingleFlightCache[SaveState | None]()
 
 
 def must_hold(caller: CallingTask) -> bool:
@@ -32,38 +41,78 @@ def must_hold(caller: CallingTask) -> bool:
     if job is None or not job.preempted:
         return False
     # Slurm need not be asked at each repeated question: cw-task delivers a second SIGTERM without asking us.
-    _jobs.keep(caller.daemon, _RUNNER_SECONDS)
-    return _verdicts.get(caller.daemon, partial(_may_be_saved, caller, job), caller.poll_seconds)
+    _jobs.keep(caller.daemon, BEGINS_WITHIN)
+    # Rank 0 has its own answer, since it also starts the saver.
+    key = (caller.daemon, caller.facts.rank == 0)
+    state = _states.get(key, partial(_state_of_save, caller, job), caller.poll_seconds)
+    if state and holds_signal(state, runtime.time()):
+        return True
+    ended = state.at_time(runtime.time()) if state else None
+    why = f"its save is {ended.stage} {ended.cause}".rstrip() if ended else "it can't be saved"
+    _log.info(
+        "Slurm step %s is preempted, and task %d gets its SIGTERM: %s", caller.step, caller.facts.rank, why
+    )
+    return False
 
 
-def _may_be_saved(caller: CallingTask, job: SqueueJob) -> bool:
-    """Note the preemption in the job's record, and return whether the step may still be saved."""
+def may_be_saved(job: SqueueJob, record: SlurmJobRecord | None, step: str) -> bool:
+    """Return False if a preempted job's step is known not to be protected, or has no grace time left."""
+    reason = record.reasons.get(step) if record else None
+    # These two reasons are not final: the runner checks them again at a preemption.
+    has_lasting_obstacle = reason and reason.code not in ("no-agent", "tasks-ended")
+    return job.runs and job.may_requeue and not has_lasting_obstacle
+
+
+def _state_of_save(caller: CallingTask, job: SqueueJob) -> SaveState | None:
+    """Note the preemption in the job's record, and return the state of the step's save; None without one."""
+    documents = caller.documents
+    step = caller.step.step
     record = caller.job_record()
     if record and not record.cause.resumes:
         # Without a grace time, Slurm forgets the preemption before the runner has seen it.
-        caller.documents.change(record, lambda stored: stored.note_cause(RequeueCause.PREEMPTION))
-    why = why_deliver(job, record, caller.step.step, runtime.time())
-    if why:
-        _log.info("Slurm step %s is preempted, and gets its SIGTERM: %s", caller.step, why)
-    return not why
+        record = documents.change(record, lambda stored: stored.note_cause(RequeueCause.PREEMPTION))
+    if not may_be_saved(job, record, step):
+        return None
+
+    handles_signal = has_handler(caller.settings, caller.facts.rank, caller.peer.pid, caller.peer.starttime)
+    notice = preemption_notice(job, has_handler=handles_signal)
+    if record and step in record.saves:
+        return _follow(caller, record, notice)
+    rule = _rule_of(caller, job)
+    if rule and rule.mode != "protect":
+        return None
+    if rule is None or rule.save is None:
+        return state_of_runners_save(notice, record.save if record else "")
+    if record and record.save == "failed":
+        return None
+
+    # The runner may yet adopt a step that has just started.
+    is_adopted = record and record.running_step(step)
+    is_left_to_rank_0 = caller.facts.rank and runtime.time() < job.preempted + _FIRST_RANKS_SECONDS
+    if record is None or not is_adopted or is_left_to_rank_0:
+        return SaveState(notice)
+    record = ask_for_saves(documents, record, job, [step], rule, has_handler=notice.has_handler)
+    return _follow(caller, record, notice)
 
 
-def why_deliver(job: SqueueJob, record: SlurmJobRecord | None, step: str, now: float) -> str:
-    """Return why a preempted job's step will not be saved; "" if it still may be."""
-    save = record.save if record else ""
-    # squeue tells no end of a job without a time limit. Then Slurm's second SIGTERM ends the wait.
-    is_late = job.ends and now > job.ends - (job.ends - job.preempted) * _JOBS_SHARE
-    if is_late or not job.runs:
-        return "its grace time is over"
-    reason = record.reasons.get(step) if record else None
-    # These two reasons are not final: the runner checks them again before it saves.
-    has_lasting_obstacle = reason and reason.code not in ("no-agent", "tasks-ended")
-    if not job.may_requeue or has_lasting_obstacle:
-        return "it is not protected"
-    if save == "failed":
-        return "its save has failed"
-    # A runner may be restarting. But a short grace time must not be spent waiting for it.
-    patience = min(_RUNNER_SECONDS, (job.ends - job.preempted) / 2) if job.ends else _RUNNER_SECONDS
-    if not save and now > job.preempted + patience:
-        return "the policy runner has not begun to save it"
-    return ""
+def _rule_of(caller: CallingTask, job: SqueueJob) -> FleetRule | None:
+    fleet = caller.documents.fleet()
+    return rule_for(fleet.rules, job.partition, job.account, job.user) if fleet else None
+
+
+def _follow(caller: CallingTask, record: SlurmJobRecord, notice: StopNotice) -> SaveState | None:
+    """Add what this task knows to the recorded save, and keep its saver running."""
+    step = caller.step.step
+    save = record.saves.get(step)
+    if save is None:  # the job was requeued meanwhile
+        return None
+    # A save before a time limit may be under way, whose deadline is later. Without an end of the job, the
+    # recorded deadline is better than ours.
+    known = save.state.notice
+    deadline = notice.deadline if known.at != notice.at else known.deadline
+    own_notice = StopNotice(notice.at, deadline, notice.has_handler)
+    state = save.state.with_notice(own_notice)
+    if state != save.state:
+        change_save(caller.documents, record, step, lambda stored: stored.with_notice(own_notice))
+    keep_saver(caller, record, caller.documents)
+    return state

@@ -5,6 +5,7 @@ The questions are (docs/internals/slurm.md):
 - `begin SECONDS`: the task has waited so long after a requeue. Is it to start, or is it being restored?
 - `term`, whose number is not used: is it to `hold` back a SIGTERM for a save, or `pass` it on?
 - `ended STATUS`, `terminated STATUS`: it has exited by itself, or after a SIGTERM.
+- `exit STATUS`: is it to `hold` that exit back until the job is requeued, or `pass` it on to Slurm?
 
 Each question has its own connection, and a task asks again until it gets a final answer. So an agent may be
 restarted at any time. Threads answer, since a process would delay `scancel` by its start.
@@ -24,11 +25,11 @@ from cw_snapshot.coordinator.node.quotas.question_server import QuestionServer
 from cw_snapshot.coordinator.protocol.messages.slurm import SlurmRulesQuestion
 from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer
 from cw_snapshot.coordinator.records.slurm.fleet_rules import RULES_FILE
-from cw_snapshot.coordinator.standby.slurm import on_begin, on_ended, on_term
+from cw_snapshot.coordinator.standby.slurm import on_begin, on_ended, on_exit, on_term
 from cw_snapshot.coordinator.standby.slurm.caller import CallingTask
 
 SOCKET = Path("/run/cw-snapshot/slurm.sock")
-_QUESTION = re.compile(r"(begin|term|ended|terminated) ([0-9]{1,9})")
+_QUESTION = re.compile(r"(begin|term|ended|terminated|exit) ([0-9]{1,9})")
 _MOST_OF_USER = 256
 _QUESTION_BYTES = 64
 _ANSWER_BYTES = 2048
@@ -76,5 +77,7 @@ def _answer(settings: Settings, connection: socket.socket) -> None:
         connection.send(on_begin.answer(caller, number).encode(errors="replace")[:_ANSWER_BYTES])
     elif kind == "term":
         connection.send(b"hold" if on_term.must_hold(caller) else b"pass")
+    elif kind == "exit":
+        connection.send(b"hold" if on_exit.must_withhold(caller, number) else b"pass")
     else:
         on_ended.record_end(caller, number, by_itself=kind == "ended")

@@ -32,6 +32,7 @@ from cw_snapshot.coordinator.records.jobs.local import new_record, tree_store
 from cw_snapshot.coordinator.records.jobs.standbys import container_log, process_key
 from cw_snapshot.coordinator.records.slurm import local_tasks
 from cw_snapshot.coordinator.standby.slurm import obstacles
+from cw_snapshot.coordinator.standby.slurm.handlers import has_handler
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
 from cw_snapshot.snapshot.kernel import orphans, procfs
 from cw_snapshot.snapshot.process.launch import LaunchedTree
@@ -44,7 +45,7 @@ _inspections: dict[int, Future[StepOnNode | None]] = {}
 """The background threads that describe steps, by the pid of the step's daemon."""
 
 
-def find(_node: str, _settings: Settings, question: SlurmTasksQuestion) -> SlurmTasksAnswer:
+def find(_node: str, settings: Settings, question: SlurmTasksQuestion) -> SlurmTasksAnswer:
     """Describe the steps that are asked for. One that hangs on its user's files holds up no other."""
     inspections = {}
     with _inspections_lock:
@@ -55,7 +56,7 @@ def find(_node: str, _settings: Settings, question: SlurmTasksQuestion) -> Slurm
             if uid is None:
                 continue
             if pid not in _inspections:
-                _inspections[pid] = runtime.in_background(partial(_unless_ending, pid, uid, step))
+                _inspections[pid] = runtime.in_background(partial(_unless_ending, settings, pid, uid, step))
             inspections[str(step)] = _inspections[pid]
 
     runtime.completed_within(inspections.values(), _STEP_SECONDS)
@@ -77,13 +78,13 @@ def _local_daemons() -> Iterator[tuple[int, SlurmStepId]]:
                 yield pid, step
 
 
-def _unless_ending(daemon: int, uid: int, step: SlurmStepId) -> StepOnNode | None:
+def _unless_ending(settings: Settings, daemon: int, uid: int, step: SlurmStepId) -> StepOnNode | None:
     with dropping(OSError, procfs.ProcessGoneError):
-        return _describe(daemon, uid, is_batch=step.step == BATCH)
+        return _describe(daemon, uid, settings, is_batch=step.step == BATCH)
     return None
 
 
-def _describe(daemon: int, uid: int, *, is_batch: bool) -> StepOnNode:
+def _describe(daemon: int, uid: int, settings: Settings, *, is_batch: bool) -> StepOnNode:
     tasks = []
     reason = None
     for child in orphans.living(procfs.children(daemon)):
@@ -96,6 +97,7 @@ def _describe(daemon: int, uid: int, *, is_batch: bool) -> StepOnNode:
         if task is None:
             reason = reason or obstacles.of_unwrapped(child)
             continue
+        task["has_handler"] = has_handler(settings, task["rank"], task["pid"], task["starttime"])
         tasks.append(task)
         # Check only the first task: those of a node are alike, and each check costs time.
         is_running = task["state"] == "started" and not task["is_saved"]
@@ -124,6 +126,7 @@ def wrapped_task(pid: int) -> WrappedTask | None:
         "command": [] if facts.rank else facts.command,
         "folder": os.fsencode(working_folder(pid)).decode(errors="replace"),
         "variables": "" if facts.rank else digest_of_variables(environment_of(pid)),
+        "withholds_exit": facts.withholds_exit,
     }
 
 

@@ -28,7 +28,7 @@ from cw_snapshot.coordinator.records.commands import digest_of_variables
 from cw_snapshot.coordinator.records.slurm import local_tasks
 from cw_snapshot.coordinator.records.store.directory import DirectoryStore
 from cw_snapshot.coordinator.schedulers import slurm_client, slurm_queue
-from cw_snapshot.coordinator.standby.slurm import on_begin, restorer, service
+from cw_snapshot.coordinator.standby.slurm import on_begin, on_term, restorer, service
 from cw_snapshot.coordinator.standby.slurm.caller import CallingTask
 from cw_snapshot.snapshot.runtimes.slurm_tasks import SlurmStepId
 from tests.release.schedulers import files
@@ -118,6 +118,7 @@ def _stand_ins(node: SlurmNode, now: float) -> Iterator[None]:
         (CallingTask, "of", lambda *_: node.caller),
         (on_begin, "wrapped_task", lambda _: node.task()),
         (on_begin, "_run_restorer", lambda *_: None),
+        (on_term, "has_handler", lambda *_: False),
         (restorer, "requester", mock.Mock()),
         (restorer, "load_settings", lambda *_: replace(node.settings, cluster=Path("cluster.json"))),
         (restorer, "open_store", lambda _: DirectoryStore(node.settings.state_dir)),

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import socket
 import threading
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -27,7 +26,6 @@ from cw_snapshot.coordinator.recovery.resume.other_runs import NewRun
 from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.standby.slurm import tasks
 from cw_snapshot.coordinator.standby.slurm.obstacles import may_launch_later
-from cw_snapshot.coordinator.standby.slurm.on_term import why_deliver
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.runtimes.slurm_tasks import SlurmStepId, has_mpi_client
 
@@ -188,7 +186,7 @@ def test_a_step_that_hangs_hides_no_other_and_costs_one_thread(monkeypatch):
     released = threading.Event()
     asked = []
 
-    def describe(daemon, _uid, is_batch):
+    def describe(daemon, _uid, _settings, is_batch):
         asked.append(daemon)
         released.wait(60 if daemon == 1 else 0)
         return {"reason": "mpi"}
@@ -213,21 +211,6 @@ def test_steps_that_swap_their_numbers_get_their_own_and_a_decision_is_final():
         record.start_anew(step, "late")
     assert [start.outcome for start in record.starts.values()] == ["restoring", "anew"]
     assert [step.id for step in record.unfinished] == ["step1"]
-
-
-@pytest.mark.parametrize(
-    ("save", "now", "holds"),
-    [
-        ("", 101, True),
-        ("", 140, False),
-        ("saving", 180, True),
-        ("saving", 195, False),
-        ("failed", 101, False),
-    ],
-)
-def test_how_long_sigterm_is_held(save, now, holds):
-    job = replace(JOB, preempted=100, ends=200)
-    assert (why_deliver(job, SlurmJobRecord(7, 1000, save=save), "0", now) == "") is holds
 
 
 @pytest.mark.parametrize(

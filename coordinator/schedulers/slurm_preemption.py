@@ -1,0 +1,97 @@
+"""Asks Slurm on which terms it preempts a job, and whether the job has submitted another."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.schedulers import slurm_client, slurm_queue
+from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
+
+_SPOOLED_SCRIPT = "slurm_script"
+"""The name of a job without --job-name that `sbatch $0` has submitted."""
+
+
+@dataclass(frozen=True, slots=True)
+class PreemptionTerms:
+    grace_seconds: int
+    requeues: bool
+    """Whether `PreemptMode` is REQUEUE, and not CANCEL."""
+
+
+def parse_seconds(text: str) -> int:
+    """Parse `120`, `00:02:00` or `1-00:00:00`; anything else is 0."""
+    match = re.fullmatch(r"(?:(?:(\d{1,5})-)?(\d{1,5}):(\d\d):)?(\d{1,9})", text)
+    if match is None:
+        return 0
+    days, hours, minutes, seconds = (int(part or 0) for part in match.groups())
+    return ((days * 24 + hours) * 60 + minutes) * 60 + seconds
+
+
+def terms_of(job: SqueueJob) -> PreemptionTerms:
+    """Return the terms of the job's partition, or with `PreemptType=preempt/qos` those of its QOS.
+
+    :raises SlurmRefusedError: as do all functions that ask Slurm.
+    """
+    configuration = slurm_queue.configuration()
+    if configuration.get("PreemptType") == "preempt/qos":
+        grace, mode = _terms_of_qos(job)
+    else:
+        words = ("scontrol", "-o", "show", "partition", job.partition)
+        output = slurm_client.run(f"describe partition {job.partition}", *words).stdout
+        fields = dict(word.partition("=")[::2] for word in output.split())
+        grace = fields.get("GraceTime", "")
+        mode = fields.get("PreemptMode", "")
+    if mode in ("", "cluster"):
+        mode = configuration.get("PreemptMode", "")
+    return PreemptionTerms(parse_seconds(grace), "REQUEUE" in mode.upper())
+
+
+def _terms_of_qos(job: SqueueJob) -> tuple[str, str]:
+    for number, qos in slurm_queue.rows(("JobID", "QOS"), f"--jobs={job.number}", "--states=all"):
+        if number == str(job.number):
+            words = ("sacctmgr", "-nP", "show", "qos", f"name={qos}", "format=GraceTime,PreemptMode")
+            with dropping(slurm_client.SlurmRefusedError):  # a node may not reach slurmdbd
+                output = slurm_client.run(f"describe QOS {qos}", *words).stdout
+                grace, _, mode = output.strip().partition("|")
+                return grace, mode
+    return "", ""
+
+
+@dataclass(frozen=True, slots=True)
+class SubmittedJob:
+    """A job that the same user has submitted from one of another job's nodes."""
+
+    number: str
+    is_same_script: bool
+    """Whether its name shows that it runs that other job's script."""
+
+
+def submitted_by(job: SqueueJob, since: float) -> list[SubmittedJob]:
+    """Return the jobs that this one may have submitted since a time. Slurm knows only from which host."""
+    fields = ("JobID", "Name", "SubmitTime", "RestartCnt", "AllocNodes", "State")
+    rows = slurm_queue.rows(fields, f"--user={job.uid}", "--states=all")
+    own_names = {name for number, name, *_ in rows if number == str(job.number)}
+    # A requeue renews a job's SubmitTime.
+    new_rows = [
+        (number, name, host)
+        for number, name, submitted, restarts, host, state in rows
+        if submitted.isdecimal() and int(submitted) >= int(since)
+        if number != str(job.number) and restarts == "0" and state != "CANCELLED"
+    ]
+    if not new_rows:
+        return []
+    output = slurm_client.run(
+        "describe the job's nodes", "scontrol", "-o", "show", "node", job.hostlist
+    ).stdout
+    hosts = {host.partition(".")[0] for host in (*job.nodes, *re.findall(r"NodeHostName=(\S+)", output))}
+    return [
+        SubmittedJob(number, is_same_script=name in (*own_names, _SPOOLED_SCRIPT))
+        for number, name, host in new_rows
+        if host.partition(".")[0] in hosts
+    ]
+
+
+def cancel(job: SqueueJob) -> None:
+    slurm_client.run(f"cancel job {job.name}", "scancel", job.name)

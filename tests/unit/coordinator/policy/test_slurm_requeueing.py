@@ -1,0 +1,109 @@
+"""When a Slurm job is requeued after its save, and when it is left to Slurm."""
+
+from dataclasses import replace
+
+import pytest
+
+from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey
+from cw_snapshot.coordinator.policy.slurm.requeueing import JobRequeuer
+from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveStage, SaveState, StopNotice
+from cw_snapshot.coordinator.records.slurm.job_record import StepSave
+from cw_snapshot.coordinator.schedulers import slurm_preemption, slurm_queue
+from cw_snapshot.coordinator.schedulers.slurm_preemption import SubmittedJob
+from tests.support.slurm_records import RecordedJob
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    made = RecordedJob(tmp_path, monkeypatch)
+    made.task = {"state": "terminating", "withholds_exit": True}
+    made.steps = {"0": "n[1-2]"}
+    made.has_snapshot = True
+    made.submitted = []
+    made.cancelled = []
+    made.requeuer = JobRequeuer(made.settings, made.documents, made.job, print)
+    monkeypatch.setattr(made.requeuer, "_survey", lambda _: {"0": StepSurvey([("n1", made.task)])})
+    monkeypatch.setattr(made.requeuer, "_finds_snapshot", lambda _: made.has_snapshot)
+    monkeypatch.setattr(slurm_queue, "running_steps", lambda _: {7: made.steps})
+    monkeypatch.setattr(slurm_preemption, "submitted_by", lambda *_: made.submitted)
+    monkeypatch.setattr(slurm_preemption, "cancel", made.cancelled.append)
+    return made
+
+
+def advance(site, stage=None, *, is_restarted=True):
+    """Return what has become of the job, after its save has reached a stage."""
+    if stage:
+        state = SaveState(StopNotice(1000, 1100, has_handler=stage is not SaveStage.STOPPED), stage)
+        save = StepSave(state, "fleet", "preemption", is_restarted)
+        site.change(lambda record: record.saves.update({"0": save}))
+    site.requeuer.advance()
+    if site.requeues:
+        return "requeued"
+    return "left" if site.record.save == "failed" else "waits"
+
+
+def test_a_stopped_job_is_requeued_at_once_and_once(site):
+    assert advance(site, SaveStage.SAVING) == "waits"
+    assert advance(site, SaveStage.STOPPED, is_restarted=False) == "requeued"
+    assert site.requeuer.advance()
+    assert site.requeues == 1
+    assert site.record.cause.resumes
+
+
+def test_a_saved_job_is_requeued_when_its_handler_has_finished(site):
+    assert advance(site, SaveStage.SIGNALLED) == "waits"
+    site.task["state"] = "exited"
+    assert advance(site) == "requeued"
+
+
+def test_a_saved_job_is_requeued_just_before_slurm_would_cancel_it(site):
+    site.now = 1097
+    assert advance(site, SaveStage.SIGNALLED, is_restarted=False) == "waits"
+    site.now = 1098
+    assert advance(site) == "requeued"
+
+
+def test_a_step_that_is_not_protected_keeps_its_grace_time(site):
+    site.steps["1"] = "n1"
+    assert advance(site, SaveStage.STOPPED) == "waits"
+    del site.steps["1"]
+    assert advance(site) == "requeued"
+
+
+@pytest.mark.parametrize(
+    ("has_snapshot", "is_restarted", "expected"),
+    [(True, True, "requeued"), (True, False, "left"), (False, True, "left")],
+)
+def test_a_job_that_missed_its_save_returns_if_slurm_requeues(site, has_snapshot, is_restarted, expected):
+    site.has_snapshot = has_snapshot
+    site.task["state"] = "exited"
+    assert advance(site, SaveStage.UNSAVED, is_restarted=is_restarted) == expected
+
+
+def test_a_save_whose_saver_hangs_is_given_up(site):
+    site.now = 1046
+    site.task["state"] = "exited"
+    assert advance(site, SaveStage.SAVING) == "requeued"
+    assert site.outcomes() == [("not-saved", "late")]
+
+
+def test_a_job_that_has_requeued_itself_is_not_requeued_again(site):
+    site.task["state"] = "exited"
+    site.job = replace(site.job, attempt=1)
+    advance(site, SaveStage.SIGNALLED)
+    assert not site.requeues
+
+
+def test_a_job_whose_handler_has_submitted_a_successor_does_not_run_twice(site):
+    site.task["state"] = "exited"
+    site.submitted = [SubmittedJob("8", is_same_script=True)]
+    assert advance(site, SaveStage.SIGNALLED) == "left"
+    assert site.outcomes() == [("started-anew", "own-restart")]
+
+
+@pytest.mark.parametrize("is_same_script", [True, False])
+def test_a_script_that_submits_itself_at_the_requeue_replaces_the_job(site, is_same_script):
+    assert advance(site, SaveStage.STOPPED) == "requeued"
+    site.submitted = [SubmittedJob("8", is_same_script)]
+    assert site.requeuer.advance()
+    assert len(site.cancelled) == is_same_script

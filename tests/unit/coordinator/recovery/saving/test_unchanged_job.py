@@ -1,0 +1,134 @@
+"""A save at a notice, with a stand-in for the take."""
+
+import time
+from dataclasses import replace
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.protocol.lifecycle.competing import SaveProgress
+from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost, SaveStage, SaveState, StopNotice
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
+from cw_snapshot.coordinator.records.directory import BusyError
+from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.recovery.saving import deadline, retries, unchanged_job
+from cw_snapshot.coordinator.recovery.saving.unchanged_job import SaveOrder, save_unchanged_job
+from cw_snapshot.errors import CwError, ExitCode
+
+
+class FullRepositoryError(CwError):
+    """The repository is full."""
+
+    code = "test-full"
+    exit_code = ExitCode.LOST
+
+
+class Job:
+    """Both the scheduler's side and the engine. `events` lists what has happened to the job."""
+
+    def __init__(self, settings):
+        self.settings = settings
+        self.events = []
+        self.upload = lambda progress: None
+
+    def change_save(self, edit):
+        self.state = edit(self.state)
+        return self.state
+
+    def await_signal(self):
+        self.events.append(f"signal, {self.state.stage}")
+
+    def take(self, request, _executor, _repository, progress):
+        self.events.append("pause")
+        self.upload(progress)
+        if request.before_release:
+            request.before_release()
+        self.events.append("release" if request.before_release else "kill")
+        return "report"
+
+    def save(self, grace, *, has_handler=False, **changes):
+        self.state = SaveState(StopNotice(time.time(), time.time() + grace, has_handler))
+        order = replace(SaveOrder("job", self.state, SaveCost(), work=1), **changes)
+        result = save_unchanged_job(order, self, self.settings, print)
+        assert result.state == self.state
+        return result.state
+
+
+@pytest.fixture
+def job(tmp_path, monkeypatch):
+    made = Job(Settings(tmp_path))
+    monkeypatch.setattr(unchanged_job, "take", made.take)
+    monkeypatch.setattr(unchanged_job, "with_gpus_of_job", lambda request, _: request)
+    monkeypatch.setattr(unchanged_job, "executor_for", lambda *_: None)
+    monkeypatch.setattr(unchanged_job, "open_repository", lambda _: None)
+    monkeypatch.setattr(retries, "_NEXT_TRY", retries._WHILE_BUSY / 10)
+    monkeypatch.setattr(deadline, "_REPORT_SECONDS", 0.1)
+    return made
+
+
+def test_a_job_without_a_handler_is_killed_once_it_is_saved(job):
+    assert job.save(60).stage is SaveStage.STOPPED
+    assert job.events == ["pause", "kill"]
+
+
+def test_a_handler_gets_its_signal_after_the_snapshot_and_before_it_runs_on(job):
+    assert job.save(60, has_handler=True).stage is SaveStage.SIGNALLED
+    assert job.events == ["pause", "signal, signalled", "release"]
+
+
+def test_a_job_whose_exit_cannot_be_withheld_gets_no_signal(job):
+    assert job.save(60, has_handler=True, can_signal=False).stage is SaveStage.STOPPED
+
+
+def test_a_save_that_cannot_fit_pauses_nothing(job):
+    assert job.save(60, has_handler=True, cost=SaveCost(40)).cause == OutcomeCause.SHORT_NOTICE
+    assert job.events == []
+
+
+def test_without_an_earlier_take_the_prediction_counts(job, monkeypatch):
+    plan = SimpleNamespace(durable_seconds=70, pause_seconds=1)
+    monkeypatch.setattr(unchanged_job, "plan_take", lambda *_: plan)
+    assert job.save(60, cost=None).cause == OutcomeCause.SHORT_NOTICE
+
+
+def test_a_late_take_is_interrupted(job):
+    job.upload = lambda _: time.sleep(60)
+    assert job.save(1, has_handler=True).cause == OutcomeCause.LATE
+    assert job.events == ["pause"]
+
+
+def test_a_take_that_fails_is_tried_three_times(job):
+    def fail(_):
+        raise FullRepositoryError()
+
+    job.upload = fail
+    state = job.save(60)
+    assert (state.cause, state.evidence) == (OutcomeCause.TAKE_FAILED, "The repository is full.")
+    assert job.events == ["pause"] * 3
+
+
+def test_a_migration_is_aborted_at_once_and_a_regular_take_later(job, monkeypatch):
+    aborted = []
+
+    def refuse(_):
+        if "take" not in aborted:
+            raise BusyError(job="job")
+
+    job.upload = refuse
+    monkeypatch.setattr(unchanged_job, "request_abort_of", lambda _, __, kinds: aborted.extend(kinds))
+    assert job.save(3).is_saved
+    assert aborted[:2] == ["migrate", "migrate"]
+
+
+def test_a_late_save_makes_way_for_one_that_rescues_more_work(job):
+    def upload_slowly(progress):
+        for done in range(1, 3000):
+            rival = SaveProgress("rival", time.time(), 60_000, 900, time.time() + 60, work=1000)
+            open_store(job.settings).update("saves/rival.json", lambda _, r=rival: msgspec.to_builtins(r))
+            progress.bytes_done(done * 20, 10_000_000)
+            time.sleep(0.01)
+
+    job.upload = upload_slowly
+    assert job.save(30).cause == OutcomeCause.STORE_BUSY

@@ -1,0 +1,66 @@
+"""On which terms Slurm preempts a job, and which jobs it has submitted."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cw_snapshot.coordinator.schedulers import slurm_client, slurm_preemption, slurm_queue
+from cw_snapshot.coordinator.schedulers.slurm_preemption import PreemptionTerms, SubmittedJob, parse_seconds
+from tests.support.slurm_records import RUNNING_JOB
+
+
+@given(st.integers(0, 10**8))
+def test_each_way_of_writing_a_time_is_read(seconds):
+    days, rest = divmod(seconds, 86400)
+    clock = f"{rest // 3600:02}:{rest // 60 % 60:02}:{rest % 60:02}"
+    assert parse_seconds(str(seconds)) == parse_seconds(f"{days}-{clock}") == seconds
+    assert parse_seconds(clock) == rest
+
+
+@given(st.text("0123456789:-NA/ ٣") | st.text())
+def test_any_text_is_a_time(text):
+    assert parse_seconds(text) >= 0
+
+
+def answer(monkeypatch, rows, **outputs):
+    monkeypatch.setattr(slurm_queue, "rows", lambda *_: rows)
+    monkeypatch.setattr(slurm_client, "run", lambda _, name, *__: SimpleNamespace(stdout=outputs[name]))
+
+
+@pytest.mark.parametrize(
+    ("kind", "mode", "expected"),
+    [
+        ("partition_prio", "REQUEUE", PreemptionTerms(120, requeues=True)),
+        ("partition_prio", "CANCEL", PreemptionTerms(120, requeues=False)),
+        ("qos", "cancel", PreemptionTerms(30, requeues=False)),
+        ("qos", "cluster", PreemptionTerms(30, requeues=True)),
+    ],
+)
+def test_the_terms_are_those_of_the_partition_or_the_qos(monkeypatch, kind, mode, expected):
+    configuration = {"PreemptType": f"preempt/{kind}", "PreemptMode": "GANG,REQUEUE"}
+    monkeypatch.setattr(slurm_queue, "configuration", lambda: configuration)
+    partition = f"PartitionName=main GraceTime=120 PreemptMode={mode}"
+    answer(monkeypatch, [["7", "low"]], scontrol=partition, sacctmgr=f"00:00:30|{mode}\n")
+    assert slurm_preemption.terms_of(replace(RUNNING_JOB, partition=f"{kind}-{mode}")) == expected
+
+
+def test_a_successor_was_submitted_since_the_notice_from_one_of_the_jobs_nodes(monkeypatch):
+    rows = [
+        ["7", "train", "110", "1", "login", "RUNNING"],
+        ["8", "train", "110", "0", "n1", "PENDING"],
+        ["9", "slurm_script", "110", "0", "gpu2.example", "PENDING"],
+        ["10", "report", "110", "0", "n2", "PENDING"],
+        ["11", "train", "110", "0", "login", "PENDING"],
+        ["12", "train", "90", "0", "n1", "PENDING"],
+        ["13", "train", "110", "1", "n1", "PENDING"],
+        ["14", "train", "110", "0", "n1", "CANCELLED"],
+    ]
+    answer(monkeypatch, rows, scontrol="NodeName=n1 NodeHostName=n1\nNodeName=n2 NodeHostName=gpu2")
+    assert slurm_preemption.submitted_by(RUNNING_JOB, 100) == [
+        SubmittedJob("8", is_same_script=True),
+        SubmittedJob("9", is_same_script=True),
+        SubmittedJob("10", is_same_script=False),
+    ]

@@ -1,0 +1,135 @@
+"""What an agent answers a Slurm task that has got a SIGTERM, or has exited."""
+
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost, SaveState
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
+from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, FleetRule, SaveOptions
+from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause
+from cw_snapshot.coordinator.records.slurm.saves import change_save
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+from cw_snapshot.coordinator.schedulers import slurm_preemption
+from cw_snapshot.coordinator.standby.slurm import on_term, saver_start
+from cw_snapshot.coordinator.standby.slurm.on_ended import record_end
+from cw_snapshot.coordinator.standby.slurm.on_exit import must_withhold
+from cw_snapshot.coordinator.standby.slurm.on_term import must_hold
+from tests.support.slurm_records import RecordedJob
+
+RULE = FleetRule("fleet", "protect", ["*"], ["*"], ["*"], False, 60, SaveOptions(600))
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    made = RecordedJob(tmp_path, monkeypatch)
+    made.has_handler = False
+    made.savers = []
+    made.documents.publish(FleetDocument([RULE]))
+    monkeypatch.setattr(on_term, "has_handler", lambda *_: made.has_handler)
+    monkeypatch.setattr(saver_start, "start_saver", lambda _, __, step: made.savers.append(step["step"]))
+    monkeypatch.setattr(slurm_preemption, "terms_of", lambda _: slurm_preemption.PreemptionTerms(100, True))
+    return made
+
+
+def edit_save(site, edit):
+    change_save(site.documents, site.record, "0", edit)
+
+
+def begin_save(site):
+    assert must_hold(site.task())
+    edit_save(site, lambda state: state.begun(SaveCost(), site.now))
+
+
+def test_the_node_of_rank_0_starts_the_save_without_a_runner(site):
+    assert must_hold(site.task(rank=1))
+    assert not site.savers
+    assert must_hold(site.task())
+    assert site.savers == ["0"]
+    assert site.record.cause is RequeueCause.PREEMPTION
+
+
+def test_a_policy_with_before_hooks_leaves_the_start_to_the_runner_for_a_while(site):
+    site.documents.publish(FleetDocument([replace(RULE, save=SaveOptions(600, has_before_hooks=True))]))
+    assert must_hold(site.task())
+    assert not site.savers
+    site.now = 1031
+    assert not must_hold(site.task())
+
+
+@pytest.mark.parametrize("change", [{"preempted": 0}, {"may_requeue": False}, {"state": "COMPLETING"}])
+def test_only_a_preemption_that_a_save_can_outlive_is_held(site, change):
+    site.job = replace(site.job, **change)
+    assert not must_hold(site.task())
+    assert not must_withhold(site.task(), 0)
+
+
+def test_an_unprotected_step_gets_its_signal_at_once(site):
+    site.change(lambda record: record.reasons.update({"0": UnprotectedReason("mpi", "")}))
+    assert not must_hold(site.task())
+
+
+@pytest.mark.parametrize(("has_handler", "held_until"), [(False, 1095), (True, 1045)])
+def test_the_signal_is_held_only_so_long_although_the_saver_hangs(site, has_handler, held_until):
+    site.has_handler = has_handler
+    begin_save(site)
+    site.now = held_until - 1
+    assert must_hold(site.task())
+    site.now = held_until + 1
+    assert not must_hold(site.task())
+
+
+def test_one_rank_with_a_handler_shortens_the_wait_of_all(site):
+    begin_save(site)
+    site.has_handler = True
+    assert must_hold(site.task(rank=1))
+    site.has_handler = False
+    site.now = 1046
+    assert not must_hold(site.task())
+
+
+def test_a_save_that_is_given_up_releases_the_signal_and_is_counted_once(site):
+    begin_save(site)
+    for _ in range(2):
+        edit_save(site, lambda state: state.given_up(OutcomeCause.TAKE_FAILED))
+    assert not must_hold(site.task())
+    assert site.outcomes() == [("not-saved", "take-failed")]
+
+
+@pytest.mark.parametrize("by_itself", [False, True])
+def test_a_handler_that_exits_with_0_completes_nothing(site, by_itself):
+    """Rank 0 exits by itself if another rank has had its signal first, and has told it to stop."""
+    site.has_handler = True
+    begin_save(site)
+    edit_save(site, partial(SaveState.durable, is_stopped=False))
+    assert not must_hold(site.task())
+    record_end(site.task(), 0, by_itself=by_itself)
+    assert site.record.running_step("0")
+    assert must_withhold(site.task(), 0)
+
+
+def test_a_step_that_finishes_while_its_signal_is_held_lets_its_script_go_on(site):
+    site.has_handler = True
+    begin_save(site)
+    record_end(site.task(), 0, by_itself=True)
+    assert not must_withhold(site.task(), 0)
+
+
+def test_an_exit_is_released_if_the_job_is_left_to_slurm_or_slurm_lets_it_live(site):
+    begin_save(site)
+    site.now = 1161
+    assert not must_withhold(site.task(), 0)
+    site.now = 1002
+    site.change(lambda record: setattr(record, "save", "failed"))
+    assert not must_withhold(site.task(), 0)
+
+
+@pytest.mark.parametrize(("is_saved", "prefers_own"), [(True, False), (False, True)])
+def test_the_next_attempt_knows_whether_the_jobs_own_checkpoint_may_win(site, is_saved, prefers_own):
+    begin_save(site)
+    if is_saved:
+        edit_save(site, partial(SaveState.durable, is_stopped=False))
+    site.change(lambda record: record.begin_attempt(1, 2000, "n3", RequeueCause.OTHER))
+    (step,) = site.record.resumable
+    assert step.last_end.prefers_own_checkpoint is prefers_own
