@@ -7,6 +7,7 @@ Invariant: saved work is given up only for a named cause, and never while a rest
 
 from __future__ import annotations
 
+import signal
 from dataclasses import dataclass
 
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
@@ -15,6 +16,8 @@ MOST_RESTORE_FAILURES = 2
 """How many restores may fail. More than one, since the first may have failed only because an agent died."""
 _LATE_SECONDS = 60.0
 """A take may begin this late and not count as missed, as when it has waited for another job's."""
+_SENT_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGKILL, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+"""With these, people and schedulers end a job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +90,14 @@ class LastEnd:
         it costs at most the policy's interval.
         """
         return not self.is_saved and (self.had_signal or self.missed_take)
+
+
+def is_own_exit(exit_code: int) -> bool:
+    """Return whether a job has failed by itself.
+
+    :param exit_code: for a death by signal N, either -N or 128 + N.
+    """
+    return exit_code != 0 and -exit_code not in _SENT_SIGNALS and exit_code - 128 not in _SENT_SIGNALS
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,21 +2,23 @@
 
 from dataclasses import replace
 from functools import partial
+from unittest import mock
 
 import pytest
 
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost, SaveState
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
+from cw_snapshot.coordinator.protocol.lifecycle.start import OwnFailure
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, FleetRule, SaveOptions
-from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause
+from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, StepStartDecision
 from cw_snapshot.coordinator.records.slurm.saves import change_save
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.schedulers import slurm_preemption
-from cw_snapshot.coordinator.standby.slurm import on_term, saver_start
+from cw_snapshot.coordinator.standby.slurm import on_exit, on_term, saver_start
 from cw_snapshot.coordinator.standby.slurm.on_ended import record_end
 from cw_snapshot.coordinator.standby.slurm.on_exit import must_withhold
 from cw_snapshot.coordinator.standby.slurm.on_term import must_hold
-from tests.support.slurm_records import RecordedJob
+from tests.support.slurm_records import STEP_ID, RecordedJob
 
 RULE = FleetRule("fleet", "protect", ["*"], ["*"], ["*"], False, 60, SaveOptions(600))
 
@@ -133,3 +135,47 @@ def test_the_next_attempt_knows_whether_the_jobs_own_checkpoint_may_win(site, is
     site.change(lambda record: record.begin_attempt(1, 2000, "n3", RequeueCause.OTHER))
     (step,) = site.record.resumable
     assert step.last_end.prefers_own_checkpoint is prefers_own
+
+
+FAILED = 1 << 8
+
+
+@pytest.fixture
+def resumed(site, monkeypatch):
+    """The job repeats the work that a node's death has cost it, and has checkpoints."""
+
+    def resume(record):
+        record.starts["0"] = StepStartDecision("resumed", STEP_ID)
+        record.steps[0].would_have_restarted = True
+
+    site.change(resume)
+    site.job = replace(site.job, preempted=0)
+    site.has_lost_node = False
+    monkeypatch.setattr(on_exit, "tree_store", mock.Mock())
+    monkeypatch.setattr(on_exit.lost_work, "own_failure", lambda _, **facts: OwnFailure(True, True, **facts))
+    monkeypatch.setattr(on_exit, "_has_lost_node", lambda *_: site.has_lost_node)
+    return site
+
+
+def test_a_resumed_job_that_fails_is_requeued_once_to_start_from_the_top(resumed):
+    assert not must_withhold(resumed.task(state="restored"), 0)
+    assert must_withhold(resumed.task(state="restored"), FAILED)
+    assert must_withhold(resumed.task(rank=1, state="exited"), FAILED)
+    assert resumed.requeues == 1
+    resumed.change(lambda record: record.begin_attempt(1, 2000, "n3", RequeueCause.NODE_FAILURE))
+    assert not resumed.record.resumable
+    assert not must_withhold(resumed.task(), FAILED)
+
+
+def test_a_second_nodes_death_does_not_cost_the_snapshot(resumed):
+    resumed.has_lost_node = True
+    assert not must_withhold(resumed.task(state="restored"), FAILED)
+    resumed.change(lambda record: record.begin_attempt(1, 2000, "n3", RequeueCause.NODE_FAILURE))
+    assert resumed.record.resumable
+
+
+def test_a_failure_stands_after_a_sigterm_or_if_the_twin_was_not_restarted(resumed):
+    assert not must_withhold(resumed.task(state="terminating"), FAILED)
+    resumed.change(lambda record: setattr(record.steps[0], "would_have_restarted", False))
+    assert not must_withhold(resumed.task(state="restored"), FAILED)
+    assert not resumed.requeues

@@ -10,6 +10,7 @@ from cw_snapshot.coordinator.protocol.lifecycle.start import (
     OwnFailure,
     RestartFacts,
     StartAnew,
+    is_own_exit,
     why_start_anew,
 )
 
@@ -55,3 +56,8 @@ def test_a_resumed_job_that_fails_starts_anew_only_if_its_twin_did():
     assert failure.starts_anew
     for name in ("is_repeating_work", "has_checkpoints", "would_have_restarted", "has_lost_node"):
         assert not replace(failure, **{name: not getattr(failure, name)}).starts_anew
+
+
+def test_an_end_that_somebody_has_asked_for_is_no_failure_of_the_jobs_own():
+    assert all(map(is_own_exit, (1, 2, -11, 134)))
+    assert not any(map(is_own_exit, (0, -9, -15, 130, 137, 143)))
