@@ -6,6 +6,7 @@
     python -m tests.support.simulation containers:0-49 containers-death:0   # the job runs in containers
     python -m tests.support.simulation relayed-17 relayed-death   # any of these, through relays
     python -m tests.support.simulation late-cpu:0-9 late-gpu:0-9            # takes with late nodes
+    python -m tests.support.simulation slurm:0-199      # unchanged Slurm jobs, each against its twin
 
 Each seed runs in a fork of this process, so that none leaves anything to the next.
 """
@@ -63,6 +64,11 @@ def _scenario_of(name: str) -> tuple[Plan, type]:
         from tests.support.simulation.containers.scenario import ContainerScenario
 
         return plan_named(story, int(seed or 0)), ContainerScenario
+    if story == "slurm":
+        from tests.support.simulation.slurm.plan import slurm_plan
+        from tests.support.simulation.slurm.scenario import SlurmScenario
+
+        return slurm_plan(int(seed or 0)), SlurmScenario
     if story in ("late-cpu", "late-gpu"):
         from tests.support.simulation.late_nodes.plan import late_plan
         from tests.support.simulation.late_nodes.scenario import LateScenario
@@ -105,6 +111,7 @@ def _simulate(name: str, folder: Path, *, debug: bool) -> dict[str, Any]:
 
 def _in_a_fork(name: str, *, debug: bool) -> dict[str, Any]:
     _scenario_of(name)  # so that no fork pays for the imports
+    replacements.index_names()
     place = _SHARED_MEMORY if os.access(_SHARED_MEMORY, os.W_OK) else None
     with tempfile.TemporaryDirectory(prefix="cw-simulation-", dir=place) as folder:
         reading, writing = os.pipe()

@@ -76,6 +76,16 @@ class SimulatedCluster:
         }
         if setup.shared_store:
             cluster["store"] = {"etcd": {"endpoints": ["store:2379"]}}
+        (self._folder / "states").mkdir()
+        (self._folder / "config.yaml").write_text("{}")
+        (self._folder / "cluster.json").write_text(json.dumps(cluster))
+        (self._folder / "policy.yaml").write_text(json.dumps({"version": 1, "policies": [self._policy()]}))
+        Repository.init(backend)
+        for node in self.nodes:
+            self.start_daemon(node)
+
+    def _policy(self) -> dict[str, Any]:
+        setup = self.setup
         policy = {
             "name": "heal",
             "selector": {"job_id": "*"},
@@ -90,13 +100,7 @@ class SimulatedCluster:
             # The alert about a failed migration stays for `window`, so that is short.
             intervals = {"every": "3s", "window": "10s", "cool_down": "15s"}
             policy["migrate"] = {"on": ["drain"], "per_hour": 50, **intervals}
-        (self._folder / "states").mkdir()
-        (self._folder / "config.yaml").write_text("{}")
-        (self._folder / "cluster.json").write_text(json.dumps(cluster))
-        (self._folder / "policy.yaml").write_text(json.dumps({"version": 1, "policies": [policy]}))
-        Repository.init(backend)
-        for node in self.nodes:
-            self.start_daemon(node)
+        return policy
 
     def environment(self, machine: Machine) -> dict[str, str]:
         return {

@@ -23,6 +23,7 @@ import sys
 import threading
 import time
 import traceback
+from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from types import SimpleNamespace
@@ -42,6 +43,11 @@ _SLOWER_POLLS = {
     "coordinator.policy.election:_INTERVAL": 2.0,
 }
 """Polls that find nothing would take most of a seed's time. No promise may depend on their intervals."""
+originals: dict[str, Any] = {}
+"""What `replace_the_rest` has replaced, by path, for a kind of seed that needs the real thing."""
+_indexed_modules: set[str] = set()
+_names: defaultdict[int, list[tuple[dict[str, Any], str]]] = defaultdict(list)
+"""By the id of a callable."""
 
 
 def _nothing(*_: object, **__: object) -> None:
@@ -155,14 +161,27 @@ def _import_the_product() -> None:
         importlib.import_module(name)
 
 
+def index_names() -> None:
+    """Note under which names the product's modules have each callable. That touches most of this process's
+    memory, so it is cheaper before a fork than after it.
+    """
+    for name in sys.modules.keys() - _indexed_modules:
+        _indexed_modules.add(name)
+        namespace = vars(sys.modules[name]) if name.startswith("cw_snapshot.") else {}
+        for key, value in namespace.items():
+            if callable(value):
+                _names[id(value)].append((namespace, key))
+
+
 def _rebind(replacements: dict[object, object]) -> None:
-    """Replace these objects under every name that a module of the product has for them."""
-    by_id = {id(real): stand_in for real, stand_in in replacements.items()}
-    for name, module in list(sys.modules.items()):
-        if name.startswith("cw_snapshot."):
-            vars(module).update(
-                {key: by_id[id(value)] for key, value in vars(module).items() if id(value) in by_id}
-            )
+    """Replace these functions and classes under every name that a module of the product has for them."""
+    index_names()
+    moves = [(real, stand_in, _names.pop(id(real), [])) for real, stand_in in replacements.items()]
+    for real, stand_in, names in moves:
+        for namespace, key in names:
+            if namespace[key] is real:
+                namespace[key] = stand_in
+                _names[id(stand_in)].append((namespace, key))
 
 
 def _product(path: str) -> Any:
@@ -353,7 +372,13 @@ def replace_the_rest() -> None:
             scheduler.fail("defect: " + "".join(traceback.format_exception(error)))
         return error_document(error)
 
-    stand_ins = {_product(path): stand_in for path, stand_in in _stand_ins().items()}
+    by_path = _stand_ins()
+    originals.update({path: _product(path) for path in by_path})
+    # Each path gets an object of its own, so that it can be replaced again without the others.
+    stand_ins = {
+        originals[path]: partial(stand_in) if stand_in in (_nothing, _no_findings) else stand_in
+        for path, stand_in in by_path.items()
+    }
     stand_ins[error_document] = fail_at_defects
     _rebind(stand_ins | {witness_of: own_witness, ThreadPoolExecutor: threads.ThreadPool})
     for name in ("storage.catalog.repository", "coordinator.diagnostics.clock_skew"):

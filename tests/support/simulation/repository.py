@@ -14,7 +14,12 @@ from typing import Any
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import Backend, StoredObject
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.errors import ChunkMissingError, ObjectMissingError, StoreUnreachableError
+from cw_snapshot.storage.errors import (
+    ChunkMissingError,
+    ObjectMissingError,
+    StoreFullError,
+    StoreUnreachableError,
+)
 from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.write.stats import WriteStats
@@ -32,6 +37,7 @@ class MemoryBackend(Backend):
         self.machine = Machine("repository", "127.77.0.251")
         self.objects: dict[str, tuple[bytes, float]] = {}
         self.on_put: Callable[[str, bytes], None] = lambda _name, _data: None
+        self.is_full = False
 
     def _request(self, verb: str, name: str) -> None:
         scheduler.call(f"repository {verb} {name.partition('/')[0]}")
@@ -47,6 +53,8 @@ class MemoryBackend(Backend):
 
     def put_if_absent(self, name: str, data: bytes, *, replacing: bool = False) -> bool:
         self._request("put", name)
+        if self.is_full:
+            raise StoreFullError(store=self.location, what="No space left on device")
         if name in self.objects and not replacing:
             return False
         self.objects[name] = bytes(data), self.clock()
@@ -118,13 +126,16 @@ class Upload:
         self._take = take
 
     def finish(self) -> ManifestRef:
-        scheduler.sleep(scheduler.random.uniform(0.1, 2))
+        self._send_pages()
         self.metadata = self._take.metadata()
         manifest = json.dumps(self.metadata).encode()
         digest = hashlib.sha256(manifest).hexdigest()
         self._backend.put(pages_name(digest), b"")
         self._backend.put(layout.manifest_name(digest), manifest)
         return ManifestRef(digest, len(manifest))
+
+    def _send_pages(self) -> None:
+        scheduler.sleep(scheduler.random.uniform(0.1, 2))
 
     def close(self) -> None:
         pass

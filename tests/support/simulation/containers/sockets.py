@@ -30,6 +30,12 @@ class PacketSocket:
         theirs.peer = ours
         return ours, theirs
 
+    def __enter__(self) -> PacketSocket:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
     def settimeout(self, seconds: float) -> None:
         self._timeout = seconds
 

@@ -7,6 +7,7 @@ pods. The stand-in for a restore does the same from a dump's memory. All else fo
 from __future__ import annotations
 
 import json
+import os
 import signal
 from collections.abc import Callable
 from copy import deepcopy
@@ -15,7 +16,7 @@ from pathlib import Path
 
 from cw_snapshot.snapshot.process.launch import LaunchedTree
 from tests.support.simulation.job import Cause, job
-from tests.support.simulation.scheduler import Machine, scheduler
+from tests.support.simulation.scheduler import EPOCH, Machine, scheduler
 from tests.support.simulation.twins.plan import Episode, Handler, JobKind, Loading, TwinPlan
 
 SCRATCH = "scratch"
@@ -24,6 +25,7 @@ _CHECKPOINT = "checkpoint-"
 _KEPT_CHECKPOINTS = 2
 _ASKS_STATUS_BEFORE = 2
 """So many steps before an episode's end, the product is asked whether the job is protected."""
+_STEPS_AFTER_EVENTS = 8
 _EXIT_CODES = {Handler.EXITS_1: 1, Handler.CLEANS_UP: 143}
 
 
@@ -156,6 +158,7 @@ class Rank:
         if self._status and self.cause not in (Cause.NODE, Cause.CONTAINER, Cause.UNDO):
             exit_code = 128 + number if number else self.process.status
             self._status.write_text(json.dumps({"exit_code": exit_code, "signal": number}))
+            os.utime(self._status, (EPOCH + scheduler.now,) * 2)
 
 
 class Attempt:
@@ -302,6 +305,10 @@ class JobCopy:
     _highest_step: int = 0
     _next: Interruption | None = None
 
+    @property
+    def folder(self) -> str:
+        return f"/work/{self.name}"
+
     def command(self) -> list[str]:
         """Return what its script would run now."""
         steps = checkpoint_steps(self.files)
@@ -333,6 +340,11 @@ class JobCopy:
         written = (name for name, file in self.files.items() if file.written_at > moment)
         return [name for name in written if name.startswith(_CHECKPOINT)]
 
+    def checkpoint_times(self) -> dict[str, float]:
+        """Return when each checkpoint was written. Those that are set aside count too."""
+        files = self.set_aside | self.files
+        return {name: file.written_at for name, file in files.items() if name.startswith(_CHECKPOINT)}
+
     def rewind(self, moment: float) -> None:
         """Do to the files what a restore does. A checkpoint that the job has deleted does not come back."""
         self.set_aside |= {name: self.files.pop(name) for name in self.files_after(moment)}
@@ -348,6 +360,18 @@ class JobCopy:
         for attempt in list(self.attempts):
             if attempt.living():
                 attempt.tick()
+
+    @property
+    def is_past_all_events(self) -> bool:
+        """Whether it runs again after its last event, and has gone beyond all earlier attempts by some steps.
+        Its remaining steps need take no time, which saves a third of a seed's cost.
+        """
+        if len(self.interruptions) < len(self.plan.episodes):
+            return False
+        *earlier, last = self.attempts
+        reached = max((attempt.memory.step for attempt in earlier), default=self.plan.length)
+        is_beyond = last.memory.step >= max(reached, last.first_step) + _STEPS_AFTER_EVENTS
+        return is_beyond and last.runs and last is not self.interruptions[-1].attempt
 
     def on_progress(self, attempt: Attempt) -> None:
         step = attempt.memory.step

@@ -37,7 +37,7 @@ class End(StrEnum):
 
 
 class Trouble(StrEnum):
-    """What else goes wrong. It lasts until the job runs again, or has ended for good."""
+    """What else goes wrong. It lasts until the job runs again or has ended, apart from an agent's death."""
 
     NONE = "none"
     SLOW_STORE = "the repository is slow"
@@ -81,6 +81,8 @@ class Episode:
     """How many steps before the end the trouble begins."""
     delay: float = 1.0
     """The seconds from the notice to the death of an agent."""
+    agent_away: float = 2.0
+    """The seconds until that agent is started again."""
     queued: float = 3.0
     """For how many seconds the job then waits for nodes."""
 
@@ -133,6 +135,7 @@ def _episode(chance: random.Random, after_step: int) -> Episode:
         trouble=trouble,
         lead=lead,
         delay=round(chance.uniform(0, 4), 2),
+        agent_away=chance.choice((2.0, 2.0, 20.0)),
         queued=chance.choice((1.0, 3.0, 12.0)),
     )
 

@@ -1,0 +1,1 @@
+"""Unchanged Slurm jobs in the twin test."""

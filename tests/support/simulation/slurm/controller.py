@@ -1,0 +1,264 @@
+"""A model of slurmctld and slurmstepd: the queue, preemption, requeues, failed nodes, and a job's steps."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Protocol
+
+from tests.support.simulation.scheduler import Machine, Process, scheduler
+from tests.support.simulation.slurm.plan import SlurmSite
+from tests.support.simulation.twins.job import Attempt, JobCopy, Rank
+
+BATCH = "batch"
+_TIME_LIMIT = 86400.0
+_SCRIPT_SECONDS = 0.3
+"""From a script's start to that of its step, and from that step's end to its own."""
+
+
+class Task(Protocol):
+    """A child of slurmstepd."""
+
+    process: Process
+
+    def terminate(self) -> None:
+        """Send it Slurm's SIGTERM."""
+
+    def kill(self) -> None:
+        """Kill all processes of its cgroup."""
+
+
+@dataclass(eq=False)
+class Step:
+    job: SlurmJob
+    name: str
+    command: list[str]
+    nodes: Sequence[Machine]
+    variables: dict[str, str] = field(default_factory=dict)
+    tasks: list[Task] = field(default_factory=list)
+    statuses: list[int] = field(default_factory=list)
+    """Of the tasks whose end has been reported. A dead node reports none."""
+    attempt: Attempt | None = None
+    """The one that its tasks have started from the top."""
+
+    @property
+    def has_ended(self) -> bool:
+        return len(self.statuses) == len(self.nodes)
+
+    def start_rank(self, number: int) -> Rank:
+        copy = self.job.copy
+        self.attempt = self.attempt or copy.start_from_the_top(None if self.name == BATCH else self.command)
+        rank = Rank(self.attempt, number, self.nodes[number])
+        rank.resume()
+        return rank
+
+
+class Script:
+    """The shell of a batch script whose one command is `srun`. It has no trap, and exits as srun does."""
+
+    def __init__(self, batch: Step, variables: dict[str, str]) -> None:
+        self.process = scheduler.new_process(batch.nodes[0], "sh")
+        batch.job.script = self
+        scheduler.after(_SCRIPT_SECONDS, lambda: self.process.alive and batch.job.srun(variables))
+
+
+@dataclass(eq=False)
+class SlurmJob:
+    controller: Controller
+    number: int
+    copy: JobCopy
+    uses_srun: bool
+    submitted: float
+    submit_host: str = "login"
+    state: str = "PENDING"
+    next_state: str = ""
+    """While it is COMPLETING."""
+    restarts: int = 0
+    nodes: list[Machine] = field(default_factory=list)
+    steps: dict[str, Step] = field(default_factory=dict)
+    script: Script | None = None
+    started: float = 0.0
+    ends: float = 0.0
+    preempted: float = 0.0
+    queued: float = 0.0
+    """For how long it waits for nodes when it is pending next."""
+    predecessor: SlurmJob | None = None
+
+    @property
+    def has_ended(self) -> bool:
+        return self.state not in ("PENDING", "RUNNING", "COMPLETING")
+
+    def srun(self, variables: dict[str, str]) -> None:
+        if self.state == "RUNNING":
+            self.controller.launch(Step(self, "0", self.copy.command(), self.nodes, variables))
+
+
+class PlainTask:
+    """A task that no plugin has wrapped."""
+
+    def __init__(self, step: Step, rank: int) -> None:
+        self.process = start_command(step, rank, {}).process
+
+    def terminate(self) -> None:
+        scheduler.send_signal(self.process, signal.SIGTERM)
+
+    def kill(self) -> None:
+        scheduler.end_process(self.process, -signal.SIGKILL)
+
+
+def start_command(step: Step, rank: int, variables: dict[str, str]) -> Rank | Script:
+    is_shell = step.name == BATCH and step.job.uses_srun
+    return Script(step, variables) if is_shell else step.start_rank(rank)
+
+
+class Controller:
+    """:param start_task: starts the task of a step with a rank."""
+
+    def __init__(
+        self, site: SlurmSite, nodes: Sequence[Machine], start_task: Callable[[Step, int], Task]
+    ) -> None:
+        self.site = site
+        self.nodes = list(nodes)
+        self.down: set[Machine] = set()
+        self.jobs: dict[int, SlurmJob] = {}
+        self.grace = 0
+        """The partition's `GraceTime`."""
+        self._start_task = start_task
+        self._next_node = 0
+
+    def _note(self, job: SlurmJob, text: str) -> None:
+        scheduler.note(f"job {job.number} ({job.copy.name}) {text}", "slurm")
+
+    def _later(self, seconds: float, job: SlurmJob, event: Callable[[], object]) -> None:
+        """Call `event`, unless the job has another state or attempt by then."""
+        before = (job.state, job.restarts)
+        scheduler.after(seconds, lambda: (job.state, job.restarts) == before and event())
+
+    # -- starts -------------------------------------------------------------------------
+
+    def submit(self, copy: JobCopy, *, uses_srun: bool) -> SlurmJob:
+        job = SlurmJob(self, len(self.jobs) + 1, copy, uses_srun, scheduler.now)
+        self.jobs[job.number] = job
+        self._later(0.1, job, partial(self._schedule, job))
+        return job
+
+    def submit_successor(self, job: SlurmJob, host: Machine) -> None:
+        successor = self.submit(job.copy, uses_srun=job.uses_srun)
+        successor.submit_host = host.name
+        successor.predecessor = job
+        self._note(job, f"submits job {successor.number}")
+
+    def _schedule(self, job: SlurmJob) -> None:
+        others = (other for other in self.jobs.values() if other.copy is not job.copy)
+        taken = {node for other in others for node in other.nodes}
+        in_turn = self.nodes[self._next_node :] + self.nodes[: self._next_node]
+        free = [node for node in in_turn if node not in taken | self.down]
+        predecessor = job.predecessor
+        if len(free) < job.copy.kind.ranks or (predecessor and predecessor.nodes):
+            self._later(1, job, partial(self._schedule, job))
+            return
+        if predecessor:  # it waits for nodes as long as a requeued job would
+            job.predecessor = None
+            self._later(predecessor.queued, job, partial(self._schedule, job))
+            return
+
+        job.nodes = sorted(free[: job.copy.kind.ranks], key=self.nodes.index)
+        self._next_node = (self._next_node + 1) % len(self.nodes)
+        job.state = "RUNNING"
+        job.started = scheduler.now
+        job.ends = scheduler.now + _TIME_LIMIT if self.site.has_time_limit else 0.0
+        self._note(job, f"starts on {','.join(node.name for node in job.nodes)}")
+        self.launch(Step(job, BATCH, ["slurm_script"], job.nodes[:1]))
+
+    def launch(self, step: Step) -> None:
+        step.job.steps[step.name] = step
+        for rank, node in enumerate(step.nodes):
+            if node.up:
+                task = self._start_task(step, rank)
+                step.tasks.append(task)
+                task.process.at_exit.append(partial(self._on_exit, step, task.process))
+
+    # -- ends ---------------------------------------------------------------------------
+
+    def _on_exit(self, step: Step, process: Process) -> None:
+        if process.machine.up:
+            scheduler.after(0.02, partial(self._report_exit, step, process.status))
+
+    def _report_exit(self, step: Step, status: int) -> None:
+        job = step.job
+        step.statuses.append(status)
+        if job.steps.get(step.name) is not step:
+            return
+        if job.state == "COMPLETING":
+            self._release_if_idle(job)
+        elif step.name == BATCH:
+            self._on_script_exit(job, status)
+        elif step.has_ended:
+            worst = max(128 - status if status < 0 else status for status in step.statuses)
+            scheduler.after(_SCRIPT_SECONDS, partial(scheduler.end_process, job.script.process, worst))
+
+    def _on_script_exit(self, job: SlurmJob, status: int) -> None:
+        if job.preempted and self.site.preempts_early_exits:
+            self._end_grace_time(job)
+        else:
+            self._deallocate(job, "FAILED" if status else "COMPLETED")
+
+    def preempt(self, job: SlurmJob, grace: int) -> None:
+        """Begin the grace time. Slurm signals the steps, but not the batch script."""
+        self.grace = grace
+        job.preempted = scheduler.now
+        job.ends = job.ends and scheduler.now + grace
+        for step in job.steps.values():
+            for task in step.tasks if step.name != BATCH else ():
+                task.terminate()
+        self._later(grace + self.site.lateness, job, partial(self._end_grace_time, job))
+
+    def _end_grace_time(self, job: SlurmJob) -> None:
+        self.requeue(job) if self.site.requeues else self._deallocate(job, "PREEMPTED")
+
+    def fail_node(self, node: Machine) -> None:
+        self.down.add(node)
+        for job in self.jobs.values():
+            if node in job.nodes and job.state == "RUNNING":
+                self.requeue(job)
+
+    def requeue(self, job: SlurmJob) -> None:
+        """Requeue a job that runs or has ended. Slurm forgets its preemption at once."""
+        if "PENDING" in (job.state, job.next_state):
+            return
+        job.restarts += 1
+        job.preempted = 0.0
+        job.submitted = scheduler.now
+        self._deallocate(job, "PENDING")
+
+    def cancel(self, job: SlurmJob) -> None:
+        if not job.has_ended:
+            self._deallocate(job, "CANCELLED")
+
+    def _deallocate(self, job: SlurmJob, next_state: str) -> None:
+        was_running = job.state == "RUNNING"
+        job.state = "COMPLETING"
+        job.next_state = next_state
+        self._note(job, f"is COMPLETING, and then {next_state}")
+        if was_running:
+            for task in [task for step in job.steps.values() for task in step.tasks]:
+                task.terminate()
+                scheduler.after(self.site.kill_wait, task.kill)
+        scheduler.after(0.02, partial(self._release_if_idle, job))
+
+    def _release_if_idle(self, job: SlurmJob) -> None:
+        tasks = [task for step in job.steps.values() for task in step.tasks]
+        if job.state != "COMPLETING" or any(task.process.alive for task in tasks):
+            return
+        job.state = job.next_state
+        job.next_state = ""
+        job.nodes = []
+        job.steps = {}
+        self._note(job, f"is {job.state}")
+        if job.state == "PENDING":
+            self._later(job.queued, job, partial(self._schedule, job))
+        own_jobs = [other for other in self.jobs.values() if other.copy is job.copy]
+        have_ended = all(other.has_ended for other in own_jobs)
+        job.copy.final_state = own_jobs[-1].state if have_ended else ""

@@ -1,0 +1,182 @@
+"""What else is not real for unchanged Slurm jobs, on top of `simulation/replacements.py` and `twins/`."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import pkgutil
+import subprocess
+from contextlib import nullcontext
+from dataclasses import replace
+from types import SimpleNamespace
+
+from cw_snapshot.coordinator.admin.status import remote_facts
+from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.node import local_socket
+from cw_snapshot.coordinator.records.slurm import local_tasks
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+from cw_snapshot.coordinator.schedulers import slurm_client, slurm_queue
+from cw_snapshot.coordinator.standby import slurm
+from cw_snapshot.coordinator.standby.slurm import tasks
+from cw_snapshot.coordinator.standby.slurm.caller import SingleFlightCache
+from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
+from cw_snapshot.snapshot.runtimes.container import SLURM, Container
+from cw_snapshot.snapshot.runtimes.slurm_tasks import SlurmStepId
+from tests.support.simulation import kernel
+from tests.support.simulation.containers.sockets import PacketSocket
+from tests.support.simulation.containers.standby import containers
+from tests.support.simulation.job import job
+from tests.support.simulation.replacements import _no_findings, _nothing, _product, _rebind, _returning
+from tests.support.simulation.scheduler import scheduler
+from tests.support.simulation.slurm.commands import UID, Commands
+from tests.support.simulation.slurm.wrapper import Wrapper, listeners, parents
+from tests.support.simulation.threads import Queue
+
+_AGENTS_MODULES = [
+    importlib.import_module(module.name)
+    for module in pkgutil.iter_modules(slurm.__path__, f"{slurm.__name__}.")
+]
+
+# -- the agent's socket ---------------------------------------------------------------------------
+
+
+class _Listener:
+    def __init__(self, _path: object) -> None:
+        self._connections = Queue()
+
+    def listen(self, _backlog: int) -> None:
+        agent = scheduler.process
+
+        def connect(connection: PacketSocket) -> None:
+            agent.at_exit.append(connection.shutdown)
+            self._connections.put(connection)
+
+        listeners[agent.machine] = connect
+        agent.at_exit.append(lambda: listeners.pop(agent.machine))
+
+    def accept(self) -> tuple[PacketSocket, str]:
+        return self._connections.get(), ""
+
+
+def _peer_of(connection: PacketSocket) -> local_socket.SocketPeer:
+    peer = local_socket.SocketPeer(connection.creator.pid, connection.creator.pid, UID, UID, ())
+    peer.confirm()
+    return peer
+
+
+# -- /proc, and a wrapper's memfd -----------------------------------------------------------------
+
+
+def _pids(_proc: object) -> list[str]:
+    machine = scheduler.process.machine
+    return [str(pid) for pid, process in scheduler.processes.items() if process.machine is machine]
+
+
+def _read_stat(pid: int) -> SimpleNamespace:
+    stat = kernel.read_stat(pid)
+    stat.comm = scheduler.processes[pid].role
+    stat.ppid = parents[pid].pid if pid in parents else 1
+    return stat
+
+
+def _children(pid: int) -> list[int]:
+    return [child for child, parent in parents.items() if parent.pid == pid and child in scheduler.processes]
+
+
+def _served_by(pid: int) -> SlurmStepId | None:
+    process = scheduler.processes.get(pid)
+    if process is None or process.role != "slurmstepd":
+        return None
+    number, step = process.argv
+    return SlurmStepId(int(number), step)
+
+
+def _catches(pid: int, _signal: int) -> bool:
+    kernel.read_stat(pid)
+    return pid in job.trees and job.trees[pid].attempt.copy.kind.has_handler
+
+
+def _wrapper(pid: int) -> Wrapper | None:
+    return containers.get(pid) if kernel.is_running(pid, pid) else None
+
+
+def _read_memfd(pid: int) -> local_tasks.WrapperFacts | None:
+    wrapper = _wrapper(pid)
+    facts = wrapper and local_tasks.parse(wrapper.memfd())
+    return facts and replace(facts, withholds_exit=True)
+
+
+def _leave_mark(pid: int, mark: bytes) -> None:
+    if _wrapper(pid):
+        containers[pid].mark = mark.decode()
+
+
+def _describe(pid: int) -> Container | None:
+    kernel.read_stat(pid)
+    for reaper, wrapper in containers.items():
+        if pid == reaper or job.trees.get(pid) in wrapper.trees:
+            step = _served_by(wrapper.daemon.pid)
+            return Container(SLURM, f"{step}-{reaper}", str(step), reaper, uid=UID)
+    return None
+
+
+def _host_pid(init: int, ns_pid: int) -> int:
+    """A restored tree is its own cw-init here. The root of an adopted one is a child of its cw-reaper."""
+    if init in containers and ns_pid not in _children(init):
+        raise ProcessGoneError(pid=ns_pid)
+    return ns_pid if init in containers else init
+
+
+def _stand_ins() -> dict[str, object]:
+    no_limits = SimpleNamespace(check=_nothing, require=_nothing, failure_cause=_nothing)
+    return {
+        # The agent's socket.
+        "coordinator.node.local_socket:listen": _Listener,
+        "coordinator.node.local_socket:credentials": lambda connection: (connection.creator.pid, UID, UID),
+        "coordinator.node.local_socket:peer_of": _peer_of,
+        "coordinator.node.quotas.connections:caller_of": lambda _, uid: f"uid:{uid}",
+        # /proc.
+        "snapshot.kernel.procfs:read_stat": _read_stat,
+        "snapshot.kernel.procfs:children": _children,
+        "snapshot.kernel.procfs:catches": _catches,
+        "snapshot.kernel.orphans:children_by_age": _children,
+        "snapshot.kernel.orphans:living": list,
+        "snapshot.runtimes.slurm_tasks:served_by": _served_by,
+        "snapshot.runtimes.slurm_tasks:uid_of": _returning(UID),
+        "snapshot.runtimes.lookup:of_pid": _describe,
+        "snapshot.process.launch:host_pid": _host_pid,
+        "snapshot.files.temporary.locations:environment_of": lambda _: {},
+        "coordinator.records.slurm.local_tasks:read": _read_memfd,
+        "coordinator.records.slurm.local_tasks:leave_mark": _leave_mark,
+        # What only inspects real processes and cgroups.
+        "coordinator.standby.slurm.obstacles:of_wrapped": _obstacle,
+        "coordinator.node.phases.container_limits:ContainerLimits": _returning(no_limits),
+        "coordinator.node.jobs.start_checks:in_container": _no_findings,
+        "coordinator.node.jobs.start_checks:is_trusted_with_root": _returning(False),
+        "snapshot.network.netns:network_of": nullcontext,
+        "coordinator.schedulers.slurm_queue:is_configured": _returning(True),
+    }
+
+
+def _obstacle(_reaper: int, root: int, **_: object) -> UnprotectedReason | None:
+    runs_srun = root not in job.trees
+    return UnprotectedReason("between-steps") if runs_srun else None
+
+
+def replace_slurm() -> None:
+    """Call this before the first process starts."""
+    _rebind({_product(path): stand_in for path, stand_in in _stand_ins().items()})
+    tasks.os = SimpleNamespace(**vars(os) | {"listdir": _pids})
+    remote_facts.shutil = SimpleNamespace(which=lambda program: program == "squeue")
+    slurm_queue._CONFIGURATIONS = ()
+    scheduler.process_globals.append((caller_context, "identity", dict))
+    for module in _AGENTS_MODULES:
+        scheduler.process_globals += [
+            (module, name, type(value))
+            for name, value in vars(module).items()
+            if name.islower() and name[1] != "_" and isinstance(value, SingleFlightCache | set | dict | list)
+        ]
+
+
+def connect_commands(commands: Commands) -> None:
+    slurm_client.subprocess = SimpleNamespace(**vars(subprocess) | {"run": commands.run})

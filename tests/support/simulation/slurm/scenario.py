@@ -1,0 +1,96 @@
+"""Runs the twin test under Slurm. The twins have a Slurm of their own, whose nodes have no plugin."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from pathlib import Path
+
+from cw_snapshot.coordinator.config.settings import load_settings
+from cw_snapshot.coordinator.records.slurm.fleet_rules import RULES_FILE
+from cw_snapshot.coordinator.standby.slurm.service import serve_tasks
+from tests.support.simulation.scheduler import Machine, ViolationError, scheduler
+from tests.support.simulation.slurm.commands import Commands
+from tests.support.simulation.slurm.controller import Controller, PlainTask, SlurmJob, Step
+from tests.support.simulation.slurm.plan import SlurmPlan
+from tests.support.simulation.slurm.replacements import connect_commands, replace_slurm
+from tests.support.simulation.slurm.wrapper import Wrapper
+from tests.support.simulation.twins.cluster import TwinCluster
+from tests.support.simulation.twins.job import Attempt, Interruption, JobCopy
+from tests.support.simulation.twins.plan import End, Handler
+from tests.support.simulation.twins.scenario import TwinScenario
+from tests.support.simulation.twins.trees import replace_trees
+
+_POLICY = {"selector": {"scheduler": "slurm"}, "unchanged_jobs": "protect"}
+
+
+class SlurmCluster(TwinCluster):
+    def rules_file(self, machine: Machine) -> Path:
+        return self._folder / machine.name / RULES_FILE
+
+    def start_daemon(self, machine: Machine) -> None:
+        is_new = machine.up and not self.daemon(machine)
+        super().start_daemon(machine)
+        # As `cw-snapshot agent` does.
+        if is_new and self.rules_file(machine).exists():
+            scheduler.start_thread(lambda: serve_tasks(load_settings(os.environ, {})), self.daemon(machine))
+
+
+class SlurmScenario(TwinScenario):
+    _cluster: SlurmCluster
+
+    def __init__(self, plan: SlurmPlan, folder: Path) -> None:
+        replace_slurm()
+        replace_trees()
+        twins = plan.twins
+        deaths = sum(episode.end is End.NODE_DEATH for episode in twins.episodes)
+        count = sum(kind.ranks for kind in twins.jobs) + deaths + plan.site.spare_nodes
+        super().__init__(twins, SlurmCluster(count, twins.take_every, _POLICY, folder))
+        self._uses_srun = plan.uses_srun
+        plain_nodes = [Machine(f"t{number}", f"127.77.3.{number}") for number in range(1, count + 1)]
+        self._with_us = Controller(plan.site, self._cluster.nodes, self._wrap)
+        self._without_us = Controller(plan.site, plain_nodes, PlainTask)
+        self._with_us.grace = twins.episodes[0].grace
+        connect_commands(Commands(self._with_us))
+
+    def _wrap(self, step: Step, rank: int) -> Wrapper:
+        """Do what native/slurm/spank.c does."""
+        rules = self._cluster.rules_file(step.job.nodes[0])
+        if not rules.exists():
+            scheduler.fail(f"P14: the runner has not sent {step.job.nodes[0].name} its rules")
+            raise ViolationError
+        _partition, _account, _user, wait = rules.read_text().split()
+        return Wrapper(step, rank, int(wait))
+
+    def _job_of(self, copy: JobCopy) -> SlurmJob:
+        """Return the last of a copy's jobs that has started."""
+        controller = self._with_us if copy in self._ours else self._without_us
+        return next(job for job in reversed(controller.jobs.values()) if job.copy is copy and job.started)
+
+    def _submit(self, copy: JobCopy, *, is_protected: bool) -> None:
+        copy.arrange_restart = self._arrange_restart
+        (self._with_us if is_protected else self._without_us).submit(copy, uses_srun=self._uses_srun)
+
+    def _arrange_restart(self, attempt: Attempt) -> None:
+        job = self._job_of(attempt.copy)
+        if attempt.copy.kind.handler is Handler.REQUEUES:
+            job.controller.requeue(job)
+        else:
+            job.controller.submit_successor(job, attempt.ranks[0].machine)
+
+    def _ask_if_protected(self, interruption: Interruption) -> None:
+        self._with_us.grace = interruption.episode.grace
+        super()._ask_if_protected(interruption)
+
+    def _preempt(self, interruption: Interruption) -> None:
+        job = self._job_of(interruption.attempt.copy)
+        job.queued = interruption.episode.queued
+        job.controller.preempt(job, interruption.episode.grace)
+
+    def _lose_node(self, interruption: Interruption, machine: Machine) -> None:
+        job = self._job_of(interruption.attempt.copy)
+        job.queued = interruption.episode.queued
+        scheduler.after(job.controller.site.slurmd_timeout, partial(job.controller.fail_node, machine))
+
+    def _id_in_status(self, copy: JobCopy) -> str:
+        return str(self._job_of(copy).number)
