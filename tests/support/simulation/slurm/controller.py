@@ -102,7 +102,8 @@ class PlainTask:
         self.process = start_command(step, rank, {}).process
 
     def terminate(self) -> None:
-        scheduler.send_signal(self.process, signal.SIGTERM)
+        if self.process.alive:
+            scheduler.send_signal(self.process, signal.SIGTERM)
 
     def kill(self) -> None:
         scheduler.end_process(self.process, -signal.SIGKILL)
