@@ -20,6 +20,7 @@ from tests.support.simulation.scheduler import EPOCH, Machine, scheduler
 from tests.support.simulation.twins.plan import Episode, Handler, JobKind, Loading, TwinPlan
 
 SCRATCH = "scratch"
+"""A small file that the job keeps open. So a snapshot stores it, and a restore makes it again."""
 RESULT = "result"
 _CHECKPOINT = "checkpoint-"
 _KEPT_CHECKPOINTS = 2
@@ -43,7 +44,7 @@ def checkpoint_steps(files: dict[str, JobFile]) -> list[int]:
 class Memory:
     """All that a snapshot holds of a job."""
 
-    arguments: str
+    command: list[str]
     step: int = 0
     checkpoints: list[int] = field(default_factory=list)
     """Those that it believes to exist."""
@@ -234,7 +235,7 @@ class Attempt:
         if self.copy.files.pop(SCRATCH, None) is None:
             self._fail(SCRATCH)
             return
-        self.copy.write(RESULT, f"trained with {self.memory.arguments}")
+        self.copy.write(RESULT, f"trained with {self.memory.command[1]}")
         self.copy.output.append("done")
         self._exit(Cause.FINISHED, 0)
 
@@ -320,13 +321,14 @@ class JobCopy:
 
         :param command: what `command` returned when the script ran, if that was earlier.
         """
-        _, arguments, *passed = command or self.command()
+        command = command or self.command()
+        passed = command[2:]
         steps = [] if self.kind.loading is Loading.NEVER else checkpoint_steps(self.files)
         first_step = steps[-1] if steps else 0
         if self.kind.loading is Loading.ARGUMENT:
             first_step = int(passed[0].rpartition("-")[2]) if passed else 0
         self.write(SCRATCH, "")
-        attempt = Attempt(self, Memory(arguments, first_step, steps))
+        attempt = Attempt(self, Memory(command, first_step, steps))
         if first_step and first_step not in steps:
             attempt.has_failed_by_itself = True
             scheduler.after(0.5, lambda: attempt._fail(f"{_CHECKPOINT}{first_step}"))

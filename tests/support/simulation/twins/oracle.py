@@ -16,7 +16,7 @@ from tests.support.simulation.twins.job import (
     TrueSnapshot,
     checkpoint_steps,
 )
-from tests.support.simulation.twins.plan import End, Loading, Trouble
+from tests.support.simulation.twins.plan import End, Handler, Loading, Trouble
 
 _TICK = 1.0
 """The job acts once a second, so its times are no more exact than this."""
@@ -236,8 +236,15 @@ def _promise(interruption: Interruption) -> Iterator[str]:
 def _has_had_a_later_fault(interruption: Interruption, snapshot: TrueSnapshot) -> bool:
     if interruption.episode.trouble in _TAKE_AWAY_A_RESUME:
         return True
-    # Nothing tells us whether a job loads the checkpoint that it has written after its snapshot.
     copy = interruption.attempt.copy
+    # A script that passes its newest checkpoint changes the arguments by itself.
+    anew = _next_attempt(interruption)
+    if anew and anew.memory.command != interruption.attempt.memory.command:
+        return True
+    # The successor that a job has submitted replaces it, or it would run twice (P10).
+    if interruption.attempt.has_handled_signal and copy.kind.handler is Handler.SUBMITS:
+        return True
+    # Nothing tells us whether a job loads the checkpoint that it has written after its snapshot.
     every = copy.kind.checkpoint_every
     has_regular_one = every and interruption.attempt.memory.step // every * every > snapshot.step
     has_last_one = interruption.attempt.has_handled_signal and copy.kind.checkpoints_at_sigterm

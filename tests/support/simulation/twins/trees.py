@@ -30,7 +30,7 @@ from tests.support.simulation.replacements import _product, _rebind, _returning,
 from tests.support.simulation.repository import backend
 from tests.support.simulation.scheduler import EPOCH, scheduler
 from tests.support.simulation.twins import repository
-from tests.support.simulation.twins.job import Attempt, JobCopy, Memory, Rank, TrueSnapshot
+from tests.support.simulation.twins.job import SCRATCH, Attempt, JobCopy, Memory, Rank, TrueSnapshot
 
 copies: dict[str, JobCopy] = {}
 """The jobs that the product sees, by their folders."""
@@ -139,6 +139,7 @@ class TreeRestore(trees.TreeRestore):
         for attempt in self._dump.copy.attempts:
             if attempt.runs:
                 scheduler.fail(f"P10 twice: a restore rewinds the job's files while {attempt} runs")
+        self._dump.copy.write(SCRATCH, "")
 
     def skeleton(self) -> None:
         trees._work("enter the container", None, 0.05)
