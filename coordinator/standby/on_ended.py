@@ -11,13 +11,16 @@ the cluster store lists them (`pod_hosts.py`).
 
 from __future__ import annotations
 
+import os
 import socket
 from pathlib import Path
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.records.jobs.local import JobRecord
+from cw_snapshot.coordinator.protocol.lifecycle.start import is_own_exit
+from cw_snapshot.coordinator.records.jobs import lost_work
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobView
 from cw_snapshot.coordinator.records.jobs.rollback_marks import mark_left, mark_stayed
 from cw_snapshot.coordinator.records.jobs.standbys import SAVED, replaced_by, write_exit_status
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
@@ -47,8 +50,7 @@ def handle_ended(caller: StandbyClient) -> None:
     if caller.request.run:
         send(caller.connection, "has-run")
     is_saved = status.with_name(SAVED).exists()
-    is_evicted = caller.request.run and (is_saved or caller.request.leaving)
-    if is_evicted:
+    if _is_evicted(caller, is_saved=is_saved):
         _end_for_eviction(caller, view.record, is_saved=is_saved)
         return
 
@@ -65,6 +67,10 @@ def handle_ended(caller: StandbyClient) -> None:
     elif may_stay and _stays(caller, view.record):
         send(caller.connection, "again")
         return
+    elif _starts_anew(caller, view):
+        caller.log(f"{caller.job} has failed while it repeated work, and starts from the beginning")
+        _end_for_eviction(caller, view.record, is_saved=False)
+        return
     else:
         _wait_until_unused(caller)
         if caller.request.stay:  # without an answer, it would ask a second time
@@ -77,9 +83,14 @@ def handle_ended(caller: StandbyClient) -> None:
             _release_hosts(caller)
 
 
+def _is_evicted(caller: StandbyClient, *, is_saved: bool) -> bool:
+    request = caller.request
+    return bool(request.run) and (is_saved or request.leaving or request.returns)
+
+
 def _end_for_eviction(caller: StandbyClient, record: JobRecord, *, is_saved: bool) -> None:
-    """Let a wrapped pod exit if it is being evicted. The run's other pods stay and wait for the restore,
-    because their exit would count as a failure.
+    """Let a wrapped pod exit if it is being evicted. Any other pod stays and waits for its run to go on,
+    because its exit would count as a failure, or as a success.
     """
     mark_left(record)  # it has not ended by itself, whatever its status
     if is_saved:
@@ -98,6 +109,20 @@ def _end_for_eviction(caller: StandbyClient, record: JobRecord, *, is_saved: boo
     if not caller.request.leaving:
         mark_stayed(record)
         send(caller.connection, "again")
+
+
+def _starts_anew(caller: StandbyClient, view: JobView) -> bool:
+    """Return whether a wrapped pod's failure is hidden from its owner, for a start from the top."""
+    wait_status = caller.request.number
+    exit_code = os.WEXITSTATUS(wait_status) if os.WIFEXITED(wait_status) else -os.WTERMSIG(wait_status)
+    if not (caller.request.run and is_own_exit(exit_code)):
+        return False
+    # We never make a pod, so its twin had got one too. A lost peer has made the container stay already.
+    if not lost_work.own_failure(view, would_have_restarted=True, has_lost_node=False).starts_anew:
+        return False
+    from cw_snapshot.coordinator.standby.unchanged import run_notes  # slow to import
+
+    return run_notes.note_failure_in_repeated_work(caller)
 
 
 def _stays(caller: StandbyClient, record: JobRecord) -> bool:

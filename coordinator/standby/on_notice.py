@@ -25,13 +25,12 @@ from cw_snapshot.coordinator.records.operations.abort import request_abort_of
 from cw_snapshot.coordinator.recovery.resume.preemption import PreemptionNotice
 from cw_snapshot.coordinator.schedulers.node_lines import error_text, merge_lines
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
-from cw_snapshot.coordinator.standby.unchanged.run_notes import saving
+from cw_snapshot.coordinator.standby.unchanged.saver import PodRunSaver, own_notice, tell_limit
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import label, merge_similar
 from cw_snapshot.snapshot.kernel import procfs
 
 _PASS_AGAIN = timedelta(seconds=2)
-_MOST_FAILURES = 3
 
 
 def handle_notice(caller: StandbyClient) -> None:
@@ -42,10 +41,11 @@ def handle_notice(caller: StandbyClient) -> None:
     """
     seconds_since_signal = caller.request.number
     grace_left = caller.request.grace - timedelta(seconds=seconds_since_signal)
+    signalled_at = runtime.time() - seconds_since_signal
     try:
         grace_left -= _wait_for_arrival(caller, grace_left)
-        if caller.tree == 0 and caller.request.run:
-            _save_run(caller, grace_left)
+        if caller.request.run:
+            _handle_wrapped_pod(caller, signalled_at, grace_left)
         elif caller.tree == 0:
             PreemptionNotice(signal.SIGTERM, grace_left, caller.log).retry_take(lambda: _take(caller))
         elif _runs(caller):
@@ -55,17 +55,15 @@ def handle_notice(caller: StandbyClient) -> None:
     send(caller.connection, "done")
 
 
-def _save_run(caller: StandbyClient, grace_left: timedelta) -> None:
-    """Save a job whose pods our webhook has put behind cw-standby (`request.run`). Their owner has not asked
-    for that, so give up after a few failures.
-    """
+def _handle_wrapped_pod(caller: StandbyClient, signalled_at: float, grace_left: timedelta) -> None:
     if not _runs(caller):
         return
-    caller.log(f"saving {caller.job}, because one of its pods is being stopped")
-    with saving(caller):
-        PreemptionNotice(signal.SIGTERM, grace_left, caller.log).retry_take(
-            lambda: _take(caller), _MOST_FAILURES
-        )
+    notice = own_notice(caller, signalled_at)
+    tell_limit(caller, notice)
+    if caller.tree == 0:
+        PodRunSaver(caller, notice).save()
+    else:
+        _wait_for_coordinator(caller, grace_left)
 
 
 def _wait_for_arrival(caller: StandbyClient, grace_left: timedelta) -> timedelta:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
@@ -65,6 +66,12 @@ class StandbyRequest:
     """The name of the run, in a pod that admission has wrapped."""
     leaving: bool = False
     """Whether such a pod has got its stop signal."""
+    stop_signal: int = 0
+    """In a `notice`, the number of that signal. It is 0 if only another pod has got one, and from the
+    cw-standby of release c2abaf65.
+    """
+    returns: bool = False
+    """In `ended`, whether the pod's driver has said that its run will be resumed."""
 
     @property
     def spare(self) -> bool:
@@ -131,9 +138,15 @@ def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
         hide_gap=parse_names(options["hide-gap"]) if "hide-gap" in options else "",
         run=check_name("run", options["run"]) if "run" in options else "",
         leaving="leaving" in options,
+        stop_signal=stop_signal_of(options),
+        returns="returns" in options,
         folder=Path(options.get("folder", "/")),
         command=[value for name, value in fields if name == "command"],
     )
+
+
+def stop_signal_of(options: Mapping[str, str]) -> int:
+    return _number("signal", options.get("signal", "0"), 0, signal.SIGRTMAX)
 
 
 def _labels(fields: Sequence[tuple[str, str]]) -> dict[str, str]:

@@ -1,6 +1,7 @@
 /* The questions of a wrapped pod to the node's driver, which decides for all pods of a run.
  *
- * Invariant: a first start waits for no agent, and no silence of the driver lasts for ever.
+ * Invariant: a first start waits for no agent, and no silence of the driver lasts for ever. The stop signal is
+ * never held past the last limit that we were told, whoever dies or hangs.
  */
 #define _GNU_SOURCE
 #include "pod.h"
@@ -17,6 +18,8 @@
 
 /* In seconds. The driver has just mounted our folder, so one that is silent is most likely being replaced. */
 enum { DRIVER_AWAY = 120, ANSWER = 15, HURRIED_ANSWER = 3, AGENT_AWAY = 10, OFFER_AGAIN = 2, LONGEST_REST = 300 };
+/* For so long the stop signal is held if nobody tells a limit: a third of the shortest notice of a spot node. */
+enum { UNTOLD_LIMIT = 5 };
 
 struct words {
 	char **all; /* ended by NULL */
@@ -35,6 +38,8 @@ static struct {
 } offer = { .agent = -1 };
 static struct {
 	double came, next, agent_seen, delivered;
+	double limit, grace; /* until when the signal may be held; for how long the job may run after it */
+	int has_drivers_word, returns;
 } stop;
 
 static void append(struct words *list, const char *word)
@@ -51,13 +56,13 @@ static void clear(struct words *list)
 		free(list->all[--list->count]);
 }
 
-static int is_readable(int fd, int seconds)
+static int is_readable(int fd, double seconds)
 {
-	return poll(&(struct pollfd){ .fd = fd, .events = POLLIN }, 1, seconds * 1000) > 0;
+	return poll(&(struct pollfd){ .fd = fd, .events = POLLIN }, 1, (int)(seconds * 1000)) > 0;
 }
 
 /* Return the driver's answer, or "" if there is none. The `item`s before it replace what `items` holds. */
-static const char *ask(const struct options *o, const char *question, int number, int seconds, struct words *items)
+static const char *ask(const struct options *o, const char *question, int number, double seconds, struct words *items)
 {
 	int driver = cw_send_request_to(o->driver_socket, o, question, number);
 	const char *answer = "";
@@ -103,6 +108,7 @@ int cw_pod_find_command(struct options *o)
 		}
 		o->command = command.all;
 	}
+	cw_add_field(o, "withholds-exit", "");
 	if (cw_may_use_jax(o->command[0]))
 		cw_add_field(o, "has-jax", "");
 	/* Only for display, so a long one may be cut. The other half is for the driver's options. */
@@ -122,7 +128,7 @@ void cw_pod_begin_wait(void)
 static void apply(struct options *o, const struct words *items)
 {
 	o->size = o->own_size;
-	o->stay = 0;
+	o->stay = o->is_excused = 0;
 	clear(&variables);
 	for (size_t i = 0; i < items->count; i++) {
 		char *item = items->all[i];
@@ -133,6 +139,7 @@ static void apply(struct options *o, const struct words *items)
 		const char *name = strsep(&item, "=") + 2;
 		cw_add_field(o, name, item ?: "");
 		o->stay |= !strcmp(name, "stay");
+		o->is_excused |= !strcmp(name, "excused");
 	}
 }
 
@@ -223,24 +230,61 @@ int cw_pod_end_offer(void)
 	return is_recorded;
 }
 
-int cw_pod_holds_signal(struct options *o, int has_agent)
+static int is_protected(void)
 {
-	double rest = 1;
+	return start.answer != POD_PLAIN && (start.answer != POD_RUN || offer.is_recorded);
+}
 
-	if (!stop.came || has_agent)
+int cw_pod_holds_signal(struct options *o, int number, int has_agent)
+{
+	char word[8] = "", text[8];
+	double rest = 1, limit;
+
+	if (!stop.came) {
+		stop.came = stop.agent_seen = cw_now();
+		stop.limit = stop.came + UNTOLD_LIMIT;
+		snprintf(text, sizeof(text), "%d", number);
+		cw_add_field(o, "signal", text);
+	}
+	if (has_agent)
 		stop.agent_seen = cw_now();
-	stop.came = stop.came ?: cw_now();
-	if (stop.delivered || start.answer == POD_PLAIN || (start.answer == POD_RUN && !offer.is_recorded))
+	double asked = cw_now(), left = stop.limit - asked;
+	if (stop.delivered || !is_protected() || left <= 0 || asked > stop.agent_seen + AGENT_AWAY)
 		return 0;
-	if (cw_now() > stop.came + o->grace || cw_now() > stop.agent_seen + AGENT_AWAY)
-		return 0;
-	if (cw_now() < stop.next)
+	if (asked < stop.next)
 		return 1;
-	const char *answer = ask(o, "term", 0, HURRIED_ANSWER, NULL);
-	sscanf(answer, "hold %lf", &rest);
+	const char *answer = ask(o, "term", (int)(asked - stop.came), left < HURRIED_ANSWER ? left : HURRIED_ANSWER, NULL);
+	if (sscanf(answer, "%7s %lf %lf %lf", word, &rest, &limit, &stop.grace) == 4) {
+		stop.limit = cw_now() + limit;
+		stop.has_drivers_word = 1;
+		stop.returns = strcmp(word, "pass") != 0;
+	}
 	stop.next = cw_now() + rest;
 	/* Without an answer the agent may still save the job, and a save too many does no harm. */
-	return strncmp(answer, "pass", 4) != 0;
+	return (!*word || !strcmp(word, "hold")) && cw_now() < stop.limit;
+}
+
+void cw_pod_note_agents_limit(double seconds)
+{
+	if (stop.came && !stop.has_drivers_word) /* only the driver knows the pod's deadline */
+		stop.limit = cw_now() + seconds;
+}
+
+int cw_pod_rest_ms(int longest)
+{
+	if (!stop.came || stop.delivered)
+		return longest;
+	double left = ((stop.next < stop.limit ? stop.next : stop.limit) - cw_now()) * 1000;
+	return left < 0 ? 0 : left < longest ? (int)left + 1 : longest;
+}
+
+int cw_pod_returns(struct options *o)
+{
+	/* Without a signal of its own, the job may have been told to stop by a rank that has got one. */
+	if (!is_protected() || !(stop.delivered || o->stay))
+		return 0;
+	const char *answer = ask(o, "exit", 0, stop.delivered ? HURRIED_ANSWER : ANSWER, NULL);
+	return *answer ? !strcmp(answer, "return") : stop.delivered && stop.returns;
 }
 
 void cw_pod_note_delivery(void)
@@ -253,7 +297,7 @@ void cw_pod_note_delivery(void)
 
 int cw_pod_is_overdue(const struct options *o)
 {
-	return stop.delivered && cw_now() > stop.delivered + o->own_grace;
+	return stop.delivered && cw_now() > stop.delivered + (stop.grace ?: o->own_grace);
 }
 
 void cw_pod_note_end(struct options *o)

@@ -31,8 +31,17 @@ void cw_pod_offer(struct options *o, pid_t child);
 /* Stop offering. Returns whether the agent has recorded the command. */
 int cw_pod_end_offer(void);
 
-/* Return whether the runtime's stop signal is still to be held back for a save. */
-int cw_pod_holds_signal(struct options *o, int has_agent);
+/* Return whether the runtime's stop signal, which has this number, is still to be held back for a save. */
+int cw_pod_holds_signal(struct options *o, int number, int has_agent);
+
+/* Note for how many more seconds the agent allows that. */
+void cw_pod_note_agents_limit(double seconds);
+
+/* Return after how many milliseconds `cw_pod_holds_signal` is due again, or else `longest`. */
+int cw_pod_rest_ms(int longest);
+
+/* Return whether the run is to be resumed, so that the exit of its job must not end it. */
+int cw_pod_returns(struct options *o);
 
 /* Note that the job is about to get that signal. From now on it is not taken. */
 void cw_pod_note_delivery(void);

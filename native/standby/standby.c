@@ -337,7 +337,10 @@ static void read_answer(void)
 {
 	static const char failed[] = "note the job could not be saved"; /* earlier agents send no `done` */
 	char *word = cw_receive(notice.agent);
+	double seconds;
 
+	if (word && sscanf(word, "hold %lf", &seconds) == 1)
+		cw_pod_note_agents_limit(seconds);
 	if (word && (!strcmp(word, "done") || !strncmp(word, failed, sizeof(failed) - 1)))
 		notice.open = 0;
 	if (word)
@@ -361,7 +364,7 @@ static void tend_pod(int withheld)
 	cw_pod_offer(&options, job.child);
 	if (cw_pod_is_overdue(&options))
 		exit(128 + SIGKILL);
-	if (withheld && !cw_pod_holds_signal(&options, notice.agent >= 0)) {
+	if (withheld && !cw_pod_holds_signal(&options, withheld, notice.agent >= 0)) {
 		if (notice.agent >= 0)
 			close(notice.agent);
 		notice.agent = -1;
@@ -380,7 +383,7 @@ static void supervise(void)
 					  { .fd = notice.agent, .events = POLLIN },
 					  { .fd = notes, .events = POLLIN } };
 
-		poll(ready, 4, options.pod || (notice.open && notice.agent < 0) ? RETRY_MS : FOR_EVER);
+		poll(ready, 4, options.pod || (notice.open && notice.agent < 0) ? cw_pod_rest_ms(RETRY_MS) : FOR_EVER);
 		if (ready[3].revents && !cw_receive(notes))
 			close_notes();
 		if (ready[1].revents)
@@ -498,14 +501,16 @@ static void start_in_pod(enum pod_start how)
 }
 
 /* Return whether a pod's tree has ended for a restore in this container, as far as the agent knows. */
-static int ended_for_restore(void)
+static int ended_for_restore(int returns)
 {
 	if (!cw_pod_end_offer() && !expecting)
 		return 0;
 	if (leaving)
 		cw_add_field(&options, "leaving", "");
-	give_up = cw_now() + (job.status == SIGKILL || (job.status && options.stay && !leaving) ? FAILURE_SECONDS :
-												 SUCCESS_SECONDS);
+	if (returns)
+		cw_add_field(&options, "returns", "");
+	int may_stay = !leaving && (returns || (job.status && (options.stay || expecting)));
+	give_up = cw_now() + (job.status == SIGKILL || may_stay ? FAILURE_SECONDS : SUCCESS_SECONDS);
 	return report_end(0) == AGAIN;
 }
 
@@ -520,10 +525,12 @@ static int serve_pod(void)
 	for (;;) {
 		enum pod_start how = await_pods_job();
 
-		if (how == POD_OVER || (how != POD_RESUME && failure))
+		if (how == POD_OVER || (how != POD_RESUME && failure && !options.is_excused))
 			return failure ?: 128 + SIGTERM;
-		if (how != POD_RESUME)
+		if (how != POD_RESUME) {
+			failure = 0;
 			start_in_pod(how);
+		}
 		if (cut_short || (early_notice && cw_now() < early_notice_came + RESTART_SECONDS))
 			kill(getpid(), cut_short ?: early_notice);
 		supervise();
@@ -531,12 +538,16 @@ static int serve_pod(void)
 		int restore_was_cut_off = !has_run && job.status == NO_STATUS;
 		job.status = job.status == NO_STATUS ? SIGKILL : job.status;
 		saved = known = 0;
-		int stays = restore_was_cut_off || ended_for_restore();
+		int returns = WIFEXITED(job.status) && cw_pod_returns(&options);
+		int stays = restore_was_cut_off || ended_for_restore(returns);
 		if (moved)
 			return 0;
-		/* Not 75: a PyTorchJob fails at a status below 128, and may take 0 for its success. */
+		/* Not 75: a PyTorchJob fails at a status below 128, and may take 0 for its success. But a handler that
+		 * has chosen a status above 1 may count on a podFailurePolicy that names it. */
 		if (leaving)
-			return saved || stays ? 128 + SIGTERM : exit_code();
+			return saved || stays || (returns && exit_code() <= 1) ? 128 + SIGTERM : exit_code();
+		if (returns && !stays) /* its agent is away */
+			return exit_code() ?: 128 + SIGTERM;
 		if (!stays) {
 			/* Only the agent can tell a failure from the loss of a peer. In doubt, saved work stays. */
 			if (known || !job.status || !options.stay)

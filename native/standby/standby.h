@@ -22,6 +22,7 @@ struct options {
 	size_t size;
 	/* With --pod: */
 	int pod, needs_entry_point;
+	int is_excused; /* the run starts from the top, and its last failure is not to count */
 	double own_grace; /* the pod's terminationGracePeriodSeconds before --grace was added to it */
 	char driver_socket[PATH_MAX + 16];
 	size_t own_size; /* of the fields before the driver's */

@@ -15,6 +15,7 @@ import pytest
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
+from tests.support.containers.image import JOBS
 from tests.support.containers.pods import Pods
 from tests.support.containers.runtimes import Containerd
 from tests.support.containers.standbys import COUNT, counts, numbers
@@ -34,6 +35,8 @@ class WrappingNode:
         self.agent = self.pods.agents["n1"]
         self.api = table_api.TableApi()
         self.api.install()
+        self.data = engine.folder / "data"
+        self.data.mkdir()
         self.file = engine.folder / "objects.json"
         words = self.agent.process.args
         self.state_dir = state_dir = Path(words[words.index("--state-dir") + 1])
@@ -58,10 +61,21 @@ class WrappingNode:
         notes |= {"sandbox-name": name, "sandbox-namespace": "team"}
         return pod, self.runtime.run(
             pod["spec"]["containers"][0]["command"],
-            volumes=[f"{self.agent.folder}:/.cw-snapshot:ro"],
+            volumes=[f"{self.agent.folder}:/.cw-snapshot:ro", f"{self.data}:/data", JOBS],
             network=self.pods.network()[0],
             options=[f"--annotation=io.kubernetes.cri.{key}={value}" for key, value in notes.items()],
         )
+
+    def take(self, engine):
+        engine.ok("take", self.documents.runs()[0].job, "--state-dir", self.state_dir)
+
+    def evict(self, pod, box, grace=None):
+        """Return the container's exit status, once its pod is gone."""
+        table_api.evict(pod, time.time(), grace)
+        self.publish()
+        status = box.stop()
+        self.api.remove(pod)
+        return status
 
     def wait_for_adoption(self):
         eventually(
@@ -92,6 +106,33 @@ def test_pods_start_without_an_agent_and_an_eviction_costs_no_step(node):
     assert counts(successor) and counts(survivor), survivor.logs()
     for counted in (numbers(survivor), numbers(evicted) + numbers(successor)):
         assert counted == list(range(len(counted)))
+
+
+_STOPS_TOGETHER = """
+import itertools, os, signal, time
+signal.signal(signal.SIGTERM, lambda *_: os.mkdir("/data/stop"))
+for n in itertools.count():
+    if os.path.exists("/data/stop"):
+        break
+    print(f"{n}\\n", end="", flush=True)
+    time.sleep(0.02)
+"""
+
+
+def test_a_handler_runs_after_the_save_and_completes_no_rank(node):
+    job = node.job(2, ["python3", "-c", _STOPS_TOGETHER])
+    _, survivor = node.start("first", job, 0)
+    pod, evicted = node.start("second", job, 1)
+    node.wait_for_adoption()
+    assert counts(evicted)
+
+    assert node.evict(pod, evicted) == 143, evicted.logs()
+    assert node.documents.runs()[0].generation.save.stage == "signalled", survivor.logs()
+    eventually("the other rank stays", lambda: "waiting" in survivor.logs() or not survivor.running())
+    (node.data / "stop").rmdir()
+    _, successor = node.start("third", job, 1)
+    assert counts(successor) and counts(survivor), survivor.logs()
+    assert numbers(successor)[0] > 0
 
 
 def test_a_deleted_job_gets_its_signal_and_is_no_longer_taken(node, engine):

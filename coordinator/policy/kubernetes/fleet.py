@@ -35,6 +35,7 @@ from cw_snapshot.coordinator.records.kubernetes.run_record import (
     PodJobTakes,
 )
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreDeniedError
+from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.schedulers.kubernetes.events import EventReason, post_event
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import POD_LABEL
@@ -72,6 +73,7 @@ class KubernetesFleet:
         loops = [
             ("the takes of pods can't be published", self._publish, _NOTE_SECONDS, lambda: True),
             ("the labelled namespaces can't be listed", self._look, _LOOK_SECONDS, self._leads),
+            ("the outcomes of pods can't be counted", self._count, _LOOK_SECONDS, self._leads),
             ("unwrapped pods can't be looked for", self._abandon, _ABANDON_SECONDS, self._leads),
             ("snapshots of ended runs can't expire", self._expire, _EXPIRY_SECONDS, self._leads),
         ]
@@ -115,7 +117,7 @@ class KubernetesFleet:
                 continue
             with dropping(ClusterStoreDeniedError):  # the chart's `protect` is off
                 if run and takes.has_snapshot:  # the take itself may not have reached the API server
-                    self._documents.note_snapshot(takes.namespace, run, takes.job)
+                    self._documents.note_takes(run, takes)
                 self._documents.publish_takes(takes.job, replace(takes, at=now))
             self._published[takes] = now
 
@@ -148,6 +150,10 @@ class KubernetesFleet:
                     once=job.code,
                 )
                 self._posted_at[key] = now
+
+    def _count(self) -> None:
+        with dropping(ClusterStoreDeniedError):  # the chart's `protect` is off
+            self._documents.hand_over_outcomes(open_store(self.settings))
 
     def _abandon(self) -> None:
         """Give up the snapshots of runs that have gone on in unwrapped pods."""

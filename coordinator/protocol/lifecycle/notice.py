@@ -39,6 +39,8 @@ class StopNotice:
     """When the job will really be killed. That may be sooner than its own settings say, as on a spot node."""
     has_handler: bool = False
     """Whether the job catches the signal. It may then write a checkpoint, and needs time for that."""
+    added: float = 0
+    """The seconds of the grace time that we have added for the save, as admission does to a pod's."""
 
     @property
     def grace(self) -> float:
@@ -47,7 +49,7 @@ class StopNotice:
     @property
     def holds_until(self) -> float:
         """The time after which the signal is delivered, whatever has become of the save."""
-        usable = self.grace / 2 if self.has_handler else self.grace
+        usable = max(self.grace / 2, min(self.added, self.grace)) if self.has_handler else self.grace
         return self.at + usable - min(_DELIVERY_SECONDS, _DELIVERY_SHARE * self.grace)
 
     @property
@@ -123,6 +125,7 @@ class SaveState:
             min(known.at, notice.at),
             min(known.deadline, notice.deadline),
             has_handler=known.has_handler or notice.has_handler,
+            added=min(known.added, notice.added),
         )
         return replace(self, notice=merged)
 

@@ -15,6 +15,11 @@ from dataclasses import replace
 import msgspec
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.records import outcome_log
+from cw_snapshot.coordinator.records.directory import StateDamagedError
+from cw_snapshot.coordinator.records.kubernetes.run_outcomes import outcomes_between
 from cw_snapshot.coordinator.records.kubernetes.run_record import PodJobTakes, PodRunRecord, RunGeneration
 from cw_snapshot.coordinator.records.store.interface import ClusterStore, Document
 from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
@@ -53,17 +58,27 @@ class PodRunDocuments:
         self, namespace: str, run: str, edit: Callable[[PodRunRecord | None], PodRunRecord | None]
     ) -> PodRunRecord | None:
         """Replace a record by what `edit` makes of it, and return that. None stands for no record.
+        Count the outcomes that the edit decides.
 
         :param edit: is called again whenever another writer was faster.
         """
         key = _key(namespace, run)
+        before = None
 
         def edit_document(document: Document | None) -> Document | None:
-            record = edit(parse_as(key, document, PodRunRecord) if document else None)
+            nonlocal before
+            before = parse_as(key, document, PodRunRecord) if document else None
+            record = edit(before)
+            if record == before:  # JSON has no tuples, so the documents would differ
+                return document
             return dict(msgspec.to_builtins(record)) if record else None
 
         document = self._store.update(key, edit_document)
-        return parse_as(key, document, PodRunRecord) if document else None
+        after = parse_as(key, document, PodRunRecord) if document else None
+        if before and after:
+            for counted in outcomes_between(before, after, runtime.time()):
+                outcome_log.count_outcome(self._store, counted)
+        return after
 
     def change_generation(
         self, namespace: str, run: str, job: str, edit: Callable[[RunGeneration], RunGeneration]
@@ -83,6 +98,29 @@ class PodRunDocuments:
     def note_snapshot(self, namespace: str, run: str, job: str) -> None:
         """Make the run's next pods wait for a restore."""
         self.change_generation(namespace, run, job, lambda stored: replace(stored, has_snapshot=True))
+
+    def note_takes(self, run: str, takes: PodJobTakes) -> None:
+        """As `note_snapshot`, and keep how fresh that snapshot is. The report itself may expire while the
+        run's next pod waits for a node.
+        """
+        fresh_until = takes.safe_at if takes.failure else takes.stale_at
+        self.change_generation(
+            takes.namespace,
+            run,
+            takes.job,
+            lambda stored: replace(stored, has_snapshot=True, fresh_until=fresh_until),
+        )
+
+    def hand_over_outcomes(self, cluster_store: ClusterStore) -> None:
+        """Move the counted outcomes to the cluster's store, which the drivers can't write."""
+        for key, stored in self._store.list(outcome_log.FOLDER).items():
+            with dropping(StateDamagedError):
+                counted = parse_as(key, stored.document, outcome_log.CountedOutcome)
+                outcome_log.count_outcome(cluster_store, counted)
+            self._store.update(key, lambda _: None)
+
+    def takes_of(self, job: str) -> PodJobTakes | None:
+        return get_as(self._store, f"takes/{job}.json", PodJobTakes)
 
     def takes(self) -> list[PodJobTakes]:
         return list(list_as(self._store, "takes", PodJobTakes).values())

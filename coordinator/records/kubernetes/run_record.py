@@ -14,7 +14,9 @@ import math
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost
+from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost, SaveStage, SaveState, StopNotice
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
+from cw_snapshot.coordinator.protocol.lifecycle.start import LastEnd, StartAnew
 from cw_snapshot.coordinator.records.jobs.ids import shorten_id
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 
@@ -22,10 +24,11 @@ RUN_LABEL = "kubernetes.run"
 """The label of an unchanged job in pods. Its value is the name of the run."""
 UNWRAPPED = "a pod was not wrapped, and has started without us"
 LONGEST_TEXT = 600
-MOST_FAILURES = 2
-"""How many restores may fail. More than one, since the first may have failed only because an agent died."""
 HEARTBEAT_SECONDS = 10
 """How often the agent renews `restoring_at`."""
+
+_Eviction = Literal["", "asked", "saving", "unsaved"]
+_EVICTIONS: dict[SaveStage, _Eviction] = {SaveStage.ASKED: "asked", SaveStage.UNSAVED: "unsaved"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +74,19 @@ class PodCensus:
     out_of_memory_at: float = 0
     failed_at: float = 0
     """The latest exit with an error of a training container that nobody has evicted."""
+    replaced_at: float = 0
+    """The latest creation of any pod."""
+
+
+@dataclass(frozen=True, slots=True)
+class PodRunEnd:
+    """How a run has lost its pods."""
+
+    how: LastEnd
+    cause: str
+    """An `OutcomeCause`."""
+    noticed_at: float
+    """0 without a notice."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,10 +100,9 @@ class RunGeneration:
     since: float = 0
     """When the generation started, or was last restored."""
     has_snapshot: bool = False
-    eviction: Literal["", "asked", "saving", "unsaved"] = ""
-    """The state of the take that saves the run when Kubernetes stops a pod: `asked` until the take begins,
-    `saving` from then on, `unsaved` if it has failed or not begun in time. Empty if no pod is being evicted.
-    A restore resets it.
+    eviction: _Eviction = ""
+    """The stage of `save` for release c2abaf65, whose drivers and agents drop `save` when they write. It is
+    `saving` also after a save, and empty if no pod is being evicted.
     """
     evicted_at: float = 0
     """When that eviction began; once it is over, when it ended."""
@@ -104,17 +119,71 @@ class RunGeneration:
     """The agent's last error in an adoption or a restore."""
     why_anew: str = ""
     """Why the saved work of the generation before was given up."""
+    anew_cause: str = ""
+    """The `OutcomeCause` for which the generation before was not resumed."""
+    save: SaveState | None = None
+    """The save at an eviction, which all ranks follow. A restore resets it."""
+    old_wrappers: tuple[int, ...] | None = None
+    """The ranks whose cw-standby is of release c2abaf65, and can't withhold an exit; None for all."""
+    fresh_until: float | None = None
+    """After this time, the run has missed a regular take; None if it has no schedule."""
+    last_end: PodRunEnd | None = None
+    """Set from the first try of a restore until the run is resumed."""
+    failed_repeating_work: bool = False
+    """Whether a resumed rank has failed so that the run is to start from the top (`OwnFailure`)."""
+    objection: StartAnew | None = None
+    """What rank 0's agent has found against every snapshot, once no rank ran any more."""
 
     @property
     def may_have_snapshot(self) -> bool:
         """Whether a snapshot may exist. A take may have committed one, and died before recording that."""
         return self.has_snapshot or self.eviction == "saving"
 
+    @property
+    def can_signal(self) -> bool:
+        """As `SaveOrder.can_signal`."""
+        return self.old_wrappers == ()
+
+    def save_with(self, notice: StopNotice) -> SaveState:
+        """Return the run's save once a rank has got this notice."""
+        if self.save:
+            return self.save.with_notice(notice)
+        if self.eviction == "asked":
+            return SaveState(replace(notice, at=self.evicted_at))
+        if self.eviction == "saving":
+            return SaveState(notice, SaveStage.SAVING)
+        if self.eviction == "unsaved":
+            return SaveState(notice).given_up(OutcomeCause.TAKE_FAILED)
+        return SaveState(notice)
+
+    def with_save(self, save: SaveState, now: float) -> RunGeneration:
+        return replace(
+            self,
+            save=save,
+            eviction=_EVICTIONS.get(save.stage, "saving"),
+            evicted_at=self.evicted_at if self.eviction else now,
+            has_snapshot=self.has_snapshot or save.is_saved,
+        )
+
+    def end(self, now: float) -> PodRunEnd:
+        """Return how the run has lost its pods, now that it is to be restored."""
+        if self.eviction:
+            is_saved = self.save.is_saved if self.save else self.eviction == "saving"
+            noticed_at = self.save.notice.at if self.save else self.evicted_at
+            return PodRunEnd(LastEnd(is_saved, had_signal=True), OutcomeCause.PREEMPTION, noticed_at)
+        if self.last_end:
+            return self.last_end
+        # The hours for which a new pod may wait for a node are no missed takes.
+        replaced_at = self.census.replaced_at if self.census else 0
+        ended_by = replaced_at if replaced_at > self.since else now
+        missed_take = self.fresh_until is not None and ended_by > self.fresh_until
+        return PodRunEnd(LastEnd(missed_take=missed_take), OutcomeCause.NODE_FAILURE, 0)
+
     def after_eviction(self, now: float) -> RunGeneration:
         """Return the generation with its eviction, if there is one, marked as over."""
         if not self.eviction:
             return self
-        return replace(self, has_snapshot=self.may_have_snapshot, eviction="", evicted_at=now)
+        return replace(self, has_snapshot=self.may_have_snapshot, save=None, eviction="", evicted_at=now)
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,15 +212,19 @@ class PodRunRecord:
     def job(self) -> str:
         return shorten_id(f"{self.run.namespace}.{self.short_id}")
 
-    def anew(self, now: float, why: str = "") -> PodRunRecord:
-        """Return the record of the next generation."""
+    def anew(self, now: float, why: str = "", cause: OutcomeCause = OutcomeCause.CHANGED) -> PodRunRecord:
+        """Return the record of the next generation. Without `why`, the run has ended for good."""
         loses_work = self.generation.may_have_snapshot
-        why_anew = why[:LONGEST_TEXT] if loses_work else ""
-        return replace(
-            self,
-            generation=RunGeneration(self.generation.number + 1, since=now, why_anew=why_anew),
-            abandoned=self.abandoned | ({self.job: now} if loses_work else {}),
+        is_counted = why and (loses_work or cause is OutcomeCause.NO_SNAPSHOT)
+        generation = RunGeneration(
+            self.generation.number + 1,
+            since=now,
+            why_anew=why[:LONGEST_TEXT] if loses_work else "",
+            anew_cause=cause.value if is_counted else "",
+            old_wrappers=(),
         )
+        abandoned = self.abandoned | ({self.job: now} if loses_work else {})
+        return replace(self, generation=generation, abandoned=abandoned)
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,13 @@ from cw_snapshot.coordinator.operations.executor_choice import executor_for, wit
 from cw_snapshot.coordinator.operations.reports import TakeReport
 from cw_snapshot.coordinator.operations.requests import TakeRequest
 from cw_snapshot.coordinator.operations.take import plan_take, take
-from cw_snapshot.coordinator.protocol.lifecycle.notice import MOST_FAILURES, SaveCost, SaveState, give_up_at
+from cw_snapshot.coordinator.protocol.lifecycle.notice import (
+    MOST_FAILURES,
+    SaveCost,
+    SaveState,
+    StopNotice,
+    give_up_at,
+)
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
@@ -63,6 +69,8 @@ class SaveOrder:
     """Whether the job's wrappers can withhold its exit. Those of release c2abaf65 can't, so their jobs are
     killed without the signal: a handler's exit would end them for good.
     """
+    latest_notice: Callable[[], StopNotice] | None = None
+    """Returns the notice at once, if another rank may still bring its deadline forward."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +114,8 @@ class _Save:
         return SaveResult(self._state, report)
 
     def _give_up_at(self) -> float:
-        return give_up_at(self._state.notice, self._cost)
+        latest_notice = self._order.latest_notice
+        return give_up_at(latest_notice() if latest_notice else self._state.notice, self._cost)
 
     def _change(self, edit: Callable[[SaveState], SaveState]) -> None:
         self._state = edit(self._state)

@@ -1,4 +1,4 @@
-"""Decides from a run's record whether a pod resumes or starts, and whether its stop signal is held. Pure.
+"""Decides from a run's record whether a pod resumes or starts. Pure.
 
 Our driver on each node calls these rules when a pod's cw-standby asks it (docs/internals/unchanged-pods.md).
 A pod is `unwrapped` if our admission webhook has not given it a cw-standby.
@@ -7,8 +7,7 @@ A run is the pods of one workload, and a census is a summary of one listing of t
 life from one start from the beginning to the next; `record.anew` begins the next. Its `state` is `starting`,
 then `adopted` once the agents have recorded it as a job, and `ended` once a rank has exited by itself.
 
-A pod's stop signal is held back while the job is saved. The generation's `eviction` follows that: "" (no
-signal), `asked` (a pod has got one), `saving` (the take has begun), or `unsaved` (the save was given up).
+`protocol/lifecycle/start.py` has the rules for giving up saved work. This module supplies their facts.
 
 Invariant: once a generation is adopted, a pod is told to run its command only together with a new generation,
 which tells all other pods the same. None of these rules does so while a restore is under way.
@@ -19,22 +18,20 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
+from cw_snapshot.coordinator.protocol.lifecycle.start import RestartFacts, StartAnew, why_start_anew
 from cw_snapshot.coordinator.records.kubernetes.run_record import (
     HEARTBEAT_SECONDS,
-    MOST_FAILURES,
     UNWRAPPED,
     PodCensus,
     PodRunRecord,
-    RunGeneration,
 )
 
-SAVE_BEGINS_WITHIN = 30
-"""Seconds from a stop signal until rank 0's agent has begun the take. After that, it counts as away."""
 SIGNAL_COMES_WITHIN = 60
 """Seconds from a pod's deletion, through its preStop hook, until the take has begun."""
 CREATED_WITHIN = 30
 """Seconds in which a controller has made all pods of a small run."""
-_OWN_END = "a pod has finished or failed by itself"
+_OWN_END = StartAnew(OutcomeCause.OWN_END, "a pod has finished or failed by itself")
 _PODS_A_SECOND = 10
 _SILENT_RESTORE = 6 * HEARTBEAT_SECONDS
 """Seconds without a heartbeat after which a restore no longer counts as under way."""
@@ -112,21 +109,33 @@ def decide_start(record: PodRunRecord, waited: float, now: float) -> PodStartDec
         return PodStartDecision(PodStart.PLAIN, record)
     if generation.state == "starting":
         return PodStartDecision(_first_start(record, waited, now), record)
-    restore_is_under_way = now - generation.restoring_at < _SILENT_RESTORE
-    if restore_is_under_way:
-        return PodStartDecision(PodStart.RESUME, record)
-    # Resumed, a job that has failed by itself would fail again. It may have checkpoints of its own.
-    if generation.state == "ended":
-        return decide_start(record.anew(now, _OWN_END), waited, now)
     # A census from before this pod existed may lack the deletion of the pod that it replaces.
     census = generation.census
     first_asked_at = now - waited
-    if census is None or census.at < first_asked_at:
-        return PodStartDecision(PodStart.WAIT, record)
-    why = _why_not_resumed(record, census, waited, now)
-    if why:
-        return decide_start(record.anew(now, why), waited, now)
+    is_restoring = now - generation.restoring_at < _SILENT_RESTORE
+    # Resumed, a job that has failed by itself would fail again. It may have checkpoints of its own.
+    objection = _OWN_END if generation.state == "ended" else generation.objection
+    facts = RestartFacts(record.resume_wait, is_restoring=is_restoring, objection=objection)
+    if not (is_restoring or objection):
+        if census is None or census.at < first_asked_at:
+            return PodStartDecision(PodStart.WAIT, record)
+        if census.is_migrating:  # the job runs, and this pod is the destination
+            return PodStartDecision(PodStart.RESUME, record)
+        facts = _facts_by_census(record, census, first_asked_at, now)
+    anew = why_start_anew(facts)
+    if anew:
+        return decide_start(record.anew(now, anew.why, anew.cause), waited, now)
     return PodStartDecision(PodStart.RESUME, record)
+
+
+def with_wrapper(record: PodRunRecord, rank: int, *, withholds_exit: bool) -> PodRunRecord:
+    """Note of which release a waiting rank's cw-standby is. Every rank waits before each restore."""
+    generation = record.generation
+    ranks = range(record.run.size)
+    old_wrappers = set(ranks if generation.old_wrappers is None else generation.old_wrappers)
+    old_wrappers = old_wrappers - {rank} if withholds_exit else old_wrappers | {rank}
+    noted = None if old_wrappers == set(ranks) else tuple(sorted(old_wrappers))
+    return replace(record, generation=replace(generation, old_wrappers=noted))
 
 
 def _must_agree(record: PodRunRecord) -> bool:
@@ -153,56 +162,36 @@ def _first_start(record: PodRunRecord, waited: float, now: float) -> PodStart:
     return PodStart.RUN if has_waited_enough else PodStart.WAIT
 
 
-def _why_not_resumed(record: PodRunRecord, census: PodCensus, waited: float, now: float) -> str:
-    """Return why the run must start from the beginning, or "" if it may still be resumed."""
+def _facts_by_census(
+    record: PodRunRecord, census: PodCensus, first_asked_at: float, now: float
+) -> RestartFacts:
     generation = record.generation
-    if census.is_migrating:  # the job runs, and this pod is the destination
-        return ""
+    could_resume_since = max(
+        first_asked_at, generation.incomplete_at, generation.since, generation.restoring_at
+    )
+    return RestartFacts(
+        record.resume_wait,
+        waited=census.at - could_resume_since,
+        objection=_objection_by_census(record, census, now),
+        has_snapshot=generation.may_have_snapshot,
+        # A Job makes the next pod as soon as the old one is deleted, perhaps before the save has begun.
+        save_is_due=generation.eviction != "unsaved" and now - census.evicted_at < SIGNAL_COMES_WITHIN,
+        failures=generation.failures,
+        obstacle=generation.obstacle,
+    )
+
+
+def _objection_by_census(record: PodRunRecord, census: PodCensus, now: float) -> StartAnew | None:
+    generation = record.generation
     if census.unwrapped or census.unwrapped_at > generation.since:
-        return UNWRAPPED
+        return StartAnew(OutcomeCause.CHANGED, UNWRAPPED)
     if census.has_finished_rank and record.run.size > 1:  # it gets no pod again
-        return "a pod has finished"
+        return StartAnew(OutcomeCause.OWN_END, "a pod has finished")
     # cw-standby may not have reported its rank's end: on cgroup v2, a lack of memory kills it too. So look
     # at the pods' states, but ignore failures from before this generation or during an eviction.
     excused_until = now if generation.eviction else max(generation.since, generation.evicted_at)
     if census.out_of_memory_at > excused_until:
-        return "a pod has run out of memory"
+        return StartAnew(OutcomeCause.OWN_END, "a pod has run out of memory")
     if census.failed_at > excused_until and record.run.size == 1:  # one of several may only have lost a peer
         return _OWN_END
-    if not generation.may_have_snapshot:
-        # A Job makes the next pod as soon as the old one is deleted, perhaps before the save has begun.
-        save_is_due = generation.eviction != "unsaved" and now - census.evicted_at < SIGNAL_COMES_WITHIN
-        return "" if save_is_due else "it has no snapshot"
-    if generation.failures >= MOST_FAILURES:
-        return generation.obstacle or "its restore has failed"
-    first_asked_at = now - waited
-    could_resume_since = max(
-        first_asked_at, generation.incomplete_at, generation.since, generation.restoring_at
-    )
-    if census.at - could_resume_since > record.resume_wait:
-        return f"it was not resumed within resume_wait: {generation.obstacle or 'an agent does not answer'}"
-    return ""
-
-
-def at_stop_signal(generation: RunGeneration, now: float) -> RunGeneration:
-    """Note that a pod has got its stop signal, and give up a save that nobody has begun."""
-    if generation.state != "adopted":
-        return generation
-    if not generation.eviction:
-        return replace(generation, eviction="asked", evicted_at=now)
-    if generation.eviction == "asked" and now - generation.evicted_at > SAVE_BEGINS_WITHIN:
-        return replace(generation, eviction="unsaved")
-    return generation
-
-
-def holds_signal(generation: RunGeneration | None) -> bool:
-    return generation is not None and generation.eviction in ("asked", "saving")
-
-
-def at_own_end(generation: RunGeneration, *, is_deleted: bool) -> RunGeneration:
-    """Note that a rank has exited without a stop signal. In an eviction, it has only lost its peer."""
-    if generation.state != "adopted" or generation.eviction:
-        return generation
-    if is_deleted:  # its preStop hook has ended it, before any signal
-        return replace(generation, eviction="unsaved")
-    return replace(generation, state="ended")
+    return None

@@ -19,6 +19,8 @@ from cw_snapshot.coordinator.policy.config.parser import PolicyFileError, parse_
 from cw_snapshot.coordinator.policy.fleet.reasons import pod_event_text
 from cw_snapshot.coordinator.policy.kubernetes.selection import record_by_policy
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
+from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveState
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments, runs_namespace
 from cw_snapshot.coordinator.records.kubernetes.run_record import (
     PodCensus,
@@ -34,6 +36,8 @@ from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.runs import is_over
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import empty_dir_of_sidecar
 from cw_snapshot.coordinator.standby.driver import decisions
 from cw_snapshot.coordinator.standby.driver.decisions import PodStart
+from cw_snapshot.coordinator.standby.unchanged import stop_signal
+from cw_snapshot.coordinator.standby.unchanged.stop_signal import PodSignal
 
 _log = logging.getLogger(__name__)
 _SYSTEM_INITS = ("init", "systemd")
@@ -51,6 +55,8 @@ class AskingPod:
     """This field and the next two repeat an earlier answer, since the pod's Job may be gone by now."""
     job: str = ""
     rank: int = 0
+    withholds_exit: bool = True
+    """False for a cw-standby of release c2abaf65."""
 
     @property
     def must_be_first_process(self) -> bool:
@@ -62,6 +68,18 @@ class PodStartOrder:
     answer: PodStart
     record: PodRunRecord | None = None
     rank: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class PodSignalOrder:
+    """What a pod is to do with its stop signal."""
+
+    save: SaveState | None
+    """The signal is held while this is open."""
+    returns: bool
+    """As `stop_signal.run_returns`."""
+    size: int
+    seconds_after_signal: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,20 +108,38 @@ class PodRunControl:
         order = self._join(pod)
         return self._decide(pod, order.record, order.rank, began) if order.record else order
 
-    def holds_signal(self, pod: AskingPod) -> tuple[bool, float]:
-        """Return whether a pod's stop signal is held for a save, and the seconds until it is to ask again."""
+    def stop(self, pod: AskingPod, signal: PodSignal) -> PodSignalOrder:
+        """Add a pod's stop signal to its run's save, and tell the pod what to do with it."""
+        pod_object = self._read(pod_path(pod.namespace, pod.name))
         record = self.documents.find(pod.namespace, pod.run)
+        generation = None
         # Nothing would resume a job that its user deletes.
-        if record is None or is_over(record.run, self._read):
-            return False, 0
-        generation = self.documents.change_generation(
-            pod.namespace, pod.run, pod.job, lambda stored: decisions.at_stop_signal(stored, runtime.time())
+        if record and not is_over(record.run, self._read):
+            notice = stop_signal.notice_of(signal, pod_object)
+            takes = None if record.generation.eviction else self.documents.takes_of(record.job)
+            cost = takes.save_cost() if takes else None
+            generation = self.documents.change_generation(
+                pod.namespace,
+                pod.run,
+                pod.job,
+                lambda stored: stop_signal.at_stop_signal(stored, notice, cost, runtime.time()),
+            )
+        save = generation.save if generation else None
+        return PodSignalOrder(
+            save,
+            returns=generation is not None and stop_signal.run_returns(generation),
+            size=record.run.size if record else 1,
+            seconds_after_signal=stop_signal.seconds_after_signal(signal, pod_object, save),
         )
-        return decisions.holds_signal(generation), decisions.rest_seconds(record.run.size)
+
+    def returns(self, pod: AskingPod) -> bool:
+        """Return whether a pod whose job has just exited is to hide that, because its run will be resumed."""
+        record = self.documents.find(pod.namespace, pod.run)
+        return record is not None and record.job == pod.job and stop_signal.run_returns(record.generation)
 
     def note_end(self, pod: AskingPod) -> None:
         is_deleted = _is_deleted(self._read(pod_path(pod.namespace, pod.name)))
-        mark_ended = partial(decisions.at_own_end, is_deleted=is_deleted)
+        mark_ended = partial(stop_signal.at_own_end, now=runtime.time(), is_deleted=is_deleted)
         self.documents.change_generation(pod.namespace, pod.run, pod.job, mark_ended)
 
     def note_unasked_start(self, pod: AskingPod) -> None:
@@ -112,7 +148,9 @@ class PodRunControl:
         why = f"pod {pod.name} has got no answer from its node's driver"
         if record and record.generation.state == "adopted":
             self.documents.change(
-                pod.namespace, record.run.name, lambda stored: stored and stored.anew(runtime.time(), why)
+                pod.namespace,
+                record.run.name,
+                lambda stored: stored and stored.anew(runtime.time(), why, OutcomeCause.NOT_RESUMED_IN_TIME),
             )
 
     def report(self, pod: AskingPod, reason: UnprotectedReason) -> None:
@@ -157,7 +195,7 @@ class PodRunControl:
                 return stored
             new_record = self._first_record(pod, run, pod_object)
             if stored is None:
-                return replace(new_record, generation=RunGeneration(since=runtime.time()))
+                return replace(new_record, generation=RunGeneration(since=runtime.time(), old_wrappers=()))
             ended = stored.anew(runtime.time(), "its size, image, command or variables were changed")
             return replace(new_record, generation=ended.generation, abandoned=ended.abandoned)
 
@@ -192,7 +230,7 @@ class PodRunControl:
             decision = decisions.decide_start(current, now - began, now)
             answer = decision.answer
             is_anew = decision.record.job != stored.job
-            return decision.record
+            return decisions.with_wrapper(decision.record, rank, withholds_exit=pod.withholds_exit)
 
         stored = self.documents.change(pod.namespace, record.run.name, apply_decision)
         if stored is None:

@@ -5,11 +5,14 @@ native/standby/pod.c asks one question on each connection (docs/internals/unchan
 - `command`: what would the image run? The question's number is nonzero if the pod has `args`.
 - `start`: how is the pod to start? The number is the seconds that it has waited. The answer is a `PodStart`,
   with options for cw-standby and variables for the job.
-- `term`: the pod has got its stop signal. The answer is to `hold` it back for a save, or to `pass` it on.
+- `term`: the pod has got its stop signal, so many seconds ago. The answer is `WORD REST LIMIT GRACE`: `hold`
+  it back for a save, for at most LIMIT seconds; `pass` it on; or pass it on, and the run will `return`. The
+  job may then run for GRACE seconds. Release c2abaf65 gets only `hold REST` or `pass`.
+- `exit`: the job has exited, perhaps at a handler's word. The answer is `return` or `pass`.
 - `ended`, `started`, `no-agent`: the job has exited, has started without our answer, or finds no agent. The
   answer is `noted`.
 
-A number after an answer is the seconds until the pod is to ask again.
+The first number after an answer is the seconds until the pod is to ask again.
 """
 
 from __future__ import annotations
@@ -17,26 +20,31 @@ from __future__ import annotations
 import logging
 import os
 import re
+import signal
 import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node import local_socket
 from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.node.quotas.question_server import QuestionServer
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.records.directory import make_private_dir
 from cw_snapshot.coordinator.records.jobs.ids import shorten_id
 from cw_snapshot.coordinator.records.jobs.local import check_name
-from cw_snapshot.coordinator.records.jobs.standbys import builds_registry
+from cw_snapshot.coordinator.records.jobs.standbys import builds_registry, process_key
 from cw_snapshot.coordinator.records.kubernetes.run_record import PodRunRecord
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.standby.driver.decisions import PodStart, rest_seconds
 from cw_snapshot.coordinator.standby.driver.entry_point import entry_point_of
 from cw_snapshot.coordinator.standby.driver.run_control import AskingPod, PodRunControl, PodStartOrder
-from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES
+from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES, stop_signal_of
 from cw_snapshot.coordinator.standby.service import clock_library_for, install_standby, libraries_for
+from cw_snapshot.coordinator.standby.unchanged.handlers import pod_has_handler
+from cw_snapshot.coordinator.standby.unchanged.stop_signal import PodSignal, question_seconds
 from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.files.container.areas import WRAPPED_POD_MOUNT
@@ -50,7 +58,8 @@ from cw_snapshot.snapshot.runtimes import lookup
 _log = logging.getLogger(__name__)
 MOST_OF_CONTAINER = 4
 """How many questions of one container are served at once."""
-_HEAD = re.compile(r"1 (command|start|term|ended|no-agent|started) ([0-9]{1,9})")
+_HEAD = re.compile(r"1 (command|start|term|exit|ended|no-agent|started) ([0-9]{1,9})")
+_USUAL_SAVE_SECONDS = 300
 _PIECE_BYTES = MAX_MESSAGE_BYTES - len("item ")
 
 
@@ -60,6 +69,8 @@ class DriverQuestion:
     number: int
     pod: AskingPod
     has_jax: bool
+    stop_signal: int
+    save_seconds: float
 
 
 def parse_question(message: bytes, namespace: str, pod: str) -> DriverQuestion:
@@ -82,9 +93,18 @@ def parse_question(message: bytes, namespace: str, pod: str) -> DriverQuestion:
         run=check_name("run", options["run"]) if "run" in options else "",
         job=shorten_id(f"{namespace}.{options.get('job-id', '')}"),
         rank=int(rank),
+        withholds_exit="withholds-exit" in options,
     )
     kind, number = head.groups()
-    return DriverQuestion(kind, int(number), asking, "has-jax" in options)
+    save_seconds = re.fullmatch("([0-9]{1,9})s", options.get("grace", ""))
+    return DriverQuestion(
+        kind,
+        int(number),
+        asking,
+        "has-jax" in options,
+        stop_signal_of(options) or signal.SIGTERM,
+        int(save_seconds[1]) if save_seconds else _USUAL_SAVE_SECONDS,
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,20 +139,22 @@ class PodDriver:
             _send(connection, "command", entry_point_of(container, has_arguments=bool(question.number)))
             return
         try:
-            _send(connection, *self._answer(question, peer.pid))
+            _send(connection, *self._answer(question, peer.pid, process_key(peer.pid, peer.starttime)))
         except CwError:
             if not self.control.is_uninstalled():
                 raise
-            _send(connection, "pass" if question.kind == "term" else _unprotected_start(question.pod))
+            _send(
+                connection, "pass" if question.kind in ("term", "exit") else _unprotected_start(question.pod)
+            )
 
-    def _answer(self, question: DriverQuestion, pid: int) -> tuple[str, list[str]]:
+    def _answer(self, question: DriverQuestion, pid: int, standby: str) -> tuple[str, list[str]]:
         pod = question.pod
         if question.kind == "start":
             return self._start(question, self.control.start(pod, question.number), pid)
         if question.kind == "term":
-            holds, rest_time = self.control.holds_signal(pod)
-            answer = f"hold {rest_time}" if holds else "pass"
-            return answer, []
+            return self._term(question, standby), []
+        if question.kind == "exit":
+            return "return" if self.control.returns(pod) else "pass", []
         if question.kind == "ended":
             self.control.note_end(pod)
         elif question.kind == "started":
@@ -140,6 +162,25 @@ class PodDriver:
         else:
             self.control.report(pod, UnprotectedReason("no-agent", self.node))
         return "noted", []
+
+    def _term(self, question: DriverQuestion, standby: str) -> str:
+        pod = question.pod
+        came_at = runtime.time() - question.number
+        has_handler = pod_has_handler(
+            self.settings.state_dir, pod.job, pod.rank, standby, question.stop_signal
+        )
+        order = self.control.stop(pod, PodSignal(came_at, has_handler, question.save_seconds))
+        save = order.save
+        holds = save is not None and save.is_open
+        if save and not holds:
+            why = f"{save.stage} {save.cause} {save.evidence}".rstrip()
+            _log.info("pod %s/%s gets its stop signal: its save is %s", pod.namespace, pod.name, why)
+        if not pod.withholds_exit:
+            return f"hold {rest_seconds(order.size)}" if holds else "pass"
+        word = "return" if order.returns else "pass"
+        limit = max(0.0, save.notice.holds_until - runtime.time()) if save and holds else 0
+        rest = question_seconds(order.size)
+        return f"{'hold' if holds else word} {rest} {limit:.2f} {order.seconds_after_signal}"
 
     def _start(self, question: DriverQuestion, order: PodStartOrder, pid: int) -> tuple[str, list[str]]:
         pod = question.pod
@@ -195,6 +236,9 @@ def _options(record: PodRunRecord, rank: int) -> list[str]:
         options.append("--stay")
     if run.gpus:
         options.append("--gpu")
+    # Our restore may have caused the failure for which a pod has stayed, so its owner is not to count that.
+    if record.generation.anew_cause == OutcomeCause.FAILED_REPEATING_WORK:
+        options.append("--excused")
     return options
 
 

@@ -1,12 +1,12 @@
-"""Writes the progress of saves and restores into the record of a wrapped pod's run.
+"""Writes the progress of restores into the record of a wrapped pod's run.
 
 A wrapped pod is one that our webhook has put behind cw-standby, and its run is its workload. The record has
 the run's generation: its life since it last started from the beginning. Our driver on each node reads it
 (`driver/decisions.py`):
 
-- While `eviction` is `saving`, the pods hold back their stop signals.
 - While `restoring_at` is recent, the pods wait for the restore. It is 0 between restores.
-- After too many `failures`, or `resume_wait` seconds without a restore, the run starts from the beginning.
+- After an `objection`, too many `failures`, or `resume_wait` seconds without a restore, the run starts from
+  the beginning.
 """
 
 from __future__ import annotations
@@ -15,11 +15,15 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
+from typing import NoReturn
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.signals import causing_signal
+from cw_snapshot.coordinator.node.jobs.set_aside import put_back_in_container
 from cw_snapshot.coordinator.node.local_socket import UnknownPeerError
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
+from cw_snapshot.coordinator.protocol.lifecycle.start import StartAnew
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.records.kubernetes.run_record import (
     HEARTBEAT_SECONDS,
@@ -33,6 +37,10 @@ from cw_snapshot.errors.handling import Retry
 
 _TEMPORARY_FAILURES = (ExitCode.UNREACHABLE, ExitCode.NOT_FOUND)
 """NOT_FOUND is among them because a folder that is not mounted yet has no repository."""
+_FAILED_REPEATING_WORK = StartAnew(
+    OutcomeCause.FAILED_REPEATING_WORK,
+    "it has failed while it repeated the work since its snapshot, and has checkpoints of its own",
+)
 
 
 class RunNotResumedError(CwError):
@@ -53,22 +61,28 @@ def change_generation(
     return documents.change_generation(caller.container.namespace, caller.request.run, caller.job, edit)
 
 
-@contextmanager
-def saving(caller: StandbyClient) -> Iterator[None]:
-    """Have the run's pods hold their signals during the block. A save does not need the API server."""
+def note_failure_in_repeated_work(caller: StandbyClient) -> bool:
+    """Have the run start from the top once all its ranks have ended. Return whether it will."""
 
-    def mark_saving(stored: RunGeneration) -> RunGeneration:
-        return replace(stored, eviction="saving")
+    def mark_failed(stored: RunGeneration) -> RunGeneration:
+        is_own_failure = stored.state == "adopted" and not stored.eviction
+        return replace(stored, failed_repeating_work=True) if is_own_failure else stored
 
     with dropping(CwError):
-        change_generation(caller, mark_saving)
-    try:
-        with _heartbeat(caller, mark_saving):
-            yield
-    except CwError:
-        with dropping(CwError):
-            change_generation(caller, lambda stored: replace(stored, eviction="unsaved"))
-        raise
+        generation = change_generation(caller, mark_failed)
+        return generation is not None and generation.failed_repeating_work
+    return False
+
+
+def start_anew(caller: StandbyClient, objection: StartAnew) -> NoReturn:
+    """Within :func:`restoring`, have the drivers start the run from the top, with its files put back.
+
+    :raises RunNotResumedError: always.
+    """
+    for line in put_back_in_container(caller.job, caller.peer.pid, caller.container, caller.request.command):
+        caller.log(line)
+    change_generation(caller, lambda stored: replace(stored, objection=objection))
+    raise RunNotResumedError(job=caller.job, why=objection.why)
 
 
 def note_migration(caller: StandbyClient) -> None:
@@ -94,10 +108,11 @@ def noting_obstacle(caller: StandbyClient) -> Iterator[None]:
 
 
 @contextmanager
-def restoring(caller: StandbyClient) -> Iterator[None]:
-    """Keep the drivers from starting the run anew during the block, and record its outcome.
+def restoring(caller: StandbyClient) -> Iterator[RunGeneration]:
+    """Keep the drivers from starting the run anew during the block, and record its outcome. Yield the
+    generation, which has a `last_end`.
 
-    :raises RunNotResumedError: they have done so already.
+    :raises RunNotResumedError: they have done so already, or are about to.
     """
 
     def mark_restoring(stored: RunGeneration) -> RunGeneration:
@@ -106,19 +121,21 @@ def restoring(caller: StandbyClient) -> Iterator[None]:
             failures += 1
         # End the eviction now. If that waited until after the restore, we might die first, or wipe out the
         # next eviction.
-        return replace(stored.after_eviction(began), restoring_at=began, failures=failures)
+        last_end = stored.end(began)
+        return replace(stored.after_eviction(began), last_end=last_end, restoring_at=began, failures=failures)
 
     began = runtime.time()
     generation = change_generation(caller, mark_restoring)
     if generation is None or generation.state != "adopted":
         raise RunNotResumedError(job=caller.job, why="another of its pods has started from the beginning")
 
+    renew = partial(change_generation, caller, lambda stored: replace(stored, restoring_at=runtime.time()))
     try:
-        with (
-            _heartbeat(caller, lambda stored: replace(stored, restoring_at=runtime.time())),
-            noting_obstacle(caller),
-        ):
-            yield
+        with heartbeat(renew, HEARTBEAT_SECONDS), noting_obstacle(caller):
+            objection = _FAILED_REPEATING_WORK if generation.failed_repeating_work else generation.objection
+            if objection:
+                start_anew(caller, objection)
+            yield generation
     except CwError as error:
         with dropping(CwError):
             change_generation(caller, partial(after_failure, error=error, began=began, now=runtime.time()))
@@ -129,7 +146,7 @@ def restoring(caller: StandbyClient) -> Iterator[None]:
         change_generation(
             caller,
             lambda stored: replace(
-                stored, since=now, restoring_at=0, failures=0, obstacle="", has_snapshot=True
+                stored, since=now, restoring_at=0, failures=0, obstacle="", has_snapshot=True, last_end=None
             ),
         )
 
@@ -148,15 +165,16 @@ def after_failure(generation: RunGeneration, *, error: CwError, began: float, no
 
 
 @contextmanager
-def _heartbeat(caller: StandbyClient, renewed: Callable[[RunGeneration], RunGeneration]) -> Iterator[None]:
+def heartbeat(renew: Callable[[], object], seconds: float) -> Iterator[None]:
+    """Call `renew` again and again during the block."""
     stop = runtime.new_event()
 
-    def renew() -> None:
-        while not stop.wait(HEARTBEAT_SECONDS):
+    def repeat() -> None:
+        while not stop.wait(seconds):
             with dropping(CwError):  # then no driver can write either
-                change_generation(caller, renewed)
+                renew()
 
-    thread = runtime.start_thread(renew, name="heartbeat")
+    thread = runtime.start_thread(repeat, name="heartbeat")
     try:
         yield
     finally:

@@ -85,9 +85,11 @@ def job_spec(size: int) -> dict[str, Any]:
     return {"completionMode": "Indexed", "completions": size, "parallelism": size, "template": TEMPLATE}
 
 
-def evict(pod: Any, now: float) -> None:
-    end = datetime.fromtimestamp(now + 330, UTC).isoformat()
-    pod["metadata"] |= {"deletionTimestamp": end, "deletionGracePeriodSeconds": 330}
+def evict(pod: Any, now: float, grace: int | None = None) -> None:
+    """:param grace: the seconds that the eviction names, in place of the pod's."""
+    grace = grace or pod["spec"].get("terminationGracePeriodSeconds", 30)
+    end = datetime.fromtimestamp(now + grace, UTC).isoformat()
+    pod["metadata"] |= {"deletionTimestamp": end, "deletionGracePeriodSeconds": grace}
 
 
 if __name__ == "__main__":

@@ -45,6 +45,7 @@ def census_of(pods: Sequence[Any], jobs: Sequence[Any], now: float) -> PodCensus
         is_migrating=any(MIGRATING in labels_of(pod) for pod in created),
         out_of_memory_at=_last_exit(pods, "OOMKilled"),
         failed_at=_last_exit(filter(_is_undisturbed, pods), "Error"),
+        replaced_at=max(map(_created_at, pods), default=0),
     )
 
 

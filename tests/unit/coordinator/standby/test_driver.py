@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import replace
 from datetime import UTC, datetime
 from random import Random
 
@@ -11,75 +10,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.policy.kubernetes.expiry import abandon_overtaken
-from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
-from cw_snapshot.coordinator.standby.driver.run_control import AskingPod, PodRunControl
+from cw_snapshot.coordinator.standby.driver.run_control import AskingPod
 from cw_snapshot.coordinator.standby.driver.service import parse_question
 from cw_snapshot.errors import CwError
-from tests.support.kubernetes.table_api import DEFAULT_POLICY, TableApi, evict
+from tests.support.kubernetes.table_api import DEFAULT_POLICY, evict
+from tests.support.kubernetes.two_pod_run import run
+
+__all__ = ["run"]  # fixtures
 
 WITH_GPUS = {"spec": {"containers": [{"name": "a", "resources": {"limits": {"nvidia.com/gpu": "8"}}}]}}
-
-
-class TwoPodRun:
-    def __init__(self, folder):
-        self.now = 1e9
-        self.api = TableApi()
-        self.api.install()
-        self.documents = PodRunDocuments.of(Settings(folder))
-        self.control = PodRunControl(self.api, self.documents, "ours")
-        self.job = self.api.job(2)
-        self.pods = {}
-        self.asking = {}
-        self.since = {}
-
-    @property
-    def record(self):
-        return self.documents.runs()[0]
-
-    def create(self, name, rank, **how):
-        self.pods[name] = self.api.pod(name, self.job, rank, **how)
-        self.asking[name] = AskingPod("team", name)
-        self.since.pop(name, None)
-
-    def ask(self, name, after=3):
-        self.now += after
-        order = self.control.start(self.asking[name], self.now - self.since.setdefault(name, self.now))
-        if order.record and order.answer != "wait":
-            self.asking[name] = AskingPod(
-                "team", name, (), order.record.run.name, order.record.job, order.rank
-            )
-        if order.answer == "run":
-            del self.since[name]
-        return order.answer
-
-    def holds(self, name):
-        return self.control.holds_signal(self.asking[name])[0]
-
-    def agent_notes(self, **fields):
-        record = self.record
-        self.documents.change_generation(
-            "team", record.run.name, record.job, lambda stored: replace(stored, **fields)
-        )
-
-    def begin(self, **fields):
-        for rank, name in enumerate("ab"):
-            self.create(name, rank)
-            assert self.ask(name) == "run"
-        self.agent_notes(state="adopted", **fields)
-
-    def replace_b(self, **how):
-        self.api.remove(self.pods["b"])
-        self.create("c", 1, **how)
-
-
-@pytest.fixture
-def run(tmp_path, monkeypatch):
-    run = TwoPodRun(tmp_path)
-    monkeypatch.setattr(runtime, "time", lambda: run.now)
-    return run
 
 
 def test_a_successor_that_comes_before_the_first_save_waits_for_it(run):
@@ -88,9 +28,9 @@ def test_a_successor_that_comes_before_the_first_save_waits_for_it(run):
     run.create("c", 1)
     assert run.ask("c") == "resume"
     assert run.holds("b")
-    run.agent_notes(eviction="saving")
+    run.agent_notes(eviction="saving", save=None)  # as an agent of release c2abaf65 does
     assert run.ask("c", after=200) == "resume"
-    run.agent_notes(eviction="unsaved")
+    run.agent_notes(eviction="unsaved", save=None)
     assert not run.holds("b")
     assert run.ask("c") == "run"
     assert not run.api.events, "no saved work was given up"
@@ -101,7 +41,7 @@ def test_a_signal_is_not_held_for_an_absent_agent_or_a_deleted_job(run):
     assert run.holds("b")
     run.now += 31
     assert not run.holds("b")
-    run.agent_notes(eviction="")
+    run.agent_notes(eviction="", save=None)
     run.api.remove(run.job)
     assert not run.holds("a")
     assert run.ask("a") == "over"
@@ -249,7 +189,7 @@ def test_no_order_of_events_lets_a_pod_start_beside_a_restore(run, seed):
             run.agent_notes(state="adopted", has_snapshot=draw.random() < 0.8)
             adopted.add(before.job)
         elif event == "restore" and before.generation.state == "adopted":
-            run.agent_notes(restoring_at=run.now, eviction="")
+            run.agent_notes(restoring_at=run.now, eviction="", save=None)
         elif event == "end":
             run.control.note_end(run.asking[name])
         elif event == "signal":

@@ -1,0 +1,145 @@
+"""Saves the run of wrapped pods when one of them is being stopped. Rank 0's agent does that, with no runner.
+
+The pods follow `save` in the run's generation, which their drivers tell them. If the API server is away, the
+save goes on by what this node knows.
+"""
+
+from __future__ import annotations
+
+import signal
+import socket
+from collections.abc import Callable
+from dataclasses import replace
+
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveStage, SaveState, StopNotice
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import JobOutcome, OutcomeCause
+from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
+from cw_snapshot.coordinator.records.kubernetes.run_record import RunGeneration
+from cw_snapshot.coordinator.records.outcome_log import CountedOutcome, count_outcome
+from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.recovery.saving.unchanged_job import SaveOrder, SaveResult, save_unchanged_job
+from cw_snapshot.coordinator.schedulers.node_lines import error_text, merge_lines
+from cw_snapshot.coordinator.standby.client import StandbyClient, send
+from cw_snapshot.coordinator.standby.unchanged.handlers import pod_has_handler
+from cw_snapshot.coordinator.standby.unchanged.run_notes import change_generation, heartbeat
+from cw_snapshot.coordinator.standby.unchanged.stop_signal import PodSignal, notice_of, question_seconds
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.findings import label, merge_similar
+
+_FOLLOW_SECONDS = 2.0
+_ANSWER_SECONDS = 0.7
+"""From a pod's turn to ask its driver until its job has the signal."""
+_SIGNAL_SECONDS = 3.0
+"""How long a saved run stays paused at most, until its pods have their signal."""
+
+
+def own_notice(caller: StandbyClient, signalled_at: float) -> StopNotice:
+    """Return the notice as this node sees it without the API server."""
+    request = caller.request
+    number = request.stop_signal or signal.SIGTERM
+    has_handler = pod_has_handler(caller.settings.state_dir, caller.job, caller.tree, caller.key, number)
+    return notice_of(PodSignal(signalled_at, has_handler, request.grace.total_seconds()), None)
+
+
+def tell_limit(caller: StandbyClient, notice: StopNotice) -> None:
+    """Tell the pod for how long it may hold its signal. It obeys that only while its driver is silent."""
+    send(caller.connection, f"hold {max(0.0, notice.holds_until - runtime.time()):.2f}")
+
+
+class PodRunSaver:
+    """Kubernetes' side of one save: the `NoticedJob` of `save_unchanged_job`.
+
+    :param notice: counts only if no driver has recorded a better one.
+    """
+
+    def __init__(self, caller: StandbyClient, notice: StopNotice) -> None:
+        self._caller = caller
+        self._began = runtime.time()
+        self._state = SaveState(notice)
+        self._generation = RunGeneration(since=self._began)
+
+    def change_save(self, edit: Callable[[SaveState], SaveState]) -> SaveState:
+        def edit_generation(stored: RunGeneration) -> RunGeneration:
+            if self._is_outdated(stored):
+                return stored
+            save = stored.save or stored.save_with(self._state.notice)
+            return stored.with_save(edit(save), runtime.time())
+
+        generation = change_generation(self._caller, edit_generation)
+        if generation is None or self._is_outdated(generation) or generation.save is None:
+            return edit(self._state).given_up(OutcomeCause.LATE)
+        self._generation = generation
+        self._state = generation.save
+        return generation.save
+
+    def _is_outdated(self, generation: RunGeneration) -> bool:
+        """Return whether the run has gone on without this save. To record it would spoil the next one."""
+        if generation.state != "adopted" or generation.since > self._began:
+            return True
+        return not generation.eviction and max(generation.evicted_at, generation.restoring_at) > self._began
+
+    def await_signal(self) -> None:
+        caller = self._caller
+        caller.log(
+            f"{caller.job} was saved. It gets its stop signal, and resumes once all its pods are there"
+        )
+        send(caller.connection, "done")
+        with dropping(OSError):
+            caller.connection.shutdown(socket.SHUT_WR)  # rank 0's pod delivers its signal at once
+        trees = caller.request.trees
+        others_ask_within = question_seconds(trees) if trees > 1 else 0
+        runtime.sleep(min(others_ask_within + _ANSWER_SECONDS, _SIGNAL_SECONDS))
+
+    def save(self) -> None:
+        """Save the run if that fits into its notice. Call this in the main thread."""
+        caller = self._caller
+        takes = None
+        with dropping(CwError):
+            self._state = self.change_save(lambda state: state.at_time(runtime.time()))
+            takes = PodRunDocuments.of(caller.settings).takes_of(caller.job)
+        if not self._state.is_open:
+            self._report(SaveResult(self._state))
+            return
+        tell_limit(caller, self._state.notice)
+        caller.log(f"saving {caller.job}, because one of its pods is being stopped")
+        safe_at = max(takes.safe_at if takes else 0, self._generation.since)
+        order = SaveOrder(
+            caller.job,
+            self._state,
+            takes.save_cost() if takes else None,
+            work=(runtime.time() - safe_at) * caller.request.trees,
+            can_signal=self._generation.can_signal,
+            latest_notice=lambda: self._state.notice,
+        )
+        with heartbeat(self._follow, _FOLLOW_SECONDS):
+            result = save_unchanged_job(order, self, caller.settings, caller.log)
+        self._report(result)
+
+    def _follow(self) -> None:
+        """Learn of a pod with an earlier deadline. Say again that the save has begun, in case the API server
+        was away then.
+        """
+        self.change_save(
+            lambda state: replace(state, stage=SaveStage.SAVING) if state.stage is SaveStage.ASKED else state
+        )
+
+    def _report(self, result: SaveResult) -> None:
+        caller = self._caller
+        state = result.state
+        if result.report:
+            for finding in merge_similar(result.report.findings):
+                caller.log(f"{label(finding)}: {finding}")
+            for line in merge_lines(result.report.notes):
+                caller.log(f"warning: {line}")
+            caller.log(f"saved as {result.report.snapshot}")
+        elif state.stage is SaveStage.UNSAVED:
+            has_failed = result.error and state.cause == OutcomeCause.TAKE_FAILED
+            why = error_text(result.error) if result.error and has_failed else state.evidence or state.cause
+            caller.log(f"the job could not be saved: {why}")
+        if result.error and result.error.exit_code is ExitCode.HARMED:
+            harmed = CountedOutcome(
+                caller.job, str(self._began), JobOutcome.HARMED, OutcomeCause.TAKE_FAILED, runtime.time()
+            )
+            count_outcome(open_store(caller.settings), harmed)

@@ -1,0 +1,268 @@
+"""P15 for wrapped pods: how long a stop signal is held, and what a restore learns of the run's end."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost, SaveState, StopNotice
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
+from cw_snapshot.coordinator.protocol.lifecycle.start import OwnFailure
+from cw_snapshot.coordinator.records.kubernetes.run_record import PodJobTakes
+from cw_snapshot.coordinator.records.outcome_log import FOLDER, CountedOutcome
+from cw_snapshot.coordinator.records.store.directory import DirectoryStore
+from cw_snapshot.coordinator.records.store.typed import list_as
+from cw_snapshot.coordinator.recovery.saving.unchanged_job import SaveResult
+from cw_snapshot.coordinator.standby import on_ended
+from cw_snapshot.coordinator.standby.driver import service
+from cw_snapshot.coordinator.standby.unchanged import run_notes, saver
+from cw_snapshot.coordinator.standby.unchanged.run_notes import RunNotResumedError
+from tests.support.kubernetes.table_api import evict
+from tests.support.kubernetes.two_pod_run import run
+
+__all__ = ["run"]  # fixtures
+
+SAVED = partial(SaveState.durable, is_stopped=False)
+FAILED = partial(SaveState.given_up, cause=OutcomeCause.TAKE_FAILED)
+
+
+@pytest.fixture
+def agent(run, tmp_path, monkeypatch):
+    """Rank 0's standby, as its agent sees it, in a run that is adopted."""
+    run.begin()
+    said = []
+    monkeypatch.setattr(run_notes, "put_back_in_container", lambda *_: ["its files are put back"])
+    return SimpleNamespace(
+        settings=Settings(tmp_path),
+        job=run.record.job,
+        container=SimpleNamespace(namespace="team"),
+        request=SimpleNamespace(run=run.record.run.name, trees=2, command=[]),
+        peer=SimpleNamespace(pid=0),
+        connection=SimpleNamespace(send=said.append),
+        log=said.append,
+        said=said,
+    )
+
+
+def saver_of(run, agent):
+    return saver.PodRunSaver(agent, StopNotice(run.now, run.now + 300))
+
+
+def publish(run, **fields):
+    takes = replace(PodJobTakes(run.record.job, "team", "a", has_snapshot=True, failure=""), **fields)
+    run.documents.note_takes(run.record.run.name, takes)
+    run.documents.publish_takes(takes.job, takes)
+
+
+def outcomes(run, folder):
+    cluster_store = DirectoryStore(folder / "cluster")
+    run.documents.hand_over_outcomes(cluster_store)
+    counted = list_as(cluster_store, FOLDER, CountedOutcome).values()
+    return sorted((entry.outcome, entry.cause) for entry in counted)
+
+
+def term(run, agent, monkeypatch, *fields, has_handler):
+    """Return the words of the driver's answer to pod b's `term`."""
+    monkeypatch.setattr(service, "pod_has_handler", lambda *_: has_handler)
+    options = [f"run={agent.request.run}", f"job-id={run.record.short_id}", "grace=300s", *fields]
+    question = service.parse_question("\0".join(["1 term 0", *options]).encode(), "team", "b")
+    answer, _ = service.PodDriver(agent.settings, run.control, "n1")._answer(question, 0, "")
+    return answer.split()
+
+
+@pytest.mark.parametrize(
+    ("stop", "has_handler", "limit", "seconds_after"),
+    [
+        ("eviction", False, 295, 30),
+        ("eviction", True, 295, 60),  # it keeps all its own 30 s
+        ("20 s", False, 17, 20),
+        ("20 s", True, 7, 50),
+        ("100 s", True, 45, 130),
+        ("900 s", True, 295, 930),
+        ("shutdown", False, 295, 30),
+        ("shutdown", True, 5.25, 60),
+    ],
+)
+def test_the_signal_is_held_within_the_real_deadline(
+    run, agent, monkeypatch, stop, has_handler, limit, seconds_after
+):
+    if stop != "shutdown":
+        evict(run.pods["b"], run.now, None if stop == "eviction" else int(stop.split()[0]))
+    ask = partial(term, run, agent, monkeypatch, "withholds-exit=", has_handler=has_handler)
+    word, _, *seconds = ask()
+    assert (word, *map(float, seconds)) == ("hold", limit, seconds_after)
+    saver_of(run, agent).change_save(lambda state: state.begun(SaveCost(), run.now))
+    run.now += limit - 1
+    assert ask()[:3:2] == ["hold", "1.00"]
+    run.now += 2
+    assert ask()[0] == "pass"
+
+
+def test_a_wrapper_of_the_last_release_gets_its_words(run, agent, monkeypatch):
+    evict(run.pods["b"], run.now)
+    assert term(run, agent, monkeypatch, has_handler=True) == ["hold", "2.04"]
+    saver_of(run, agent).change_save(SAVED)
+    assert term(run, agent, monkeypatch, has_handler=True) == ["pass"]
+    assert term(run, agent, monkeypatch, "withholds-exit=", has_handler=True)[0] == "return"
+
+
+@pytest.mark.parametrize(("seconds", "holds"), [(16, True), (18, False)])
+def test_a_save_that_cannot_fit_is_not_waited_for(run, agent, tmp_path, seconds, holds):
+    publish(run, cost=SaveCost(seconds))
+    evict(run.pods["b"], run.now, 20)
+    assert run.holds("b") == holds
+    assert outcomes(run, tmp_path) == ([] if holds else [("not-saved", "short-notice")])
+
+
+def test_the_earliest_deadline_binds_all_ranks(run, agent):
+    evict(run.pods["a"], run.now)
+    evict(run.pods["b"], run.now, 20)
+    run.stop("a")
+    run.stop("b", has_handler=True)
+    assert run.stop("a").save.notice.holds_until == run.now + 7
+
+
+@pytest.mark.parametrize(
+    ("has_handler", "end", "has_snapshot", "returns"),
+    [
+        (True, SAVED, False, True),
+        (True, FAILED, True, True),
+        (True, FAILED, False, False),
+        (False, SAVED, True, False),  # nobody can have told it to stop
+    ],
+)
+def test_an_exit_is_hidden_only_if_the_run_returns(run, agent, has_handler, end, has_snapshot, returns):
+    run.agent_notes(has_snapshot=has_snapshot)
+    assert not run.control.returns(run.asking["a"])
+    evict(run.pods["b"], run.now)
+    run.stop("b", has_handler=has_handler)
+    saver_of(run, agent).change_save(end)
+    assert run.control.returns(run.asking["a"]) == returns
+
+
+def test_the_saver_signals_a_run_only_once_its_old_wrappers_are_gone(run, agent, monkeypatch):
+    orders = []
+
+    def can_signal():
+        monkeypatch.setattr(
+            saver, "save_unchanged_job", lambda order, *_: orders.append(order) or SaveResult(order.state)
+        )
+        saver_of(run, agent).save()
+        return orders[-1].can_signal
+
+    publish(run, cost=SaveCost(7, 1))
+    assert can_signal()
+    assert orders[-1].cost == SaveCost(7, 1)
+    run.agent_notes(old_wrappers=None)
+    assert not can_signal()
+    run.ask("b")
+    assert not can_signal()
+    run.ask("a")
+    assert can_signal()
+    run.asking["a"] = replace(run.asking["a"], withholds_exit=False)
+    run.ask("a")
+    assert not can_signal()
+
+
+def test_a_saver_learns_of_an_earlier_deadline(run, agent, monkeypatch):
+    def save(order, noticed, *_):
+        evict(run.pods["b"], run.now, 20)
+        run.stop("b")
+        noticed._follow()
+        assert order.latest_notice().deadline == run.now + 20
+        return SaveResult(order.state)
+
+    monkeypatch.setattr(saver, "save_unchanged_job", save)
+    saver_of(run, agent).save()
+    assert run.record.generation.eviction == "saving"
+
+
+def test_a_late_saver_does_not_spoil_the_next_save(run, agent):
+    late = saver_of(run, agent)
+    run.stop("b")
+    run.now += 1
+    with run_notes.restoring(agent):
+        late.change_save(SAVED)
+    late.change_save(SAVED)
+    assert run.holds("b")
+
+
+def last_end(agent):
+    with suppress(RunNotResumedError), run_notes.restoring(agent) as generation:
+        raise RunNotResumedError(job=agent.job, why="a test")
+    with run_notes.restoring(agent) as again:
+        assert again.last_end == generation.last_end, "a failed restore has changed it"
+    return generation.last_end
+
+
+@pytest.mark.parametrize(
+    ("end", "counted"),
+    [(SAVED, ("saved", "preemption")), (FAILED, ("not-saved", "take-failed")), (None, ("not-saved", "late"))],
+)
+def test_an_own_checkpoint_wins_after_an_eviction_without_a_save(run, agent, tmp_path, end, counted):
+    publish(run, stale_at=run.now + 1000)
+    run.stop("b")
+    if end:
+        saver_of(run, agent).change_save(end)
+    assert last_end(agent).how.prefers_own_checkpoint == (end is not SAVED)
+    assert outcomes(run, tmp_path) == [counted]
+    assert last_end(agent).cause == "node-failure", "the next end is a new one"
+
+
+@pytest.mark.parametrize(
+    ("dies_after", "failure", "prefers"), [(90, "", False), (110, "", True), (90, "it fails", True)]
+)
+def test_after_a_death_it_wins_only_if_a_take_was_missed(run, agent, dies_after, failure, prefers):
+    publish(run, safe_at=run.now, stale_at=run.now + 100, failure=failure)
+    run.api.remove(run.pods["a"])
+    run.replace_b(creationTimestamp=datetime.fromtimestamp(run.now + dies_after, UTC).isoformat())
+    assert run.ask("c", after=5000) == "resume"
+    assert last_end(agent).how.prefers_own_checkpoint == prefers
+
+
+@pytest.mark.parametrize(
+    ("status", "is_repeating", "is_evicted", "starts_anew"),
+    [
+        (1 << 8, True, False, True),
+        (1 << 8, False, False, False),
+        (1 << 8, True, True, False),
+        (0, True, False, False),
+        (9, True, False, False),
+    ],
+)
+def test_a_failure_in_repeated_work_starts_the_run_anew_once(
+    run, agent, tmp_path, monkeypatch, status, is_repeating, is_evicted, starts_anew
+):
+    publish(run)
+    if is_evicted:
+        run.stop("b")
+    monkeypatch.setattr(
+        on_ended.lost_work, "own_failure", lambda _, **facts: OwnFailure(is_repeating, True, **facts)
+    )
+    agent.request.number = status
+    assert on_ended._starts_anew(agent, None) == starts_anew
+    assert run.ask("a") == "resume", "other ranks may still run"
+    if not starts_anew:
+        return
+
+    with pytest.raises(RunNotResumedError), run_notes.restoring(agent):
+        pytest.fail("it is restored")
+    assert agent.said == ["its files are put back"]
+    assert run.ask("a") == run.ask("b") == "run"
+    assert "--excused" in service._options(run.record, 0)
+    assert not run.record.generation.failed_repeating_work
+    assert list(run.record.abandoned) == [agent.job]
+    assert outcomes(run, tmp_path) == [("started-anew", "failed-repeating-work")]
+
+
+def test_a_start_without_a_snapshot_is_counted_and_excuses_no_failure(run, agent, tmp_path):
+    run.replace_b()
+    assert run.ask("c") == "run"
+    assert "--excused" not in service._options(run.record, 1)
+    assert outcomes(run, tmp_path) == [("started-anew", "no-snapshot")]

@@ -1,0 +1,129 @@
+"""cw-standby --pod at its stop signal and at its job's exit. The test plays the driver and the agent."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.snapshot.native import program
+from tests.support.engine import eventually
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="a pid namespace needs root")
+
+RUN = ["item --run=a", "item --stay", "run 0"]
+HANGS = ()
+_JOB = "trap 'echo >signalled; exit $0' TERM; echo >>starts; "
+_JOB += "until [ -e end ]; do sleep 0.02; done; rm end; exit $0"
+
+
+class WrappedPod:
+    """`answers` has the messages that answer each kind of question, of the driver or of the agent."""
+
+    def __init__(self, stack):
+        self.answers = {"start": RUN, "adopt": ["recorded", "done"], "notice": HANGS, "exit": ["pass"]}
+        self.questions = {}
+        self._stack = stack
+        Path("pod").mkdir()
+        shutil.copy(program("cw-standby"), "pod")
+        threads = stack.enter_context(ThreadPoolExecutor())
+        for path in ("pod/driver.sock", "standby.sock"):
+            listener = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
+            listener.bind(path)
+            listener.listen()
+            stack.callback(listener.shutdown, socket.SHUT_RDWR)
+            threads.submit(self._serve, listener)
+
+    def _serve(self, listener):
+        with ExitStack() as connections:
+            while True:
+                connection = connections.enter_context(listener.accept()[0])
+                head, *fields = connection.recv(16384).decode().split("\0")
+                kind = head.split()[1]
+                messages = self.answers.get(kind, ["none"])
+                with suppress(OSError):
+                    for message in messages:
+                        connection.send(message.encode())
+                self.questions.setdefault(kind, fields)
+                if messages and not messages[-1].startswith("hold"):
+                    connection.close()
+
+    def start(self, status):
+        # Only a signal from outside its pid namespace is the runtime's.
+        words = ["unshare", "--pid", "--mount-proc", "--kill-child", "pod/cw-standby", "--pod=30s"]
+        words += ["--grace=300s", "--", "sh", "-c", _JOB, str(status)]
+        self.process = self._stack.enter_context(subprocess.Popen(words))
+        self._stack.callback(self.process.kill)
+        eventually("it is adopted", lambda: "adopt" in self.questions and Path("starts").exists())
+        time.sleep(0.6)  # by then it has read the agent's `recorded`
+
+    def stop(self):
+        """Send the stop signal, and return the seconds until the job has it."""
+        pid = self.process.pid
+        began = time.time()
+        os.kill(int(Path(f"/proc/{pid}/task/{pid}/children").read_text()), signal.SIGTERM)
+        eventually("the job has its signal", Path("signalled").exists)
+        return Path("signalled").stat().st_mtime - began
+
+
+@pytest.fixture
+def pod(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with ExitStack() as stack:
+        yield WrappedPod(stack)
+
+
+@pytest.mark.parametrize(
+    ("driver", "agent"),
+    [(["hold 9 1.0 0"], ["hold 60"]), (["note away"], ["hold 1.0"])],
+    ids=["the driver's", "the agent's"],
+)
+def test_the_signal_is_held_until_the_limit_and_no_longer(pod, driver, agent):
+    pod.answers |= {"term": driver, "notice": agent}
+    pod.start(0)
+    assert 0.9 < pod.stop() < 3
+    assert "signal=15" in pod.questions["term"]
+
+
+@pytest.mark.merge
+def test_the_signal_is_delivered_if_driver_and_agent_hang(pod):
+    pod.answers["term"] = HANGS
+    pod.start(0)
+    assert 4.9 < pod.stop() < 7.5
+
+
+@pytest.mark.parametrize(
+    ("word", "status", "seen"), [("return", 0, 143), ("return", 1, 143), ("return", 42, 42), ("pass", 0, 0)]
+)
+def test_a_handlers_exit_completes_no_run_that_returns(pod, word, status, seen):
+    pod.answers |= {"term": [f"{word} 1 0 0"], "exit": [word]}
+    pod.start(status)
+    assert pod.stop() < 3
+    assert pod.process.wait(30) == seen
+
+
+def test_a_rank_that_stops_with_its_evicted_peer_does_not_succeed(pod):
+    pod.answers["exit"] = ["return"]
+    pod.start(0)
+    Path("end").touch()
+    assert pod.process.wait(30) == 143
+    assert "returns=" in pod.questions["ended"]
+
+
+@pytest.mark.parametrize("is_excused", [False, True])
+def test_a_failure_stands_at_a_start_from_the_top_unless_it_is_excused(pod, is_excused):
+    pod.start(3)
+    pod.answers |= {"ended": ["has-run", "again"], "start": ["item --excused"] * is_excused + RUN}
+    Path("end").touch()
+    if is_excused:
+        eventually("it starts again", lambda: Path("starts").read_text() == "\n\n")
+    else:
+        assert pod.process.wait(30) == 3
