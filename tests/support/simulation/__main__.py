@@ -7,6 +7,7 @@
     python -m tests.support.simulation relayed-17 relayed-death   # any of these, through relays
     python -m tests.support.simulation late-cpu:0-9 late-gpu:0-9            # takes with late nodes
     python -m tests.support.simulation slurm:0-199      # unchanged Slurm jobs, each against its twin
+    python -m tests.support.simulation pods:0-199       # the same for wrapped pods in Kubernetes
 
 Each seed runs in a fork of this process, so that none leaves anything to the next.
 """
@@ -69,6 +70,11 @@ def _scenario_of(name: str) -> tuple[Plan, type]:
         from tests.support.simulation.slurm.scenario import SlurmScenario
 
         return slurm_plan(int(seed or 0)), SlurmScenario
+    if story == "pods":
+        from tests.support.simulation.pods.plan import pods_plan
+        from tests.support.simulation.pods.scenario import PodScenario
+
+        return pods_plan(int(seed or 0)), PodScenario
     if story in ("late-cpu", "late-gpu"):
         from tests.support.simulation.late_nodes.plan import late_plan
         from tests.support.simulation.late_nodes.scenario import LateScenario

@@ -67,7 +67,7 @@ class Tree:
         self.guard: object = None
         self.process = scheduler.new_process(scheduler.process.machine, "tree")
         self.machine = self.process.machine
-        self.launched = LaunchedTree(self.process.pid, self.process.pid, 2)
+        self.launched = LaunchedTree(self.process.pid, self.process.starttime, 2)
         self._log = log
         self._status = status
         self._steps_without_peer = 0

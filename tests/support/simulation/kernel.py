@@ -36,10 +36,10 @@ def is_running(pid: int, _starttime: int) -> bool:
 
 
 def read_stat(pid: int) -> SimpleNamespace:
-    """A process's start time is its pid, since no pid is used twice."""
-    if _process_here(pid) is None:
+    process = _process_here(pid)
+    if process is None:
         raise ProcessGoneError(pid=pid)
-    return SimpleNamespace(starttime=pid, state="S", comm="simulated")
+    return SimpleNamespace(starttime=process.starttime, state="S", comm="simulated")
 
 
 def kill(pid: int, number: int) -> None:

@@ -54,6 +54,8 @@ class Process:
     role: str
     """`agent`, `worker`, `runner`, `tree`, or the name of a command."""
     pid: int
+    starttime: int
+    """In clock ticks since its machine has booted, as in /proc/PID/stat."""
     argv: list[str] = field(default_factory=list)
     environment: dict[str, str] = field(default_factory=dict)
     status: int | None = None
@@ -239,7 +241,8 @@ class Scheduler:
     # -- processes ----------------------------------------------------------------------
 
     def new_process(self, machine: Machine, role: str, **fields: object) -> Process:
-        process = Process(machine, role, next(self._pids), **fields)
+        starttime = round((self.now - machine.booted) * os.sysconf("SC_CLK_TCK"))
+        process = Process(machine, role, next(self._pids), starttime, **fields)
         process.private = {(module, name): first() for module, name, first in self.process_globals}
         self.processes[process.pid] = process
         return process

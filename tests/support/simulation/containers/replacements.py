@@ -60,7 +60,7 @@ def _listen(_path: Path, _module: str, environment: Mapping[str, str], _limits: 
 
 
 def _peer_of(connection: PacketSocket) -> local_socket.SocketPeer:
-    peer = local_socket.SocketPeer(connection.creator.pid, connection.creator.pid, 0, 0, ())
+    peer = local_socket.SocketPeer(connection.creator.pid, connection.creator.starttime, 0, 0, ())
     peer.confirm()
     return peer
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from tests.support.simulation.scheduler import Process, Thread, scheduler
+from tests.support.simulation.scheduler import Machine, Process, Thread, scheduler
+from tests.support.simulation.threads import Queue
 
 
 class PacketSocket:
@@ -68,6 +69,30 @@ class PacketSocket:
             self.shutdown()
             for notice in self.peer.on_hangup:
                 notice()
+
+
+class PacketListener:
+    """Stands in for the socket of `local_socket.listen`.
+
+    :param listeners: has its way to connect, by its machine, for as long as its process lives.
+    """
+
+    def __init__(self, listeners: dict[Machine, Callable[[PacketSocket], None]], _path: object) -> None:
+        self._listeners = listeners
+        self._connections = Queue()
+
+    def listen(self, _backlog: int) -> None:
+        server = scheduler.process
+
+        def connect(connection: PacketSocket) -> None:
+            server.at_exit.append(connection.shutdown)
+            self._connections.put(connection)
+
+        self._listeners[server.machine] = connect
+        server.at_exit.append(lambda: self._listeners.pop(server.machine))
+
+    def accept(self) -> tuple[PacketSocket, str]:
+        return self._connections.get(), ""
 
 
 class HangupPoll:

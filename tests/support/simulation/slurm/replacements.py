@@ -8,6 +8,7 @@ import pkgutil
 import subprocess
 from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 from cw_snapshot.coordinator.admin.status import remote_facts
@@ -23,14 +24,13 @@ from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 from cw_snapshot.snapshot.runtimes.container import SLURM, Container
 from cw_snapshot.snapshot.runtimes.slurm_tasks import SlurmStepId
 from tests.support.simulation import kernel
-from tests.support.simulation.containers.sockets import PacketSocket
+from tests.support.simulation.containers.sockets import PacketListener, PacketSocket
 from tests.support.simulation.containers.standby import containers
 from tests.support.simulation.job import job
 from tests.support.simulation.replacements import _no_findings, _nothing, _product, _rebind, _returning
 from tests.support.simulation.scheduler import scheduler
 from tests.support.simulation.slurm.commands import UID, Commands
 from tests.support.simulation.slurm.wrapper import Wrapper, listeners, parents
-from tests.support.simulation.threads import Queue
 
 _AGENTS_MODULES = [
     importlib.import_module(module.name)
@@ -40,26 +40,8 @@ _AGENTS_MODULES = [
 # -- the agent's socket ---------------------------------------------------------------------------
 
 
-class _Listener:
-    def __init__(self, _path: object) -> None:
-        self._connections = Queue()
-
-    def listen(self, _backlog: int) -> None:
-        agent = scheduler.process
-
-        def connect(connection: PacketSocket) -> None:
-            agent.at_exit.append(connection.shutdown)
-            self._connections.put(connection)
-
-        listeners[agent.machine] = connect
-        agent.at_exit.append(lambda: listeners.pop(agent.machine))
-
-    def accept(self) -> tuple[PacketSocket, str]:
-        return self._connections.get(), ""
-
-
 def _peer_of(connection: PacketSocket) -> local_socket.SocketPeer:
-    peer = local_socket.SocketPeer(connection.creator.pid, connection.creator.pid, UID, UID, ())
+    peer = local_socket.SocketPeer(connection.creator.pid, connection.creator.starttime, UID, UID, ())
     peer.confirm()
     return peer
 
@@ -89,11 +71,6 @@ def _served_by(pid: int) -> SlurmStepId | None:
         return None
     number, step = process.argv
     return SlurmStepId(int(number), step)
-
-
-def _catches(pid: int, _signal: int) -> bool:
-    kernel.read_stat(pid)
-    return pid in job.trees and job.trees[pid].attempt.copy.kind.has_handler
 
 
 def _wrapper(pid: int) -> Wrapper | None:
@@ -131,14 +108,13 @@ def _stand_ins() -> dict[str, object]:
     no_limits = SimpleNamespace(check=_nothing, require=_nothing, failure_cause=_nothing)
     return {
         # The agent's socket.
-        "coordinator.node.local_socket:listen": _Listener,
+        "coordinator.node.local_socket:listen": partial(PacketListener, listeners),
         "coordinator.node.local_socket:credentials": lambda connection: (connection.creator.pid, UID, UID),
         "coordinator.node.local_socket:peer_of": _peer_of,
         "coordinator.node.quotas.connections:caller_of": lambda _, uid: f"uid:{uid}",
         # /proc.
         "snapshot.kernel.procfs:read_stat": _read_stat,
         "snapshot.kernel.procfs:children": _children,
-        "snapshot.kernel.procfs:catches": _catches,
         "snapshot.kernel.orphans:children_by_age": _children,
         "snapshot.kernel.orphans:living": list,
         "snapshot.runtimes.slurm_tasks:served_by": _served_by,

@@ -70,6 +70,8 @@ class Interruption:
     episode: Episode
     attempt: Attempt
     at: float
+    added_grace: float = 0.0
+    """The seconds by which we have lengthened its grace time, as admission does with `saveSeconds`."""
     was_protected: bool = False
     """What the product's status said just before."""
     asked_at: float = 0.0
@@ -96,7 +98,7 @@ class Rank:
         self.released = status is None
         self.cause: Cause | None = None
         self.process = scheduler.new_process(machine, "tree")
-        self.launched = LaunchedTree(self.process.pid, self.process.pid, 2)
+        self.launched = LaunchedTree(self.process.pid, self.process.starttime, 2)
         self._status = status
         self._has_pending_signal = False
         self.process.handlers[signal.SIGTERM] = lambda *_: self._on_sigterm()

@@ -96,7 +96,7 @@ def _may_fit(interruption: Interruption) -> bool:
     """Return whether a save could be expected to fit, by the job's quickest take so far."""
     copy = interruption.attempt.copy
     earlier = [snapshot.seconds for snapshot in copy.snapshots if snapshot.at < interruption.at]
-    usable = interruption.episode.grace / (2 if copy.kind.has_handler else 1)
+    usable = interruption.episode.grace / (2 if copy.kind.has_handler else 1) + interruption.added_grace
     return min(earlier, default=0.0) < usable
 
 
@@ -133,7 +133,7 @@ def _signal(own: Interruption, twins: Interruption) -> Iterator[str]:
         return
     if delay is None:
         yield f"P15 signal: {attempt} handles SIGTERM, and has never got it"
-    elif held > grace / 2:
+    elif held > grace / 2 + own.added_grace:
         yield f"P15 signal: {attempt} has got its SIGTERM {held:.1f} s late, of a grace time of {grace} s"
     elif (
         twins.attempt.has_handled_signal and not attempt.has_handled_signal and not _needs_more_than_half(own)

@@ -22,10 +22,10 @@ from cw_snapshot.snapshot.runtimes import lookup
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import SnapshotRef, decode_commit
-from tests.support.simulation import trees
+from tests.support.simulation import kernel, trees
 from tests.support.simulation.containers.standby import containers
 from tests.support.simulation.containers.trees import _usable
-from tests.support.simulation.job import Cause
+from tests.support.simulation.job import Cause, job
 from tests.support.simulation.replacements import _product, _rebind, _returning, originals
 from tests.support.simulation.repository import backend
 from tests.support.simulation.scheduler import EPOCH, scheduler
@@ -174,6 +174,11 @@ class TreeRestore(trees.TreeRestore):
             raise trees.CriuFailedError(why="this node can't rebuild the tree")
 
 
+def _catches(pid: int, _signal: int) -> bool:
+    kernel.read_stat(pid)
+    return pid in job.trees and job.trees[pid].attempt.copy.kind.has_handler
+
+
 def note_commits(opened: Repository) -> None:
     """From now on, add each snapshot that is committed to the truth about its job."""
 
@@ -194,6 +199,7 @@ def note_commits(opened: Repository) -> None:
 def replace_trees() -> None:
     """Call this after any other replacement, and before the first process starts."""
     stand_ins = {
+        "snapshot.kernel.procfs:catches": _catches,
         "snapshot.restore.user_restore:restore_class_for": _returning(TreeRestore),
         "snapshot.files.later.moves:CheckpointMoves": _CheckpointMoves,
         "coordinator.node.jobs.set_aside:working_folder": lambda pid: containers[pid].copy.folder,

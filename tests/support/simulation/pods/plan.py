@@ -1,0 +1,77 @@
+"""What a seed chooses for Kubernetes, on top of its jobs and events."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+from enum import StrEnum
+
+from tests.support.simulation.twins.plan import Episode, Handler, TwinPlan, twin_plan
+
+
+class Notice(StrEnum):
+    """How Kubernetes stops a pod."""
+
+    EVICTION = "an eviction with the pod's own grace period"
+    SHORT_EVICTION = "an eviction with the episode's grace period, whatever the pod asks for"
+    SHUTDOWN = "its node shuts down; the pod is not deleted, and nothing tells its deadline"
+
+
+@dataclass(frozen=True)
+class JobSpec:
+    grace: int = 30
+    """The pods' own terminationGracePeriodSeconds."""
+    backoff_limit: int = 6
+    restart_policy: str = "Never"
+    replacement_policy: str = "TerminatingOrFailed"
+    """With `TerminatingOrFailed`, a pod counts as failed, and is replaced, as soon as it is deleted."""
+    ignores_disruptions: bool = False
+    """Whether its podFailurePolicy ignores pods with the condition `DisruptionTarget`."""
+
+
+@dataclass(frozen=True)
+class PodsPlan:
+    twins: TwinPlan
+    spec: JobSpec
+    notices: tuple[Notice, ...]
+    """One for each episode."""
+    evicts_all: bool = False
+    """Whether an eviction is for all pods of a job, and not for one."""
+    save_seconds: int = 300
+    """The chart's `saveSeconds`."""
+    fenced_after: int = 10
+    """The seconds until a dead node is tainted as out of service."""
+    spare_nodes: int = 0
+    """For each job, beyond those that replace dead ones."""
+
+
+def _notice(chance: random.Random, episode: Episode, spec: JobSpec) -> Notice:
+    weights = (4 if episode.grace == spec.grace else 0, 1, 1)
+    return chance.choices(list(Notice), weights)[0]
+
+
+def pods_plan(seed: int) -> PodsPlan:
+    twins = twin_plan(seed)
+    chance = random.Random(f"pods {seed}")  # noqa: S311
+    # Kubernetes accepts a podFailurePolicy only with `Never` and `Failed`.
+    ignores_disruptions = chance.random() < 0.3
+    spec = JobSpec(
+        grace=max(episode.grace for episode in twins.episodes),
+        backoff_limit=chance.choice((0, 1, 6, 6, 6, 6)),
+        restart_policy="Never" if ignores_disruptions or chance.random() < 0.7 else "OnFailure",
+        replacement_policy="Failed"
+        if ignores_disruptions or chance.random() < 0.3
+        else "TerminatingOrFailed",
+        ignores_disruptions=ignores_disruptions,
+    )
+    # If only one pod were evicted, the other would complete its index, and the twin would never end.
+    exits_with_0 = any(kind.handler is Handler.EXITS_0 for kind in twins.jobs)
+    return PodsPlan(
+        twins,
+        spec,
+        tuple(_notice(chance, episode, spec) for episode in twins.episodes),
+        evicts_all=chance.random() < 0.4 or exits_with_0,
+        save_seconds=chance.choice((30, 300, 300)),
+        fenced_after=chance.choice((10, 10, 60)),
+        spare_nodes=chance.choice((0, 1)) if len(twins.jobs) == 1 else 0,
+    )

@@ -1,0 +1,121 @@
+"""Runs the twin test in Kubernetes. The twins have a cluster of their own, in which we are not installed."""
+
+from __future__ import annotations
+
+import signal
+from functools import partial
+from pathlib import Path
+
+from tests.support.simulation.pods.api_server import MemoryApiServer, api_server
+from tests.support.simulation.pods.cluster import NAMESPACE, PodCluster
+from tests.support.simulation.pods.control_plane import ControlPlane, Pod
+from tests.support.simulation.pods.plan import Notice, PodsPlan
+from tests.support.simulation.pods.replacements import replace_kubernetes
+from tests.support.simulation.pods.standby import PodStandby
+from tests.support.simulation.scheduler import Machine, Process, scheduler
+from tests.support.simulation.twins.job import Interruption, JobCopy, Rank
+from tests.support.simulation.twins.plan import End
+from tests.support.simulation.twins.scenario import TwinScenario
+from tests.support.simulation.twins.trees import replace_trees
+
+
+def _start_command(copy: JobCopy, pod: Pod) -> Rank:
+    """Start a pod's command. The ranks wait for each other, and only then load a checkpoint."""
+    waiting = [
+        attempt
+        for attempt in copy.attempts
+        if not (attempt.is_resumed or attempt.began_at or attempt.ended_at)
+        and all(rank.number != pod.rank for rank in attempt.ranks)
+    ]
+    attempt = copy.start_from_the_top()
+    for earlier in waiting:
+        attempt.ranks += earlier.ranks
+        earlier.ranks = []
+    for rank in attempt.ranks:
+        rank.attempt = attempt
+    rank = Rank(attempt, pod.rank, pod.machine)
+    rank.resume()
+    return rank
+
+
+class PodScenario(TwinScenario):
+    _cluster: PodCluster
+
+    def __init__(self, plan: PodsPlan, folder: Path) -> None:
+        replace_kubernetes(folder / "proc")
+        replace_trees()
+        twins = plan.twins
+        deaths = sum(episode.end is End.NODE_DEATH for episode in twins.episodes)
+        self._extra_nodes = deaths + plan.spare_nodes
+        count = sum(kind.ranks + self._extra_nodes for kind in twins.jobs)
+        super().__init__(twins, PodCluster(count, twins.take_every, plan.save_seconds, folder))
+        self._pods_plan = plan
+        self._proc = folder / "proc"
+        self._unused_nodes = list(self._cluster.nodes)
+        self._planes: dict[JobCopy, ControlPlane] = {}
+
+    def _submit(self, copy: JobCopy, *, is_protected: bool) -> None:
+        count = copy.kind.ranks + self._extra_nodes
+        start = partial(_start_command, copy)
+        if is_protected:
+            nodes = [self._unused_nodes.pop(0) for _ in range(count)]
+            plane = ControlPlane(api_server, nodes, self._cluster.admit, partial(self._start_standby, copy))
+        else:
+            nodes = [Machine(f"t{number}", f"127.77.3.{number}") for number in range(1, count + 1)]
+            plane = ControlPlane(MemoryApiServer(), nodes, lambda _: None, lambda pod: start(pod).process)
+        plane.submit(NAMESPACE, copy.name, copy.kind.ranks, self._pods_plan.spec)
+        self._planes[copy] = plane
+
+    def _start_standby(self, copy: JobCopy, pod: Pod) -> Process:
+        return PodStandby(pod, copy, self._proc, partial(_start_command, copy, pod)).process
+
+    def _tick_scheduler(self) -> None:
+        for copy, plane in self._planes.items():
+            plane.set_arguments([copy.arguments])
+            plane.tick()
+            if not any(pod.runs for pod in plane.pods):
+                copy.final_state = plane.outcome
+
+    def _preempt(self, interruption: Interruption) -> None:
+        plan = self._pods_plan
+        episode = interruption.episode
+        attempt = interruption.attempt
+        plane = self._planes[attempt.copy]
+        notice = plan.notices[plan.twins.episodes.index(episode)]
+        struck = episode.rank % attempt.copy.kind.ranks
+        machines = [rank.machine for rank in attempt.ranks if plan.evicts_all or rank.number == struck]
+        if attempt.copy in self._ours:
+            self.struck[notice.name.lower()] += 1
+            interruption.added_grace = plan.save_seconds if notice is Notice.EVICTION else 0
+        for pod in [pod for pod in plane.pods if pod.runs and pod.machine in machines]:
+            if notice is Notice.SHUTDOWN:
+                plane.shut_down(pod.machine, episode.grace)
+                scheduler.after(
+                    episode.grace + 0.1, partial(self._reboot, plane, pod.machine, episode.queued)
+                )
+            else:
+                plane.evict(pod, episode.grace if notice is Notice.SHORT_EVICTION else None, episode.queued)
+
+    def _reboot(self, plane: ControlPlane, machine: Machine, seconds: float) -> None:
+        def power_on() -> None:
+            if machine in self._cluster.nodes:
+                self._cluster.power_on(machine)
+            machine.up = True
+            plane.cordoned.discard(machine)
+
+        self._cluster.power_off(machine)
+        scheduler.after(seconds, power_on)
+
+    def _lose_node(self, interruption: Interruption, machine: Machine) -> None:
+        plane = self._planes[interruption.attempt.copy]
+        scheduler.after(self._pods_plan.fenced_after, partial(plane.declare_out_of_service, machine))
+
+    def _kill_daemon(self, machine: Machine) -> None:
+        if machine not in self._cluster.heads:
+            super()._kill_daemon(machine)
+            return
+        for runner in self._cluster.take_runners():
+            scheduler.end_process(runner, -signal.SIGKILL)
+
+    def _id_in_status(self, copy: JobCopy) -> str:
+        return f"Job/{copy.name}"
