@@ -34,6 +34,8 @@ class RestoreAbortedError(CwError):
     code = "restore-aborted"
     exit_code = ExitCode.ABORTED
     blames = Blame.PERHAPS_SNAPSHOT
+    has_lost_node = False
+    """Whether the connection to a node's agent broke, which says nothing about the snapshot."""
 
     def __init__(self, *, cause: str, fix: str = "", evidence: Sequence[str] = ()) -> None:
         """:param fix: the advice of the error that was the cause, if it has any."""
@@ -150,7 +152,14 @@ def restore_error(job: str, done: OperationResult, left: Mapping[str, str]) -> C
         if error.code in ("container-too-small", "not-guarded"):
             return error
     fix = worst.fix if worst is not None else ""
-    return RestoreAbortedError(cause=cause, fix=fix, evidence=evidence)
+    aborted = RestoreAbortedError(cause=cause, fix=fix, evidence=evidence)
+    aborted.has_lost_node = any(map(has_lost_node, done.errors.values()))
+    return aborted
+
+
+def has_lost_node(error: CwError) -> bool:
+    """Return whether a restore has failed because a node's agent did not answer."""
+    return error.has_lost_node if isinstance(error, RestoreAbortedError) else error.code == "node-unreachable"
 
 
 def _causing_error(errors: Sequence[CwError]) -> CwError | None:

@@ -212,6 +212,8 @@ class RestoreReport:
     """
     later_entries: list[str] = field(default_factory=list)
     """What the job's user has made in the job's folders after the snapshot, checkpoints first."""
+    redone_seconds: float = 0
+    """For how long the job had run after the snapshot; too much if the time of its end is unknown."""
 
     @property
     def log_begin(self) -> int | None:

@@ -105,6 +105,7 @@ def restore(
 
     with executor.session("restore", commit.job, details, progress):
         time_since_snapshot = lost_time(request, commit, executor.store, in_cluster=executor.in_cluster)
+        report.redone_seconds = time_since_snapshot["seconds"]
         later_files = PostSnapshotFilesReview(
             request.files, commit, time_since_snapshot, executor.store, repository
         )

@@ -1,20 +1,29 @@
-"""Adds a recovery to the cluster's history, for `cluster savings`, `goodput` and the status page."""
+"""Adds recoveries and resumes to the history that `cluster savings`, `goodput` and the status page read."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import datetime
+from functools import partial
 
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.outlines import outlines_of_trees
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.operations.reports import RestoreReport
+from cw_snapshot.coordinator.protocol.messages.summary import job_of, summary_of
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.cluster_record import first_start_of
 from cw_snapshot.coordinator.records.operation_records import outage_seconds
 from cw_snapshot.coordinator.records.recovery_history import PastRecovery, SameStepCosts, add_recoveries
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.recovery.reports import RecoverReport
 from cw_snapshot.errors import CwError
-from cw_snapshot.storage.format.commit import Commit
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import Commit, SnapshotRef
+
+_STORE_SECONDS = 5.0
 
 
 def record_recovery(
@@ -33,7 +42,7 @@ def record_recovery(
         at=round(now, 3),
         job=job.id,
         nodes=len(set(job.nodes)),
-        gpus=_count_gpus(settings, durable, report.notes) if durable else 0,
+        gpus=_count_gpus(partial(open_repository, settings), durable, report.notes) if durable else 0,
         worked_seconds=round(max(0.0, now - down_seconds - started_at), 1),
         lost_seconds=round(down_seconds + (report.redone_seconds or 0.0), 1),
         same_step=same_step_costs(report, down_seconds),
@@ -42,6 +51,30 @@ def record_recovery(
         add_recoveries(open_store(settings), [recovery])
     except (CwError, OSError) as error:
         report.notes.append(f"`cluster savings` will not count this recovery: {error}")
+
+
+def record_resume(settings: Settings, repository: Repository, report: RestoreReport, seconds: float) -> None:
+    """Record that a job was resumed within so many `seconds`, after its scheduler had started it again.
+
+    Its time in the scheduler's queue is left out: it would have waited as long without cw-snapshot. Never
+    raises, since the job runs.
+    """
+    with dropping(CwError, OSError, ValueError):
+        commit = repository.read_commit(SnapshotRef(report.job, report.snapshot))
+        first_start = first_start_of(job_of(summary_of(commit)))
+        started_at = datetime.fromisoformat(first_start) if first_start else commit.created
+        worked_seconds = (commit.created - started_at).total_seconds() + report.redone_seconds
+        resume = PastRecovery(
+            at=round(runtime.time(), 3),
+            job=commit.job,
+            nodes=len({tree["to"] for tree in report.trees}) or 1,
+            gpus=_count_gpus(lambda: repository, commit, report.notes),
+            worked_seconds=round(max(0.0, worked_seconds), 1),
+            lost_seconds=round(seconds + report.redone_seconds, 1),
+        )
+        # Until we return, the job's signals are not passed on.
+        write = runtime.in_background(lambda: add_recoveries(open_store(settings), [resume]))
+        write.result(_STORE_SECONDS)
 
 
 def same_step_costs(report: RecoverReport, down: float) -> SameStepCosts | None:
@@ -72,9 +105,9 @@ def same_step_costs(report: RecoverReport, down: float) -> SameStepCosts | None:
     )
 
 
-def _count_gpus(settings: Settings, commit: Commit, notes: list[str]) -> int:
+def _count_gpus(opened: Callable[[], Repository], commit: Commit, notes: list[str]) -> int:
     try:
-        trees = outlines_of_trees(open_repository(settings), commit)
+        trees = outlines_of_trees(opened(), commit)
     except (CwError, OSError) as error:
         notes.append(f"`cluster savings` will count no GPUs for this recovery: {error}")
         return 0

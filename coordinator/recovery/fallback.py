@@ -1,7 +1,7 @@
-"""Restores the newest snapshot that works. `recover`, `resume-or-run` and standbys all use this.
+"""Restores the newest snapshot that works. Each source of `resume_job` uses this.
 
 Invariant: an older snapshot is tried only if the newer one may be at fault. Going back loses work, so a wrong
-key, an unreadable store or a format that is too new for this node ends the search with its error.
+key, an unreadable store, a silent node or a format that is too new for this node ends the search.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from cw_snapshot.coordinator.host.signals import causing_signal
+from cw_snapshot.coordinator.operations.failures import has_lost_node
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
 
@@ -52,6 +53,8 @@ def may_try_older(error: CwError, rules: FallbackRules) -> bool:
     """Return whether the failed restore of a snapshot allows the restore of an older one."""
     if causing_signal(error) or error.retry == Retry.LATER:
         return False
+    if has_lost_node(error):
+        return False
     if error.blames in _CAUSE_UNKNOWN:
         return rules.passes_unknown_causes
     return error.blames in _OLDER_MAY_WORK
@@ -79,7 +82,8 @@ def restore_newest(
         try:
             return restore(snapshot)
         except CwError as error:
-            if not (error.exit_code in rules.tried_twice and may_try_older(error, rules)):
+            may_pass = error.exit_code in rules.tried_twice and may_try_older(error, rules)
+            if not (may_pass or has_lost_node(error)):  # the node's agent may have been restarted
                 raise
             on_second_try(snapshot, error)
         return restore(snapshot)

@@ -19,6 +19,7 @@ from cw_snapshot.coordinator.dataplane.cache.agent_cache import AgentCache
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.operations.executor_choice import executor_on
+from cw_snapshot.coordinator.operations.reports import RestoreReport
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.protocol.messages.mirror import mirror_budget
@@ -27,7 +28,9 @@ from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.local import now_text
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
-from cw_snapshot.coordinator.recovery.resume.attempts import NotResumedError, ResumeResult, resume
+from cw_snapshot.coordinator.recovery.resume.attempts import ResumeResult
+from cw_snapshot.coordinator.recovery.resume.job import Interruption, ResumeOrder, resume_job
+from cw_snapshot.coordinator.recovery.resume.sources import AllSnapshots
 from cw_snapshot.coordinator.recovery.silence_watch import assuming_dead
 from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.coordinator.standby.admission import admit_to_snapshots, findings_of
@@ -38,7 +41,6 @@ from cw_snapshot.coordinator.standby.unchanged.run_notes import RunNotResumedErr
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.format.commit import SnapshotRef
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.records.jobs.standbys import StandbyDecision
@@ -70,8 +72,8 @@ def resume_or_start(caller: StandbyClient, gathered: GatheredStandbys, *, is_rol
     """Restore the newest snapshot that works, or else start the job's command."""
     job = caller.job
     incarnation = _NextIncarnation(caller, gathered)
-    resume_job = _resume_wrapped_pods if caller.request.run else _resume
-    outcome = resume_job(caller, gathered.silent, partial(incarnation.restore, is_rollback=is_rollback))
+    resume = _resume_wrapped_pods if caller.request.run else _resume
+    outcome = resume(caller, gathered.silent, partial(incarnation.restore, is_rollback=is_rollback))
     if not outcome.snapshot:
         if is_rollback:
             from cw_snapshot.coordinator.standby.waiting.recovery_steps import NoRollbackError
@@ -117,13 +119,12 @@ class _NextIncarnation:
 
             self._least_number = unused_incarnation(caller, list(gathered.silent))
 
-    def restore(self, ref: SnapshotRef, repository: Repository, *, is_rollback: bool) -> None:
+    def restore(self, request: RestoreRequest, repository: Repository, *, is_rollback: bool) -> RestoreReport:
         caller = self._caller
         gathered = self._gathered
         old_nodes = self._old_record.nodes if self._old_record else []  # they may have left the cluster
-        request = RestoreRequest(
-            ref,
-            caller.request.files,
+        request = replace(
+            request,
             assume_dead=[*gathered.silent, *old_nodes],
             into=[standby.target for standby in gathered.standbys],
             # A restore makes the other findings itself, but can't know that a standby lacks --gpu.
@@ -135,7 +136,7 @@ class _NextIncarnation:
         if is_rollback:
             from cw_snapshot.coordinator.standby.waiting.stay import prepare_replay
 
-            replay = prepare_replay(caller, repository.read_commit(ref), gathered.nodes)
+            replay = prepare_replay(caller, repository.read_commit(request.snapshot), gathered.nodes)
 
         if caller.alone:
             with _leased_start(caller, _single_container(caller), gathered.silent), self._assuming_dead():
@@ -149,6 +150,7 @@ class _NextIncarnation:
         for line in merge_lines(report.notes):
             caller.log(f"note: {line}")
         caller.warn(report.start_findings)
+        return report
 
     def start_alone(self, why: str) -> None:
         """Start a job of one container. `why` says why it is not restored."""
@@ -212,39 +214,37 @@ class _NextIncarnation:
 
 
 def _resume(
-    caller: StandbyClient, silent: Sequence[str], bring_back: Callable[[SnapshotRef, Repository], None]
+    caller: StandbyClient,
+    silent: Sequence[str],
+    bring_back: Callable[[RestoreRequest, Repository], RestoreReport],
+    interruption: Interruption | None = None,
 ) -> ResumeResult:
     """Restore the newest snapshot that works, from the caches or else from the store."""
-    cached = ResumeResult(caller.job)
-    if not caller.alone or AgentCache.find(caller.settings.state_dir):
-        # gRPC is slow to import.
-        from cw_snapshot.coordinator.standby.cached_restore import resume_from_caches
+    settings = caller.settings
 
-        cached = resume_from_caches(caller, silent, bring_back)
-        if cached.snapshot:
-            return cached
+    def open_admitted() -> Repository:
+        repository = open_repository(settings)
+        admit_to_snapshots(caller, repository)
+        return repository
 
-    store = open_repository(caller.settings)
-    admit_to_snapshots(caller, store)
-    outcome = resume(
-        store,
-        caller.job,
-        lambda ref: bring_back(ref, store),
-        caller.log,
+    source = AllSnapshots(
+        settings,
+        open_admitted,
         caller.container.owner,
-        is_other_runs=caller.is_other_runs,
+        caller.log,
+        caller.is_other_runs,
+        asks_caches=not caller.alone or AgentCache.find(settings.state_dir) is not None,
+        silent=silent,
     )
-    # A start from the beginning would discard the work in a snapshot that only the caches have.
-    if cached.failed and not outcome.snapshot:
-        advice = "{snapshot}: {message} To go on without that snapshot: `cw-snapshot rm {snapshot}`"
-        raise NotResumedError(
-            job=caller.job, evidence=[advice.format(**failure) for failure in cached.failed]
-        )
-    return outcome
+    is_recovery = not caller.alone and caller.records.cluster.is_restarting(caller.job)
+    order = ResumeOrder(caller.job, source, caller.request.files, None, interruption, is_recovery)
+    return resume_job(order, bring_back, settings)
 
 
 def _resume_wrapped_pods(
-    caller: StandbyClient, silent: Sequence[str], bring_back: Callable[[SnapshotRef, Repository], None]
+    caller: StandbyClient,
+    silent: Sequence[str],
+    bring_back: Callable[[RestoreRequest, Repository], RestoreReport],
 ) -> ResumeResult:
     """As :func:`_resume`, for wrapped pods. Only their driver starts them from the beginning."""
     with restoring(caller):

@@ -366,6 +366,10 @@ class ClusterJobStore:
         # "returning" is the name under which the restart lock is stored.
         return self._documents_to_hold(job).hold(job, "returning")
 
+    def is_restarting(self, job: str) -> bool:
+        """Return whether some command holds the job's :meth:`restart_lock`, or that is unknown."""
+        return self._documents.is_held(job, "returning")
+
     def is_locked(self, job: str) -> bool:
         """Return whether some command holds the lock that a start, take or restore of the job needs."""
         return self._documents.is_held(job, "lock")
@@ -376,7 +380,7 @@ class ClusterJobStore:
 
         While a job is changing, a missing tree may be about to appear, and must not count as lost.
         """
-        return self._documents.is_held(job, "returning") or self.is_locked(job)
+        return self.is_restarting(job) or self.is_locked(job)
 
     def epoch(self, job: str) -> int:
         """Return the epoch of this object's locks on a job, for the nodes; 0 without a shared store."""

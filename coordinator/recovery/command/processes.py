@@ -36,12 +36,14 @@ from cw_snapshot.coordinator.records.store.interface import HoldLostError
 from cw_snapshot.coordinator.recovery.command.party import RecoverCommand
 from cw_snapshot.coordinator.recovery.decision import Knowledge
 from cw_snapshot.coordinator.recovery.driver import Effects
-from cw_snapshot.coordinator.recovery.fallback import RECOVERY, restore_newest
+from cw_snapshot.coordinator.recovery.resume.job import ResumeOrder, resume_job
+from cw_snapshot.coordinator.recovery.resume.sources import ChosenSnapshots
 from cw_snapshot.coordinator.recovery.same_step import SameStepRecovery, restore_bytes_of
 from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 
 _NODE_DOES_NOT_FIT = ("files-differ", "restore-refused", "placement", "nvlink-domain-split")
@@ -223,29 +225,10 @@ class ProcessEffects(Effects):
         command = self._command
         notes = command.report.notes
 
-        def use_stores_copy(commit: Commit, error: CwError) -> bool:
-            """Switch from a cached copy that may be damaged to the repository's. Return whether we did."""
-            may_be_damaged = error.exit_code is ExitCode.INTEGRITY or isinstance(error, RestoreAbortedError)
-            if not (may_be_damaged and command.level_of(commit.snapshot) == "durable"):
-                return False
-            switched = command.offered.repository.use_store_index(commit.snapshot)
-            if switched:
-                notes.append(f"the cached copy of {commit.snapshot} can't be restored: {_in_short(error)}")
-            return switched
-
-        def pass_over(commit: Commit, error: CwError) -> None:
-            if commit is command.commits[-1]:
-                raise error
-            notes.append(f"the newer {commit.snapshot} can't be restored: {_in_short(error)}")
-
+        source = ChosenSnapshots(command.offered, command.commits, notes.append)
+        order = ResumeOrder(command.job, source, self._file_policy, is_recovery=True)
         try:
-            restored = restore_newest(
-                command.commits,
-                self._restore,
-                RECOVERY,
-                on_passing_over=pass_over,
-                switch_copy=use_stores_copy,
-            )
+            result = resume_job(order, self._restore, command.settings)
         except CwError as error:
             if error.code == "node-unreachable":  # agents hang up on a command that was stopped for long
                 self._replacement.check_holds()
@@ -257,18 +240,20 @@ class ProcessEffects(Effects):
                 if not isinstance(error, InterruptedBySignalError):
                     error.fix = advice(error, command.job)
             raise
-        assert restored, "the last failure was raised"
-        return restored
+        assert result.report, "the last failure was raised"
+        return self._commit_of(result.report.snapshot), result.report
 
-    def _restore(self, commit: Commit) -> RestoreReport:
+    def _commit_of(self, snapshot: str) -> Commit:
+        return next(commit for commit in self._command.commits if commit.snapshot == snapshot)
+
+    def _restore(self, request: RestoreRequest, repository: Repository) -> RestoreReport:
         """Restore one snapshot. If that helps, try again on other nodes, without a lease, or later."""
         command = self._command
         loss_report = self._loss_report
         record = command.jobs.find(command.job)
         all_nodes = {*command.cluster.nodes, *loss_report.loss.suspects, *(record.nodes if record else ())}
-        request = RestoreRequest(
-            commit.ref,
-            self._file_policy,
+        request = replace(
+            request,
             assume_dead=sorted(all_nodes - set(loss_report.survey.awake)),
             replaces=self._job,
             lease=loss_report.lease.term if loss_report.lease else None,
@@ -276,13 +261,13 @@ class ProcessEffects(Effects):
             ended_by=command.ended_by,
         )
         deadline = runtime.monotonic() + deadlines.GIVE_UP.total_seconds()
-        nodes = self._preferred_nodes(commit)
+        nodes = self._preferred_nodes(self._commit_of(request.snapshot.snapshot))
         while True:
             try:
                 command.note_trees(nodes, self._nodes)
                 executor = ClusterExecutor(command.store, command.settings, nodes, command.cluster)
                 executor.check_holds = self._replacement.check_holds
-                return restore(request, executor, command.offered.repository, self._progress)
+                return restore(request, executor, repository, self._progress)
             except CwError as error:
                 if error.code in _NODE_DOES_NOT_FIT and nodes != self._nodes:
                     nodes = self._nodes  # a surviving tree may need files that only its node has
@@ -316,10 +301,6 @@ class ProcessEffects(Effects):
                 new_record = jobs.find(old_record.id)
                 if new_record and not new_record.lease:
                     jobs.update(new_record, start_findings=[*new_record.start_findings, warning.to_json()])
-
-
-def _in_short(error: CwError) -> str:
-    return " ".join([error.message, *error.evidence[:1]])
 
 
 def advice(error: CwError, job: str) -> str:

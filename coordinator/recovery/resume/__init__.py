@@ -1,4 +1,5 @@
-"""`resume-or-run`: restore a job or start it, and take it when a preemption notice arrives.
+"""Resumes a job from its newest snapshot that works, however the job was started.
 
-Start with `attempts`, which chooses the snapshot. `preemption` waits for the notice.
+Start with `job`, which has `resume_job`. `sources` says where it looks, `cached` and `attempts` try the
+snapshots in the caches and in the repository. `supervised` and `preemption` are the rest of `resume-or-run`.
 """

@@ -1,4 +1,4 @@
-"""Resume a job or start it, so that it survives being requeued.
+"""Restores the newest snapshot of a job in the repository that works.
 
 The newest snapshot that is not marked as bad is restored. A damaged one is marked as bad, and the next older
 one is tried. One that criu can't restore is marked only if an older one works: otherwise criu or this machine
@@ -15,6 +15,8 @@ from dataclasses import dataclass, field
 from typing import Any, NotRequired, TypedDict
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.operations.reports import RestoreReport
+from cw_snapshot.coordinator.protocol.lifecycle.start import StartAnew
 from cw_snapshot.coordinator.records.jobs.ids import is_named_for
 from cw_snapshot.coordinator.recovery.fallback import RESUME, restore_newest
 from cw_snapshot.errors import CwError, ExitCode
@@ -90,6 +92,10 @@ class ResumeResult:
     why: str = ""
     failed: list[UnrestorableSnapshot] = field(default_factory=list)
     """The newer snapshots that could not be restored."""
+    report: RestoreReport | None = None
+    """From `resume_job`, with a snapshot."""
+    objection: StartAnew | None = None
+    """From `resume_job`, without a snapshot: why the job is to start from the top."""
 
     def to_json(self) -> dict[str, Any]:
         return {"job": self.job, "snapshot": self.snapshot, "why": self.why, "failed": self.failed}

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-from pathlib import Path
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
 
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.operations.executor import Executor, NoProgress
 from cw_snapshot.coordinator.operations.executor_choice import executor_on, with_gpus_of_job
 from cw_snapshot.coordinator.operations.jobs.handle import JobHandle
+from cw_snapshot.coordinator.operations.reports import RestoreReport
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.operations.take import take
@@ -17,18 +17,8 @@ from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.records.operation_records import stopping_snapshot
 from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.findings import label, merge_similar
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.format.commit import SnapshotRef
-
-
-@dataclass(frozen=True, slots=True)
-class FileOptions:
-    """The value of `--files`: what a restore does with files that changed after the snapshot."""
-
-    policy: FilePolicy
-    folder: Path | None = None
 
 
 @dataclass(slots=True)
@@ -39,8 +29,8 @@ class SupervisedJob:
 
     handle: JobHandle
     request: StartRequest
-    repository: Repository
-    files: FileOptions
+    repository: Callable[[], Repository]
+    """Opens the repository. A job on nodes may be resumed from the caches while that is away."""
     requeued: bool
     """Whether the scheduler has requeued the job. Surviving trees are then stopped, and unreachable nodes
     outside the new allocation count as dead."""
@@ -69,14 +59,13 @@ class SupervisedJob:
             self.handle.clean_up_after_requeue()
         self.handle.refuse_if_running(self._assumed_dead())
 
-    def restore(self, ref: SnapshotRef) -> None:
+    def restore(self, request: RestoreRequest, repository: Repository) -> RestoreReport:
         """Restore the job from a snapshot, or raise and leave nothing behind."""
-        files = self.files
         start = self.request
-        request = RestoreRequest(
-            ref, files.policy, files.folder, self._assumed_dead(), lease=start.lease, findings=start.findings
+        request = replace(
+            request, assume_dead=self._assumed_dead(), lease=start.lease, findings=start.findings
         )
-        report = restore(request, self._executor(self.handle.target_nodes), self.repository, NoProgress())
+        report = restore(request, self._executor(self.handle.target_nodes), repository, NoProgress())
         self.log_begin = report.log_begin
         for line in merge_lines(report.notes):
             self.handle.environment.log(f"note: {line}")
@@ -87,6 +76,7 @@ class SupervisedJob:
                     f"warning: job {job.id} was started without --same-step, and a restore can't add it. "
                     "A recovery will be a rollback"
                 )
+        return report
 
     def expected_durable_seconds(self) -> float | None:
         """Predict after how many seconds a snapshot would be durable; None if that is not known."""
@@ -99,7 +89,7 @@ class SupervisedJob:
         """Take a snapshot, kill the job once that is durable, and return the snapshot's id."""
         executor = self._executor(self.handle.current_nodes())
         log = self.handle.environment.log
-        report = take(self._take_request(), executor, self.repository, NoProgress())
+        report = take(self._take_request(), executor, self.repository(), NoProgress())
         for finding in merge_similar(report.findings):
             log(f"{label(finding)}: {finding}")
         for remark in merge_lines(report.notes):

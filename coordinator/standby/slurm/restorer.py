@@ -15,12 +15,13 @@ Invariant: the record says `restoring` whenever a tree may run, so nobody is tol
 from __future__ import annotations
 
 import logging
+import math
 import os
 import sys
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from typing import Literal, NamedTuple
+from typing import Literal
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
 from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_all
@@ -29,22 +30,30 @@ from cw_snapshot.coordinator.config import node_lists
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.config.settings import Settings, load_settings
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.logs.setup import set_up_logging
 from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps, raise_descriptor_limit
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.executor import NoProgress
-from cw_snapshot.coordinator.operations.failures import RestoreInDoubtError
+from cw_snapshot.coordinator.operations.failures import RestoreInDoubtError, has_lost_node
+from cw_snapshot.coordinator.operations.reports import RestoreReport
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
+from cw_snapshot.coordinator.policy.jobs.documents import cluster_documents
+from cw_snapshot.coordinator.policy.jobs.state import JobStats, read_stats
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import JobOutcome, OutcomeCause
+from cw_snapshot.coordinator.protocol.lifecycle.start import RestartFacts, StartAnew, why_start_anew
 from cw_snapshot.coordinator.records import requester
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.jobs.standbys import TargetContainer
 from cw_snapshot.coordinator.records.operation_records import JobBeingRestoredError
 from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments, restore_hold
-from cw_snapshot.coordinator.records.slurm.job_record import CLOCK_SKEW, SlurmJobRecord
+from cw_snapshot.coordinator.records.slurm.job_record import CLOCK_SKEW, RequeueCause, SlurmJobRecord
 from cw_snapshot.coordinator.records.store.opening import open_store
-from cw_snapshot.coordinator.recovery.resume.attempts import NotResumedError, resume
+from cw_snapshot.coordinator.recovery.resume.attempts import NotResumedError
+from cw_snapshot.coordinator.recovery.resume.job import Interruption, ResumeOrder, resume_job
+from cw_snapshot.coordinator.recovery.resume.sources import AllSnapshots
 from cw_snapshot.coordinator.schedulers.host_lists import compress
 from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import CwError, ExitCode
@@ -52,20 +61,20 @@ from cw_snapshot.errors.handling import Retry
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.format.commit import SnapshotRef
 
 _log = logging.getLogger("cw_snapshot.coordinator.standby.slurm.restorer")
 _BETWEEN_TRIES = 1.0
-_MOST_FAILURES = 2
-"""The first failure may come from the death of an agent, for which the next try waits."""
 _LONGEST_REASON = 600
 
 
-class _StepFailure(NamedTuple):
-    """Why a try has not resumed the step, and whether another may."""
+_CAUSES = {
+    RequeueCause.PREEMPTION: OutcomeCause.PREEMPTION,
+    RequeueCause.NODE_FAILURE: OutcomeCause.NODE_FAILURE,
+}
 
-    why: str
-    is_temporary: bool
+
+class _ToldToStartError(Exception):
+    """Somebody else has decided that the step starts from the top."""
 
 
 class StepRestorer:
@@ -80,70 +89,101 @@ class StepRestorer:
         self._documents = documents
         self._record = record
         self._step = step
-        self._failures = 0
+        self._has_begun = False
+        """Whether the current try has come as far as a restore."""
         self._saved = next(saved for saved in record.steps if saved.id == record.starts[step].id)
         self._may_have_trees = record.starts[step].outcome == "restoring"
         """Whether trees may run already: after a restorer has died, or a restore has lost a node in its last
         phase.
         """
 
-    def run(self, deadline: float) -> None:
-        """Try until the step is resumed, can't be, or the monotonic time is over."""
-        failure = self._try()
-        while failure and failure.is_temporary:
-            if runtime.monotonic() >= deadline:
-                break
+    def run(self, seconds: float) -> None:
+        """Try until the step is resumed, can't be, or so many seconds are over."""
+        began = runtime.monotonic()
+        interruption = self._interruption()
+        facts = RestartFacts(resume_wait=seconds)
+        while failed := self._try(facts, interruption):
+            facts = replace(failed, waited=runtime.monotonic() - began)
+            anew = why_start_anew(facts)
+            if anew:
+                self._give_up(anew, interruption)
+                return
             runtime.sleep(_BETWEEN_TRIES)
-            failure = self._try()
+        _log.info("%s: resumed", self._saved.id)
+        self._documents.change(self._record, lambda stored: stored.note_resumed(self._step))
 
-        _log.info("%s: %s", self._saved.id, f"not resumed: {failure.why}" if failure else "resumed")
-        if failure is None:
-            self._documents.change(self._record, lambda stored: stored.note_resumed(self._step))
-        elif self._may_have_trees:
+    def _interruption(self) -> Interruption:
+        """Return how the step has lost its nodes, and whether its newest snapshot was still fresh then."""
+        saved = self._saved
+        stats = JobStats()
+        # The time of a node's death is unknown, but it was before the job's end was recorded.
+        ended_by = saved.ended_at or self._record.started
+        with dropping(CwError):
+            stats = read_stats(cluster_documents(self._settings), saved.id)
+            old_job = self._jobs.cluster.find(saved.id)
+            if old_job:
+                ended_by = min(ended_by, self._jobs.cluster.ended_by(old_job) or math.inf)
+        last_end = replace(saved.last_end, missed_take=ended_by > stats.fresh_until())
+        own_requeue = OutcomeCause.TIME_LIMIT if self._record.continues else OutcomeCause.REQUESTED
+        occasion = str(self._record.attempt)
+        return Interruption(
+            last_end, _CAUSES.get(saved.end_cause, own_requeue), occasion, stats.newest_at, saved.ended_at
+        )
+
+    def _give_up(self, anew: StartAnew, interruption: Interruption) -> None:
+        """Have the tasks start from the top, or fail if a restored tree may run beside them (P10)."""
+        why = anew.why[:_LONGEST_REASON]
+        _log.info("%s: not resumed: %s", self._saved.id, why)
+        if self._may_have_trees:
             self._change_outcome("restoring", "failed")
-        else:
+            interruption.count(self._settings, self._saved.id, JobOutcome.HARMED, anew.cause, why)
+        else:  # on_begin.py counts this
             self._change_outcome("restoring", "waiting")
-            why = failure.why[:_LONGEST_REASON]
             self._documents.change(self._record, lambda stored: stored.start_anew(self._step, why))
 
-    def _try(self) -> _StepFailure | None:
-        """Try once to resume the step. Return None on success."""
+    def _try(self, facts: RestartFacts, interruption: Interruption) -> RestartFacts | None:
+        """Try once to resume the step. Return None on success, and otherwise what is known now."""
+
+        def ruled_out(cause: OutcomeCause, why: str) -> RestartFacts:
+            return replace(facts, objection=StartAnew(cause, why))
+
         name = f"{self._record.number}.{self._step}"
         nodes = node_lists.parse(self._record.nodes)
         survey = survey_steps(self._cluster, {name: (self._record.uid, nodes)})[name]
         if survey.reason or any(task["state"] != "waiting" for task in survey.tasks):
-            return _StepFailure("some of its tasks have not waited for a restore", is_temporary=False)
+            return ruled_out(OutcomeCause.RESTORE_FAILED, "some of its tasks have not waited for a restore")
         if not survey.is_complete:
             if survey.silent:
-                return _StepFailure(
-                    f"the agent of {compress(survey.silent)} does not answer", is_temporary=True
-                )
-            return _StepFailure("some of its tasks are missing", is_temporary=bool(survey.tasks))
+                return replace(facts, obstacle=f"the agent of {compress(survey.silent)} does not answer")
+            why = "some of its tasks are missing"
+            return (
+                replace(facts, obstacle=why) if survey.tasks else ruled_out(OutcomeCause.RESTORE_FAILED, why)
+            )
         if self._saved.layout not in ("", survey.layout):
-            return _StepFailure(
-                "its tasks are spread over the nodes in another way than before", is_temporary=False
+            return ruled_out(
+                OutcomeCause.CHANGED, "its tasks are spread over the nodes in another way than before"
             )
 
+        self._has_begun = False
         try:
-            if self._may_have_trees:
-                is_whole = self._keep_whole_or_kill(survey)
-                if is_whole:
-                    return None
-            repository = open_repository(self._settings)
-        except CwError as error:  # a folder that is not mounted yet has no repository
-            return _StepFailure(f"its restore can't begin: {error.message.rstrip('.')}", is_temporary=True)
-
-        try:
-            why = self._resume(survey, repository)
-            return _StepFailure(why, is_temporary=False) if why else None
+            objection = self._resume(survey, interruption)
+        except _ToldToStartError:
+            return ruled_out(OutcomeCause.NOT_RESUMED_IN_TIME, "its tasks were told to start")
         except CwError as error:
-            lines = error.evidence if isinstance(error, NotResumedError) else [error.message, *error.evidence]
-            if error.retry != Retry.LATER and error.exit_code is not ExitCode.UNREACHABLE:
-                self._failures += 1
-            return _StepFailure(
-                f"its restore has failed: {'; '.join(lines[:3]).rstrip('.')}",
-                is_temporary=self._failures < _MOST_FAILURES,
-            )
+            return self._after_failure(facts, error)
+        return replace(facts, objection=objection) if objection else None
+
+    def _after_failure(self, facts: RestartFacts, error: CwError) -> RestartFacts:
+        # A folder that is not mounted yet has no repository, and an administrator may still supply a key.
+        if not self._has_begun:
+            return replace(facts, obstacle=f"its restore can't begin: {error.message.rstrip('.')}")
+        lines = error.evidence if isinstance(error, NotResumedError) else [error.message, *error.evidence]
+        is_temporary = error.retry == Retry.LATER or error.exit_code is ExitCode.UNREACHABLE
+        return replace(
+            facts,
+            failures=facts.failures if is_temporary or has_lost_node(error) else facts.failures + 1,
+            obstacle=f"its restore has failed: {'; '.join(lines[:3]).rstrip('.')}",
+        )
 
     def _keep_whole_or_kill(self, survey: StepSurvey) -> bool:
         """Return True if an earlier restore has brought back all trees. Otherwise kill those that it has."""
@@ -164,22 +204,29 @@ class StepRestorer:
         self._may_have_trees = False
         return False
 
-    def _resume(self, survey: StepSurvey, repository: Repository) -> str:
-        """Restore the newest snapshot that works. Return why none was restored, or "" on success."""
-        is_restoring = self._change_outcome("waiting", "restoring")
-        if not is_restoring:
-            return "its tasks were told to start"
-        outcome = resume(
-            repository,
-            self._saved.id,
-            partial(self._restore, survey, repository),
-            partial(_log.info, "%s"),
+    def _resume(self, survey: StepSurvey, interruption: Interruption) -> StartAnew | None:
+        """Restore the newest snapshot that works. Return why none was restored, or None on success."""
+        settings = self._settings
+        job = self._saved.id
+        if self._may_have_trees and self._keep_whole_or_kill(survey):
+            interruption.count(settings, job, JobOutcome.RESUMED, interruption.cause, "")
+            return None
+        source = AllSnapshots(
+            settings,
+            partial(open_repository, settings),
             of_uid(self._record.uid),
+            partial(_log.info, "%s"),
             is_other_runs=lambda commit: commit.created.timestamp() < self._saved.adopted - CLOCK_SKEW,
+            asks_caches=bool(settings.cache_size),
         )
-        return "" if outcome.snapshot else outcome.why
+        order = ResumeOrder(job, source, FilePolicy(self._record.files), interruption=interruption)
+        return resume_job(order, partial(self._restore, survey), settings).objection
 
-    def _restore(self, survey: StepSurvey, repository: Repository, ref: SnapshotRef) -> None:
+    def _restore(self, survey: StepSurvey, request: RestoreRequest, repository: Repository) -> RestoreReport:
+        if not self._change_outcome("waiting", "restoring"):
+            raise _ToldToStartError
+        self._has_begun = True
+        ref = request.snapshot
         record = self._record
         placeholders = (Placeholder(task["pid"], task["starttime"], task["tether"]) for task in survey.tasks)
         targets = [
@@ -190,19 +237,18 @@ class StepRestorer:
         old_job = self._jobs.cluster.find(ref.job)
         former_nodes = set(old_job.nodes if old_job else ())
         former_nodes.update(tree.node for tree in repository.read_commit(ref).nodes)
-        request = RestoreRequest(
-            ref, FilePolicy(record.files), assume_dead=sorted(former_nodes), into=targets
-        )
+        request = replace(request, assume_dead=sorted(former_nodes), into=targets)
         executor = ClusterExecutor(
             self._jobs, self._settings, survey.nodes, self._cluster.only({*former_nodes, *survey.nodes})
         )
         try:
             report = restore(request, executor, repository, NoProgress())
-            for line in merge_lines(report.notes):
-                _log.info("%s: %s", ref.job, line)
         except RestoreInDoubtError:
             self._may_have_trees = True
             raise
+        for line in merge_lines(report.notes):
+            _log.info("%s: %s", ref.job, line)
+        return report
 
     def _change_outcome(self, old: str, new: Literal["waiting", "restoring", "failed"]) -> bool:
         """Change the outcome if it is `old`, and return whether it is `new` then."""
@@ -229,7 +275,7 @@ def main(number: int, step: str, uid: int, seconds: float) -> None:
             return
         start = record.starts.get(step)
         if start and start.outcome in ("waiting", "restoring"):
-            StepRestorer(settings, documents, record, step).run(deadline)
+            StepRestorer(settings, documents, record, step).run(deadline - runtime.monotonic())
 
 
 if __name__ == "__main__":

@@ -16,8 +16,8 @@ from cw_snapshot.coordinator.records.operations.abort import (
 from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback, ContainerSurvey
 from cw_snapshot.coordinator.recovery.decision import Knowledge, Role
 from cw_snapshot.coordinator.recovery.driver import Effects, JobChangedError, Party
+from cw_snapshot.coordinator.recovery.resume.cached import own_snapshots
 from cw_snapshot.coordinator.recovery.same_step import has_hook
-from cw_snapshot.coordinator.standby.cached_restore import own_snapshots
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.format.commit import Commit
@@ -104,7 +104,10 @@ class StandbyRecoverySteps(Party, Effects):
             raise JobChangedError
 
     def choose_snapshot(self, known: Knowledge) -> Knowledge:
-        with own_snapshots(self._caller, self.latest.silent) as sources:
+        caller = self._caller
+        with own_snapshots(
+            caller.settings, caller.job, caller.container.owner, self.latest.silent
+        ) as sources:
             sizes = {len(snapshot.commit.nodes) for snapshot in sources.snapshots}
             if sources.outdated or self._rollback.trees not in sizes:
                 self._require_same_trees()

@@ -44,7 +44,7 @@ _MOST_HEADER_BYTES = 16 << 20
 
 
 class OwnCheckpointIsNewerError(CwError):
-    """The job has written the checkpoint {path} after its snapshot. Nothing was restored.
+    """The job has written a checkpoint after its snapshot. Nothing was restored.
 
     Fix: start the job from the top, so that it loads that checkpoint. `cw-snapshot restore` still restores
     the snapshot.
@@ -53,6 +53,9 @@ class OwnCheckpointIsNewerError(CwError):
     code = "own-checkpoint-is-newer"
     exit_code = ExitCode.REFUSED
     blames = Blame.JOB
+
+    def __init__(self, *, path: str) -> None:
+        super().__init__(evidence=[path])  # unlike a field, that reaches the coordinator by itself
 
 
 class OwnCheckpoint(NamedTuple):

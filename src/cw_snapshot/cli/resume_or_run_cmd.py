@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import os
 import shlex
+from functools import cache
 from pathlib import Path
 from threading import Thread
 from typing import TYPE_CHECKING
@@ -50,8 +51,10 @@ from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.catalog.owners import of_user
 
 if TYPE_CHECKING:
+    from cw_snapshot.coordinator.operations.reports import RestoreReport
+    from cw_snapshot.coordinator.operations.requests import RestoreRequest
     from cw_snapshot.coordinator.recovery.resume.supervised import SupervisedJob
-    from cw_snapshot.storage.format.commit import SnapshotRef
+    from cw_snapshot.storage.catalog.repository import Repository
 
 _FINAL_OUTPUT_SECONDS = 5.0
 """Time allowed for printing a job's last output."""
@@ -121,16 +124,19 @@ def resume_or_run_command(
     cw-snapshot resume-or-run --job-id llama -- torchrun --nproc-per-node 8 train.py
     """
     with heavy_imports():
-        from cw_snapshot.coordinator.recovery.resume.attempts import resume
+        from cw_snapshot.coordinator.recovery.resume.job import ResumeOrder, resume_job
         from cw_snapshot.coordinator.recovery.resume.other_runs import NewRun
-        from cw_snapshot.coordinator.recovery.resume.supervised import FileOptions, SupervisedJob
+        from cw_snapshot.coordinator.recovery.resume.sources import AllSnapshots
+        from cw_snapshot.coordinator.recovery.resume.supervised import SupervisedJob
 
     needs_supervision = on_signal or queue_again
     if needs_supervision and detach:
         raise UsageError(what="--detach returns at once, so leave out --on-signal and --requeue")
     notice = notice_of(on_signal, grace)
     handle = job_on(request.job, nodes, context.job_environment())
-    job = SupervisedJob(handle, request, context.repository(), FileOptions(*files), was_requeued(os.environ))
+    job = SupervisedJob(handle, request, cache(context.repository), was_requeued(os.environ))
+    if nodes is None:  # no cache can stand in for the repository, so refuse before anything is stopped
+        job.repository()
     job.refuse_if_running()
     owner = of_user(request.user) if request.user else None
     if notice and notice.number not in INTERRUPTING:
@@ -140,16 +146,23 @@ def resume_or_run_command(
         """From now on the job may run, so a signal must not end us before we have passed it on."""
         click.get_current_context().with_resource(deferring())
 
-    def restore(ref: SnapshotRef) -> None:
+    def restore(restore_request: RestoreRequest, repository: Repository) -> RestoreReport:
         defer_until_supervised()
-        job.restore(ref)
+        return job.restore(restore_request, repository)
 
     # An unrelated run may have used the same job id. `is_other_runs` recognizes its snapshots, which must not
-    # be resumed. `resume` calls `restore` for the others, newest first, until one works.
+    # be resumed. `resume_job` calls `restore` for the others, newest first, until one works.
     run = NewRun.of(request.job, request.command, os.environ, context.store())
-    resumption = resume(
-        job.repository, request.job, restore, note, owner, strict=strict, is_other_runs=run.is_other_runs
+    source = AllSnapshots(
+        context.settings,
+        job.repository,
+        owner,
+        note,
+        run.is_other_runs,
+        asks_caches=bool(nodes),
+        strict=strict,
     )
+    resumption = resume_job(ResumeOrder(request.job, source, *files), restore, context.settings)
     if resumption.snapshot is None:
         defer_until_supervised()
         print_start_notes(request, on_nodes=nodes is not None)

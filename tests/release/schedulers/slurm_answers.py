@@ -24,6 +24,7 @@ from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.local_socket import SocketPeer
+from cw_snapshot.coordinator.operations.reports import RestoreReport
 from cw_snapshot.coordinator.records.commands import digest_of_variables
 from cw_snapshot.coordinator.records.slurm import local_tasks
 from cw_snapshot.coordinator.records.store.directory import DirectoryStore
@@ -101,7 +102,7 @@ class SlurmNode:
     def restore(self, request: Any, *_: Any) -> Any:
         ref = request.snapshot
         self.said.append(f"restores {ref.job} {ref.snapshot} into {len(request.into)} task(s)")
-        return SimpleNamespace(notes=[])
+        return RestoreReport(ref.job, ref.snapshot, in_cluster=True)
 
     def squeue(self, _number: int) -> Any:
         now = int(runtime.time())

@@ -70,7 +70,7 @@ def test_a_stopped_agent(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> None
         caller.requires_proof, caller.alone = False, True
         caller.standbys.bind(os.getpid(), "job")
         handle = job_on("job", ["n2"], JobEnvironment(records, settings, lambda: cluster, print))
-        requeued = SupervisedJob(handle, StartRequest("job", ["x"], {}), None, None, requeued=True)
+        requeued = SupervisedJob(handle, StartRequest("job", ["x"], {}), None, requeued=True)
         for name in ("OPTIONAL_NODE_TIMEOUT", "CALL_TIMEOUT"):
             short.setattr(jobs, name, timedelta(seconds=0.2))
         short.setattr(deadlines, "SLOW_NODE", timedelta())

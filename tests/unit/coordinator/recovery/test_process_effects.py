@@ -23,11 +23,12 @@ from cw_snapshot.coordinator.recovery.driver import JobChangedError
 from cw_snapshot.coordinator.recovery.reports import RecoverReport
 from cw_snapshot.coordinator.recovery.same_step import ReplayBrokenError, ReplayRefusedError, SameStepReport
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.storage.format.commit import SnapshotRef
 
 JOB = ClusterJob("j", 1, ["n1", "n2"], [], "")
 KNOWN = Knowledge(JobKind.PROCESSES, JobAssessment(lost=[1]), has_hook=True)
-RESTORED = Mock(notes=[], node_facts={})
-NEWEST = Mock(snapshot="newest", summary={}, nodes=[])
+RESTORED = Mock(snapshot="newest", notes=[], node_facts={})
+NEWEST = Mock(snapshot="newest", ref=SnapshotRef("j", "newest"), summary={}, nodes=[])
 
 
 def error_with(code: str, exit_code: ExitCode = ExitCode.ABORTED) -> CwError:
@@ -128,7 +129,7 @@ def test_only_a_stop_from_before_the_lost_incarnation_is_forgotten(command, effe
     ],
 )
 def test_the_repositorys_copy_replaces_a_damaged_one(command, effects, exit_code, level, switches):
-    command.level_of.return_value = level
+    command.offered.snapshots = [Mock(commit=NEWEST, level=level)]
     command.restore.side_effect = error_with("damaged", exit_code)
     with pytest.raises(CwError):
         effects.restore(KNOWN)

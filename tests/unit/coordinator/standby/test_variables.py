@@ -66,7 +66,7 @@ def test_the_standby_knows_that_its_job_runs_before_the_replay_is_led(monkeypatc
     """Until then it passes on no signals."""
     caller, calls = MagicMock(job="job", alone=False), MagicMock()
     caller.request.run = caller.request.spare = False
-    for name in ("findings_of", "executor_on", "restore", "signal"):
+    for name in ("findings_of", "executor_on", "replace", "restore", "signal"):
         monkeypatch.setattr(resume_or_start, name, MagicMock())
     monkeypatch.setattr(resume_or_start, "send", calls.send)
     monkeypatch.setattr(

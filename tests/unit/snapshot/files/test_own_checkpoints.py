@@ -54,7 +54,7 @@ def winner(job):
     try:
         job.has_own_checkpoint((), only_local=False, yields=True)
     except OwnCheckpointIsNewerError as error:
-        return error.fields["path"]
+        return error.evidence[0]
     return None
 
 

@@ -31,7 +31,7 @@ def test_it_is_saved_with_its_gpus(monkeypatch: pytest.MonkeyPatch, tmp_path: Pa
     nothing: Any = None
     environment = JobEnvironment(JobRecords(tmp_path), Settings(tmp_path), nothing, print)
     job = supervised.SupervisedJob(
-        job_on("llama", ["n1", "n2"], environment), request, nothing, nothing, False
+        job_on("llama", ["n1", "n2"], environment), request, lambda: nothing, False
     )
     assert job.save() == "S"
     assert [(one.stop, one.gpu) for one in asked] == [(True, gpu)]

@@ -1,4 +1,4 @@
-"""Restores a job in containers from the agents' caches, so that it need not wait for the store.
+"""Restores a job from the agents' caches, so that it need not wait for the store.
 
 Invariant: the caches only ever add snapshots to choose from. Only the store can say that a job has none.
 """
@@ -15,61 +15,72 @@ from cw_snapshot.coordinator.cluster.caches.recoverable import (
     RecoverySources,
     recovery_sources,
 )
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.owners import owner_of_commit
 from cw_snapshot.coordinator.recovery.fallback import RESUME_FROM_CACHES, restore_newest
 from cw_snapshot.coordinator.recovery.resume.attempts import ResumeResult
 from cw_snapshot.coordinator.schedulers.node_lines import error_text, merge_lines
-from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.errors import CwError
+from cw_snapshot.storage.catalog.owners import ROOT
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.format.commit import SnapshotRef
+from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 
 
 @contextmanager
-def own_snapshots(caller: StandbyClient, silent: Collection[str]) -> Iterator[RecoverySources]:
-    """Yield the job's snapshots that belong to the container's owner, from the caches and the store.
+def own_snapshots(
+    settings: Settings, job: str, owner: str | None, silent: Collection[str]
+) -> Iterator[RecoverySources]:
+    """Yield the job's snapshots that belong to its owner, from the caches and the store.
 
+    :param owner: None means the only owner that the job id has had, or else root.
     :param silent: the nodes not to ask.
     :raises CwError: the store fails, and the caches have nothing.
     """
-    assert caller.settings.cluster is not None
-    cluster = Cluster.load(caller.settings.cluster)
-    record = caller.records.cluster.find(caller.job)
+    assert settings.cluster is not None
+    cluster = Cluster.load(settings.cluster)
+    record = ClusterJobStore.of(settings).find(job)
     awake = [node for node in cluster.nodes if node not in silent]
     members = record.nodes if record else None
-    with recovery_sources(caller.settings, cluster, caller.job, awake, members=members) as sources:
-        owned = [
-            snapshot
-            for snapshot in sources.snapshots
-            if owner_of_commit(snapshot.commit) == caller.container.owner
-        ]
+    with recovery_sources(settings, cluster, job, awake, members=members) as sources:
+        if not owner:
+            owners = {owner_of_commit(snapshot.commit) for snapshot in sources.snapshots}
+            owner = owners.pop() if len(owners) == 1 else ROOT
+        owned = [snapshot for snapshot in sources.snapshots if owner_of_commit(snapshot.commit) == owner]
         yield replace(sources, snapshots=owned)
 
 
 def resume_from_caches(
-    caller: StandbyClient, silent: Collection[str], restore: Callable[[SnapshotRef, Repository], None]
+    job: str,
+    sources: RecoverySources,
+    restore: Callable[[SnapshotRef, Repository], None],
+    log: Callable[[str], None],
+    *,
+    is_other_runs: Callable[[Commit], bool],
+    on_losing: Callable[[str, CwError], None],
 ) -> ResumeResult:
     """Restore the job's newest snapshot if the caches have it, durable or not. Nothing is marked as bad: a
     damaged copy says nothing about the store's.
 
-    :raises CwError: no other snapshot would do better; or as :func:`own_snapshots`.
+    :param on_losing: is told of each snapshot that has failed, and that the store lacks. It may raise.
+    :raises CwError: no other snapshot would do better.
     """
-    result = ResumeResult(caller.job)
+    result = ResumeResult(job)
 
     def note_failure(cached: RecoverySnapshot, error: CwError) -> None:
-        caller.log(f"{cached.commit.snapshot} can't be restored from the caches: {error_text(error)}")
+        log(f"{cached.commit.snapshot} can't be restored from the caches: {error_text(error)}")
         if cached.level != "durable":  # otherwise the store's copy is still to be tried
+            on_losing(cached.commit.snapshot, error)
             result.failed.append({"snapshot": cached.commit.snapshot, "message": error.message})
 
-    with own_snapshots(caller, silent) as sources:
-        for line in merge_lines(sources.notes):
-            caller.log(f"note: {line}")
-        restored = restore_newest(
-            (cached for cached in _newest_cached(sources) if not caller.is_other_runs(cached.commit)),
-            lambda cached: restore(cached.commit.ref, sources.repository),
-            RESUME_FROM_CACHES,
-            on_passing_over=note_failure,
-        )
+    for line in merge_lines(sources.notes):
+        log(f"note: {line}")
+    restored = restore_newest(
+        (cached for cached in _newest_cached(sources) if not is_other_runs(cached.commit)),
+        lambda cached: restore(cached.commit.ref, sources.repository),
+        RESUME_FROM_CACHES,
+        on_passing_over=note_failure,
+    )
     if restored is None:
         return result
     chosen, _ = restored

@@ -1,0 +1,112 @@
+"""Resumes a job. `recover`, `resume-or-run`, standbys, the Slurm plugin and wrapped pods all call this.
+
+A caller supplies where to look for snapshots, and a function that restores one onto its nodes or into its
+containers. Everything else is the same for all: the order of the snapshots, the job's own checkpoints, and
+what is counted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.operations.reports import RestoreReport
+from cw_snapshot.coordinator.operations.requests import RestoreRequest
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import JobOutcome, OutcomeCause
+from cw_snapshot.coordinator.protocol.lifecycle.start import LastEnd, StartAnew
+from cw_snapshot.coordinator.records.outcome_log import CountedOutcome, count_outcome
+from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.recovery.accounting import record_resume
+from cw_snapshot.coordinator.recovery.resume.attempts import ResumeResult
+from cw_snapshot.coordinator.recovery.resume.sources import SnapshotSource
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.files.later.own_checkpoints import OwnCheckpointIsNewerError
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import Commit, SnapshotRef
+
+
+@dataclass(frozen=True, slots=True)
+class Interruption:
+    """How a job under the Slurm plugin, or in wrapped pods, has lost its nodes."""
+
+    last_end: LastEnd
+    cause: OutcomeCause
+    occasion: str
+    """As `CountedOutcome.occasion`."""
+    newest_at: float = 0
+    """When the take of its newest regular snapshot began, in seconds since 1970; 0 if that is unknown."""
+    ended_at: float = 0
+    """When its notice came; 0 without one."""
+
+    def yields_to_checkpoint(self, commit: Commit, *, is_fallback: bool) -> bool:
+        """Return whether a checkpoint that the job has written after this snapshot wins over it."""
+        # `last_end` is about the newest snapshot. If that is lost or damaged, it is as if it had been missed.
+        newest_at = max(self.newest_at, self.ended_at if self.last_end.is_saved else 0)
+        is_older = is_fallback or commit.created.timestamp() < newest_at
+        return is_older or self.last_end.prefers_own_checkpoint
+
+    def count(self, settings: Settings, job: str, outcome: JobOutcome, cause: str, evidence: str) -> None:
+        counted = CountedOutcome(job, self.occasion, outcome, cause, runtime.time(), evidence)
+        with dropping(CwError):
+            count_outcome(open_store(settings), counted)
+
+
+@dataclass(frozen=True, slots=True)
+class ResumeOrder:
+    job: str
+    source: SnapshotSource
+    files: FilePolicy
+    redirect_to: Path | None = None
+    interruption: Interruption | None = None
+    """None for a job whose owner has asked for its snapshots. Those always win over its own checkpoints."""
+    is_recovery: bool = False
+    """Whether `recover` leads. It adds the job to the history itself, once it has timed the first step."""
+
+
+def resume_job(
+    order: ResumeOrder,
+    restore: Callable[[RestoreRequest, Repository], RestoreReport],
+    settings: Settings,
+) -> ResumeResult:
+    """Restore the job's newest snapshot that works, and count that. Without a snapshot in the result, nothing
+    runs, and the caller may start the job from the top.
+
+    :param restore: completes the request with the job's new place, and restores it. If it raises, it leaves
+        nothing behind.
+    :raises CwError: nothing was restored, and a start from the top would lose work or run the job twice.
+    """
+    began = runtime.monotonic()
+    interruption = order.interruption
+    tried: list[SnapshotRef] = []
+    reports: list[RestoreReport] = []
+
+    def restore_one(ref: SnapshotRef, repository: Repository) -> None:
+        tried.append(ref)
+        request = RestoreRequest(ref, order.files, order.redirect_to)
+        if interruption:
+            commit = repository.read_commit(ref)
+            yields = interruption.yields_to_checkpoint(commit, is_fallback=ref != tried[0])
+            request = replace(request, finds_checkpoints=True, yields_to_checkpoint=yields)
+        reports.append(restore(request, repository))
+        if not order.is_recovery:
+            record_resume(settings, repository, reports[0], runtime.monotonic() - began)
+
+    try:
+        result = order.source.restore_newest(order.job, restore_one)
+    except CwError as error:
+        if error.code != OwnCheckpointIsNewerError.code:  # an agent's error arrives as another class
+            raise
+        why = f"its own checkpoint {error.evidence[0]} is newer than its snapshot {tried[-1].snapshot}"
+        return ResumeResult(order.job, why=why, objection=StartAnew(OutcomeCause.OWN_CHECKPOINT, why))
+
+    if not result.snapshot:
+        cause = OutcomeCause.RESTORE_FAILED if tried else OutcomeCause.NO_SNAPSHOT
+        return replace(result, objection=StartAnew(cause, result.why))
+    if interruption:
+        interruption.count(settings, order.job, JobOutcome.RESUMED, interruption.cause, result.snapshot)
+    return replace(result, report=reports[0])
