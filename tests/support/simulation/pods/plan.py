@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from tests.support.simulation.twins.plan import Episode, Handler, TwinPlan, twin_plan
+
+_SHORTEST_SHUTDOWN = 15
+"""What the administrator's guide requires of a node's shutdown, in seconds."""
 
 
 class Notice(StrEnum):
@@ -45,18 +48,24 @@ class PodsPlan:
     """For each job, beyond those that replace dead ones."""
 
 
-def _notice(chance: random.Random, episode: Episode, spec: JobSpec) -> Notice:
-    weights = (4 if episode.grace == spec.grace else 0, 1, 1)
-    return chance.choices(list(Notice), weights)[0]
+def _with_notice(chance: random.Random, episode: Episode, longest_grace: int) -> tuple[Episode, Notice]:
+    # The plan leaves 5 s of slack after a grace time.
+    weights = (4 * (episode.grace == longest_grace), 1, episode.grace + 5 >= _SHORTEST_SHUTDOWN)
+    notice = chance.choices(list(Notice), weights)[0]
+    if notice is Notice.SHUTDOWN:
+        episode = replace(episode, grace=max(episode.grace, _SHORTEST_SHUTDOWN))
+    return episode, notice
 
 
 def pods_plan(seed: int) -> PodsPlan:
     twins = twin_plan(seed)
     chance = random.Random(f"pods {seed}")  # noqa: S311
+    grace = max(episode.grace for episode in twins.episodes)
+    episodes, notices = zip(*(_with_notice(chance, episode, grace) for episode in twins.episodes), strict=True)
     # Kubernetes accepts a podFailurePolicy only with `Never` and `Failed`.
     ignores_disruptions = chance.random() < 0.3
     spec = JobSpec(
-        grace=max(episode.grace for episode in twins.episodes),
+        grace=max(episode.grace for episode in episodes),
         backoff_limit=chance.choice((0, 1, 6, 6, 6, 6)),
         restart_policy="Never" if ignores_disruptions or chance.random() < 0.7 else "OnFailure",
         replacement_policy="Failed"
@@ -67,9 +76,9 @@ def pods_plan(seed: int) -> PodsPlan:
     # If only one pod were evicted, the other would complete its index, and the twin would never end.
     exits_with_0 = any(kind.handler is Handler.EXITS_0 for kind in twins.jobs)
     return PodsPlan(
-        twins,
+        replace(twins, episodes=episodes),
         spec,
-        tuple(_notice(chance, episode, spec) for episode in twins.episodes),
+        notices,
         evicts_all=chance.random() < 0.4 or exits_with_0,
         save_seconds=chance.choice((30, 300, 300)),
         fenced_after=chance.choice((10, 10, 60)),

@@ -30,6 +30,7 @@ _DRIVER_AWAY = 120
 _ANSWER = 15
 _HURRIED_ANSWER = 3
 _AGENT_AWAY = 10
+_UNTOLD_LIMIT = 5
 _OFFER_AGAIN = 2
 _LONGEST_REST = 300
 _WAIT = 600
@@ -66,6 +67,10 @@ class _Stop:
     next: float = 0
     agent_seen: float = 0
     delivered: float = 0
+    limit: float = 0
+    grace: float = 0
+    has_drivers_word: bool = False
+    returns: bool = False
 
 
 @dataclass
@@ -102,9 +107,10 @@ class PodStandby:
         self._own_grace = float(own["pod"].removesuffix("s"))
         self._grace = float(own["grace"].removesuffix("s"))
         self._own_fields = [f"{name}={value}" for name, value in own.items()]
+        self._own_fields.append("withholds-exit=")
         self._own_fields += [f"command={word}" for word in container[separator + 2 :]]
         self._drivers_fields: list[str] = []
-        self._stay = False
+        self._stay = self._is_excused = False
         self._sockets: list[PacketSocket] = []
         self._signals: deque[int] = deque()
         self._tether: PacketSocket | None = None
@@ -223,6 +229,7 @@ class PodStandby:
                 options = [item.removeprefix("--") for item in items if item.startswith("--")]
                 self._drivers_fields = [option if "=" in option else f"{option}=" for option in options]
                 self._stay = "stay" in options
+                self._is_excused = "excused" in options
         elif not self._drivers_fields and scheduler.now > start.heard + _DRIVER_AWAY:
             start.answer = "plain"
             start.is_unasked = True
@@ -269,22 +276,46 @@ class PodStandby:
         self._offer = _Offer()
         return is_recorded
 
-    def _holds_signal(self, *, has_agent: bool) -> bool:
+    def _is_protected(self) -> bool:
+        return self._start.answer != "plain" and (self._start.answer != "run" or self._offer.is_recorded)
+
+    def _holds_signal(self, number: int, *, has_agent: bool) -> bool:
         stop = self._stop
-        now = scheduler.now
-        if not stop.came or has_agent:
-            stop.agent_seen = now
-        stop.came = stop.came or now
-        is_unknown = self._start.answer == "run" and not self._offer.is_recorded
-        if stop.delivered or self._start.answer == "plain" or is_unknown:
+        asked = scheduler.now
+        if not stop.came:
+            stop.came = stop.agent_seen = asked
+            stop.limit = asked + _UNTOLD_LIMIT
+            self._drivers_fields.append(f"signal={number:d}")
+        if has_agent:
+            stop.agent_seen = asked
+        left = stop.limit - asked
+        if stop.delivered or not self._is_protected() or left <= 0 or asked > stop.agent_seen + _AGENT_AWAY:
             return False
-        if now > stop.came + self._grace or now > stop.agent_seen + _AGENT_AWAY:
-            return False
-        if now < stop.next:
+        if asked < stop.next:
             return True
-        answer, _ = self._ask("term", 0, _HURRIED_ANSWER)
-        stop.next = scheduler.now + (float(answer.split()[1]) if answer.startswith("hold ") else 1)
-        return not answer.startswith("pass")
+        answer, _ = self._ask("term", asked - stop.came, min(left, _HURRIED_ANSWER))
+        word, *numbers = answer.split() or [""]
+        rest = 1.0
+        if numbers:
+            rest, limit, stop.grace = map(float, numbers)
+            stop.limit = scheduler.now + limit
+            stop.has_drivers_word = True
+            stop.returns = word != "pass"
+        stop.next = scheduler.now + rest
+        return word in ("", "hold") and scheduler.now < stop.limit
+
+    def _rest(self) -> float:
+        stop = self._stop
+        if not stop.came or stop.delivered:
+            return _RETRY
+        return min(_RETRY, max(0.0, min(stop.next, stop.limit) - scheduler.now) + 0.001)
+
+    def _returns(self) -> bool:
+        stop = self._stop
+        if not self._is_protected() or not (stop.delivered or self._stay):
+            return False
+        answer, _ = self._ask("exit", 0, _HURRIED_ANSWER if stop.delivered else _ANSWER)
+        return answer == "return" if answer else bool(stop.delivered) and stop.returns
 
     # -- standby.c ----------------------------------------------------------------------
 
@@ -384,6 +415,8 @@ class PodStandby:
     def _read_answer(self) -> None:
         notice = self._notice
         word = self._receive(notice.agent)
+        if word.startswith("hold ") and self._stop.came and not self._stop.has_drivers_word:
+            self._stop.limit = scheduler.now + float(word.split()[1])
         if word == "done" or word.startswith("note the job could not be saved"):
             notice.is_open = False
         if word:
@@ -396,9 +429,9 @@ class PodStandby:
     def _tend_pod(self, withheld: int) -> None:
         notice = self._notice
         self._pod_offer()
-        if self._stop.delivered and scheduler.now > self._stop.delivered + self._own_grace:
+        if self._stop.delivered and scheduler.now > self._stop.delivered + (self._stop.grace or self._own_grace):
             self._exit(128 + signal.SIGKILL)
-        if withheld and not self._holds_signal(has_agent=notice.agent is not None):
+        if withheld and not self._holds_signal(withheld, has_agent=notice.agent is not None):
             self._close(notice.agent)
             notice.agent = None
             notice.is_open = False
@@ -407,7 +440,7 @@ class PodStandby:
         notice = self._notice
         withheld = 0
         while self.child or self._tether or notice.agent:
-            self._poll(_RETRY, self._tether, notice.agent, self._notes)
+            self._poll(self._rest(), self._tether, notice.agent, self._notes)
             if _is_readable(self._notes) and not self._receive(self._notes):
                 self._close(self._notes)
                 self._notes = None
@@ -475,14 +508,15 @@ class PodStandby:
         self.child.process.at_exit.append(lambda: self._queue_signal(signal.SIGCHLD))
         self.trees.append(self.child)
 
-    def _ended_for_restore(self) -> bool:
+    def _ended_for_restore(self, *, returns: bool) -> bool:
         if not self._end_offer() and not self._expecting:
             return False
         if self._leaving:
             self._drivers_fields.append("leaving=")
-        may_have_lost_peer = self._status and self._stay and not self._leaving
-        is_failure = self._status == signal.SIGKILL or may_have_lost_peer
-        self._give_up = scheduler.now + (_FAILURE if is_failure else _SUCCESS)
+        if returns:
+            self._drivers_fields.append("returns=")
+        may_stay = not self._leaving and (returns or (self._status and (self._stay or self._expecting)))
+        self._give_up = scheduler.now + (_FAILURE if self._status == signal.SIGKILL or may_stay else _SUCCESS)
         return self._report_end(0) == _AGAIN
 
     def _serve_pod(self) -> int:
@@ -490,9 +524,10 @@ class PodStandby:
         self._begin_wait()
         while True:
             how = self._await_pods_job()
-            if how == "over" or (how != "resume" and failure):
+            if how == "over" or (how != "resume" and failure and not self._is_excused):
                 return failure or 128 + signal.SIGTERM
             if how != "resume":
+                failure = 0
                 self._start_in_pod()
             is_recent = self._early_notice and scheduler.now < self._early_notice_came + _RESTART
             if self._cut_short or is_recent:
@@ -503,9 +538,13 @@ class PodStandby:
             if self._status is None:
                 self._status = int(signal.SIGKILL)
             self._saved = self._known = False
-            stays = restore_was_cut_off or self._ended_for_restore()
+            returns = os.WIFEXITED(self._status) and self._returns()
+            stays = restore_was_cut_off or self._ended_for_restore(returns=returns)
             if self._leaving:
-                return 128 + signal.SIGTERM if self._saved or stays else self._exit_code()
+                is_hidden = self._saved or stays or (returns and self._exit_code() <= 1)
+                return 128 + signal.SIGTERM if is_hidden else self._exit_code()
+            if returns and not stays:
+                return self._exit_code() or 128 + signal.SIGTERM
             if not stays:
                 is_own_end = self._known or not self._status or not self._stay
                 if is_own_end and self._start.answer != "plain":
