@@ -15,10 +15,11 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.config.parser import PolicyFileError, parse_policy
 from cw_snapshot.coordinator.policy.fleet.reasons import pod_event_text
 from cw_snapshot.coordinator.policy.kubernetes.selection import record_by_policy
-from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveState
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments, runs_namespace
@@ -33,7 +34,7 @@ from cw_snapshot.coordinator.schedulers.kubernetes.events import EventReason, po
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import pod_path
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.census import census_of
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.runs import is_over, member_of
-from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import empty_dir_of_sidecar
+from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import empty_dir_of_sidecar, labels_of
 from cw_snapshot.coordinator.standby.driver import decisions
 from cw_snapshot.coordinator.standby.driver.decisions import PodStart
 from cw_snapshot.coordinator.standby.unchanged import stop_signal
@@ -115,7 +116,8 @@ class PodRunControl:
         generation = None
         # Nothing would resume a job that its user deletes.
         if record and not is_over(record.run, self._read):
-            notice = stop_signal.notice_of(signal, pod_object)
+            labels = self._node_labels(pod_object) if stop_signal.may_lose_node(signal, pod_object) else {}
+            notice = stop_signal.notice_of(signal, pod_object, labels)
             takes = None if record.generation.eviction else self.documents.takes_of(record.job)
             cost = takes.save_cost() if takes else None
             generation = self.documents.change_generation(
@@ -131,6 +133,11 @@ class PodRunControl:
             size=record.run.size if record else 1,
             seconds_after_signal=stop_signal.seconds_after_signal(signal, pod_object, save),
         )
+
+    def _node_labels(self, pod_object: Any) -> dict[str, str]:
+        with dropping(KubernetesApiError):  # the chart of release c2abaf65 does not allow this
+            return self.api.get(f"/api/v1/nodes/{pod_object['spec']['nodeName']}", labels_of) or {}
+        return {}
 
     def returns(self, pod: AskingPod) -> bool:
         """Return whether a pod whose job has just exited is to hide that, because its run will be resumed."""

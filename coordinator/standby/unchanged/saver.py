@@ -40,7 +40,7 @@ def own_notice(caller: StandbyClient, signalled_at: float) -> StopNotice:
     request = caller.request
     number = request.stop_signal or signal.SIGTERM
     has_handler = pod_has_handler(caller.settings.state_dir, caller.job, caller.tree, caller.key, number)
-    return notice_of(PodSignal(signalled_at, has_handler, request.grace.total_seconds()), None)
+    return notice_of(PodSignal(signalled_at, has_handler, request.grace.total_seconds()), None, {})
 
 
 def tell_limit(caller: StandbyClient, notice: StopNotice) -> None:

@@ -2,12 +2,14 @@
 to its run's generation. Pure. The pod's driver does that, and so does its agent if the API server is away.
 
 Admission has added `saveSeconds` to the pod's grace period. But an eviction may name a shorter period, and at
-a node's shutdown the kubelet grants the smaller of the pod's and the node's.
+a node's shutdown the kubelet grants the smaller of the pod's and the node's. A spot node that is drained may
+be switched off within the pod's period.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any
@@ -18,6 +20,12 @@ from cw_snapshot.coordinator.records.kubernetes.run_record import RunGeneration
 
 SHUTDOWN_SECONDS = 15
 """The grace time that a node's shutdown is assumed to give, as on GKE's spot nodes. No API tells it."""
+_SPOT_SECONDS = {
+    ("karpenter.sh/capacity-type", "spot"): 120,
+    ("eks.amazonaws.com/capacityType", "SPOT"): 120,
+    ("kubernetes.azure.com/scalesetpriority", "spot"): 30,
+}
+"""The notice that a cloud gives, by the label of its spot nodes. Its handlers turn that into a drain."""
 _PAUSE_ENDS_WITHIN = 30
 """The seconds that a handler gets on top of its own grace period: its signal may come in a take's pause."""
 
@@ -32,7 +40,13 @@ class PodSignal:
     """What admission has added to the pod's grace period. The signal is never held for longer."""
 
 
-def notice_of(signal: PodSignal, pod: Any) -> StopNotice:
+def may_lose_node(signal: PodSignal, pod: Any) -> bool:
+    """Return whether :func:`notice_of` needs the labels of the pod's node."""
+    conditions = pod["status"].get("conditions", ()) if pod else ()
+    return signal.has_handler and any(entry.get("reason") == "EvictionByEvictionAPI" for entry in conditions)
+
+
+def notice_of(signal: PodSignal, pod: Any, node_labels: Mapping[str, str]) -> StopNotice:
     """Return the notice that a signal stands for.
 
     :param pod: as the API server has it; None if that is away, or the pod was deleted by force.
@@ -44,9 +58,15 @@ def notice_of(signal: PodSignal, pod: Any) -> StopNotice:
         # Only a handler has something to lose if the pod is killed sooner than we think.
         grace = min(SHUTDOWN_SECONDS, longest_grace) if signal.has_handler else longest_grace
         return StopNotice(at, at + grace, signal.has_handler)
-    deadline = min(datetime.fromisoformat(metadata["deletionTimestamp"]).timestamp(), at + longest_grace)
-    added = signal.save_seconds if _named_grace(pod) is None else 0
-    return StopNotice(at, deadline, signal.has_handler, added)
+    killed_at = datetime.fromisoformat(metadata["deletionTimestamp"]).timestamp()
+    deleted_at = killed_at - metadata.get("deletionGracePeriodSeconds", 0)
+    spot_seconds = min(
+        (_SPOT_SECONDS.get(label, math.inf) for label in node_labels.items()), default=math.inf
+    )
+    gone_at = min(killed_at, deleted_at + spot_seconds)
+    # What the node's end cuts off comes out of the added seconds first: the job keeps its own.
+    added = max(0, signal.save_seconds - (killed_at - gone_at)) if _named_grace(pod) is None else 0
+    return StopNotice(at, min(gone_at, at + longest_grace), signal.has_handler, added)
 
 
 def _named_grace(pod: Any) -> int | None:

@@ -30,6 +30,8 @@ rules:
   # Which nodes lack the driver.
   - {apiGroups: [storage.k8s.io], resources: [csinodes], verbs: [list]}
   - {apiGroups: [""], resources: [events], verbs: [create]}
+  # Whether an evicted pod is on a spot node.
+  - {apiGroups: [""], resources: [nodes], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
