@@ -22,6 +22,7 @@ from cw_snapshot.coordinator.operations.executor_choice import executor_on
 from cw_snapshot.coordinator.operations.reports import RestoreReport
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.protocol.messages.mirror import mirror_budget
 from cw_snapshot.coordinator.protocol.messages.same_step import with_same_step
 from cw_snapshot.coordinator.records.jobs import start_findings
@@ -37,7 +38,7 @@ from cw_snapshot.coordinator.standby.admission import admit_to_snapshots, findin
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.coordinator.standby.first_start import gets_hook, gpu_choice, start_command, with_its_mirror
 from cw_snapshot.coordinator.standby.gathering import GatheredStandbys, uses_spare
-from cw_snapshot.coordinator.standby.unchanged.run_notes import RunNotResumedError, restoring
+from cw_snapshot.coordinator.standby.unchanged.run_notes import RunNotResumedError, restoring, start_anew
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
 from cw_snapshot.storage.catalog.repository import Repository
@@ -247,8 +248,10 @@ def _resume_wrapped_pods(
     bring_back: Callable[[RestoreRequest, Repository], RestoreReport],
 ) -> ResumeResult:
     """As :func:`_resume`, for wrapped pods. Only their driver starts them from the beginning."""
-    with restoring(caller):
-        outcome = _resume(caller, silent, bring_back)
+    with restoring(caller) as interruption:
+        outcome = _resume(caller, silent, bring_back, interruption)
+        if outcome.objection and outcome.objection.cause is OutcomeCause.OWN_CHECKPOINT:
+            start_anew(caller, outcome.objection)
         if not outcome.snapshot:
             raise RunNotResumedError(job=caller.job, why=outcome.why)
         return outcome

@@ -13,7 +13,9 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
+from cw_snapshot.coordinator.records.kubernetes.run_record import PodJobTakes
 from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
 from tests.support.containers.image import JOBS
 from tests.support.containers.pods import Pods
@@ -21,6 +23,7 @@ from tests.support.containers.runtimes import Containerd
 from tests.support.containers.standbys import COUNT, counts, numbers
 from tests.support.engine import eventually
 from tests.support.kubernetes import table_api
+from tests.support.kubernetes.twin_steps import TwinSteps
 from tests.support.lab.cluster import EXCHANGE
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
@@ -133,6 +136,46 @@ def test_a_handler_runs_after_the_save_and_completes_no_rank(node):
     _, successor = node.start("third", job, 1)
     assert counts(successor) and counts(survivor), survivor.logs()
     assert numbers(successor)[0] > 0
+
+
+def start_twin(node, handler):
+    job = node.job(1, ["sh", "-c", f"cd /data && exec python3 /jobs/twin.py '{handler}'"])
+    pod, box = node.start("first", job)
+    node.wait_for_adoption()
+    return job, pod, box
+
+
+def test_after_a_short_notice_the_jobs_own_checkpoint_wins(node, engine):
+    job, pod, box = start_twin(node, "true")
+    node.take(engine)
+    (old,) = node.documents.runs()
+    node.documents.publish_takes(old.job, PodJobTakes(old.job, "team", "", True, "", cost=SaveCost(60)))
+    steps = TwinSteps(node.data)
+    steps.wait_for(5)
+
+    assert node.evict(pod, box, grace=20) == 143, box.logs()
+    assert "saving" not in box.logs()
+    _, successor = node.start("second", job)
+    steps.wait_for(2)
+    assert (steps.starts, steps.repeated) == (2, 0), successor.logs()
+    (record,) = node.documents.runs()
+    assert (record.generation.anew_cause, list(record.abandoned)) == ("own-checkpoint", [old.job])
+
+
+def test_a_resumed_job_that_fails_in_repeated_work_starts_anew_in_its_pod(node, engine):
+    (node.data / "strict").touch()
+    job, pod, box = start_twin(node, "")
+    steps = TwinSteps(node.data)
+    steps.wait_for(41)
+    node.take(engine)
+    steps.wait_for(21)  # it deletes a checkpoint that its snapshot knows
+    box.remove()
+    node.api.remove(pod)
+
+    _, successor = node.start("second", job)
+    eventually("it starts anew", lambda: steps.starts == 2 or not successor.running())
+    assert successor.running() and "FileNotFoundError" in successor.logs(), successor.logs()
+    assert node.documents.runs()[0].generation.anew_cause == "failed-repeating-work"
 
 
 def test_a_deleted_job_gets_its_signal_and_is_no_longer_taken(node, engine):

@@ -83,8 +83,7 @@ class PodRunEnd:
     """How a run has lost its pods."""
 
     how: LastEnd
-    cause: str
-    """An `OutcomeCause`."""
+    cause: OutcomeCause
     noticed_at: float
     """0 without a notice."""
 

@@ -31,6 +31,7 @@ from cw_snapshot.coordinator.records.kubernetes.run_record import (
     RunGeneration,
 )
 from cw_snapshot.coordinator.recovery.resume.attempts import NotResumedError
+from cw_snapshot.coordinator.recovery.resume.job import Interruption
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Retry
@@ -108,9 +109,9 @@ def noting_obstacle(caller: StandbyClient) -> Iterator[None]:
 
 
 @contextmanager
-def restoring(caller: StandbyClient) -> Iterator[RunGeneration]:
-    """Keep the drivers from starting the run anew during the block, and record its outcome. Yield the
-    generation, which has a `last_end`.
+def restoring(caller: StandbyClient) -> Iterator[Interruption]:
+    """Keep the drivers from starting the run anew during the block, and record its outcome. Yield how the
+    run has lost its pods.
 
     :raises RunNotResumedError: they have done so already, or are about to.
     """
@@ -135,7 +136,8 @@ def restoring(caller: StandbyClient) -> Iterator[RunGeneration]:
             objection = _FAILED_REPEATING_WORK if generation.failed_repeating_work else generation.objection
             if objection:
                 start_anew(caller, objection)
-            yield generation
+            end = generation.end(began)
+            yield Interruption(end.how, end.cause, str(generation.since), ended_at=end.noticed_at)
     except CwError as error:
         with dropping(CwError):
             change_generation(caller, partial(after_failure, error=error, began=began, now=runtime.time()))

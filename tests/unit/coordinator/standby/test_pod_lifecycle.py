@@ -13,13 +13,14 @@ import pytest
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost, SaveState, StopNotice
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
-from cw_snapshot.coordinator.protocol.lifecycle.start import OwnFailure
+from cw_snapshot.coordinator.protocol.lifecycle.start import OwnFailure, StartAnew
 from cw_snapshot.coordinator.records.kubernetes.run_record import PodJobTakes
 from cw_snapshot.coordinator.records.outcome_log import FOLDER, CountedOutcome
 from cw_snapshot.coordinator.records.store.directory import DirectoryStore
 from cw_snapshot.coordinator.records.store.typed import list_as
+from cw_snapshot.coordinator.recovery.resume.attempts import ResumeResult
 from cw_snapshot.coordinator.recovery.saving.unchanged_job import SaveResult
-from cw_snapshot.coordinator.standby import on_ended
+from cw_snapshot.coordinator.standby import on_ended, resume_or_start
 from cw_snapshot.coordinator.standby.driver import service
 from cw_snapshot.coordinator.standby.unchanged import run_notes, saver
 from cw_snapshot.coordinator.standby.unchanged.run_notes import RunNotResumedError
@@ -102,6 +103,22 @@ def test_the_signal_is_held_within_the_real_deadline(
     assert ask()[:3:2] == ["hold", "1.00"]
     run.now += 2
     assert ask()[0] == "pass"
+
+
+@pytest.mark.parametrize(
+    ("label", "reason", "limit"),
+    [
+        ("karpenter.sh/capacity-type", "EvictionByEvictionAPI", 85),  # it keeps its own 30 s of 120
+        ("kubernetes.azure.com/scalesetpriority", "EvictionByEvictionAPI", 10.5),
+        ("karpenter.sh/capacity-type", "PreemptionByScheduler", 295),
+        ("team", "EvictionByEvictionAPI", 295),
+    ],
+)
+def test_a_drained_spot_node_has_the_clouds_deadline(run, agent, label, reason, limit):
+    run.api.objects["/api/v1/nodes/n1"] = {"metadata": {"labels": {label: "spot"}}}
+    run.pods["b"]["status"]["conditions"] = [{"type": "DisruptionTarget", "status": "True", "reason": reason}]
+    evict(run.pods["b"], run.now)
+    assert run.stop("b", has_handler=True).save.notice.holds_until == run.now + limit
 
 
 def test_a_wrapper_of_the_last_release_gets_its_words(run, agent, monkeypatch):
@@ -194,11 +211,11 @@ def test_a_late_saver_does_not_spoil_the_next_save(run, agent):
 
 
 def last_end(agent):
-    with suppress(RunNotResumedError), run_notes.restoring(agent) as generation:
+    with suppress(RunNotResumedError), run_notes.restoring(agent) as interruption:
         raise RunNotResumedError(job=agent.job, why="a test")
     with run_notes.restoring(agent) as again:
-        assert again.last_end == generation.last_end, "a failed restore has changed it"
-    return generation.last_end
+        assert again == interruption, "a failed restore has changed it"
+    return interruption
 
 
 @pytest.mark.parametrize(
@@ -210,7 +227,7 @@ def test_an_own_checkpoint_wins_after_an_eviction_without_a_save(run, agent, tmp
     run.stop("b")
     if end:
         saver_of(run, agent).change_save(end)
-    assert last_end(agent).how.prefers_own_checkpoint == (end is not SAVED)
+    assert last_end(agent).last_end.prefers_own_checkpoint == (end is not SAVED)
     assert outcomes(run, tmp_path) == [counted]
     assert last_end(agent).cause == "node-failure", "the next end is a new one"
 
@@ -223,7 +240,7 @@ def test_after_a_death_it_wins_only_if_a_take_was_missed(run, agent, dies_after,
     run.api.remove(run.pods["a"])
     run.replace_b(creationTimestamp=datetime.fromtimestamp(run.now + dies_after, UTC).isoformat())
     assert run.ask("c", after=5000) == "resume"
-    assert last_end(agent).how.prefers_own_checkpoint == prefers
+    assert last_end(agent).last_end.prefers_own_checkpoint == prefers
 
 
 @pytest.mark.parametrize(
@@ -259,6 +276,21 @@ def test_a_failure_in_repeated_work_starts_the_run_anew_once(
     assert not run.record.generation.failed_repeating_work
     assert list(run.record.abandoned) == [agent.job]
     assert outcomes(run, tmp_path) == [("started-anew", "failed-repeating-work")]
+
+
+def test_a_newer_own_checkpoint_starts_the_run_anew_at_once(run, agent, tmp_path, monkeypatch):
+    def resume(_caller, _silent, _bring_back, interruption):
+        assert interruption.last_end.prefers_own_checkpoint
+        return ResumeResult(agent.job, objection=StartAnew(OutcomeCause.OWN_CHECKPOINT, "it is newer"))
+
+    publish(run)
+    run.stop("b")
+    monkeypatch.setattr(resume_or_start, "_resume", resume)
+    with pytest.raises(RunNotResumedError):
+        resume_or_start._resume_wrapped_pods(agent, (), None)
+    assert run.ask("a") == "run"
+    assert list(run.record.abandoned) == [agent.job]
+    assert outcomes(run, tmp_path) == [("not-saved", "late"), ("started-anew", "own-checkpoint")]
 
 
 def test_a_start_without_a_snapshot_is_counted_and_excuses_no_failure(run, agent, tmp_path):

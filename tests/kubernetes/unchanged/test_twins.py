@@ -1,0 +1,97 @@
+"""A job fares no worse than its twin: the same Job, through the same events, opted out (P15).
+
+The simulation tries thousands of jobs and events. These few run on a real Kubernetes.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+
+import pytest
+
+from tests.support.kubernetes import images
+from tests.support.kubernetes.cluster import NODES, until
+from tests.support.kubernetes.deployment import name_of
+from tests.support.kubernetes.disruptions import dead
+from tests.support.kubernetes.twin_steps import TwinSteps
+
+pytestmark = [pytest.mark.slow, pytest.mark.root]
+
+
+class PodJob:
+    """`twin.py` as a Job in a namespace of its own. Its owner allows one failure, which the event uses up."""
+
+    def __init__(self, team, handler, labels, **spec):
+        self.team = team
+        self.steps = TwinSteps(team.data)
+        shutil.copy(images.CHECKOUT / "tests/support/jobs/twin.py", team.data)
+        template = team.template(script=f"cd /data && exec python3 twin.py '{handler}'")
+        template["metadata"]["labels"] |= labels
+        team.submit("job", template, backoffLimit=1, **spec)
+
+    def delete_pod(self, *options):
+        (pod,) = self.team.pods("Running")
+        self.team.kubectl("delete", "pod", name_of(pod), "--timeout=90s", *options)
+
+    def finish(self):
+        (self.team.data / "end").touch()
+        self.team.kubectl("wait", "--for=condition=Complete", "job/llama", "--timeout=120s")
+        return self.steps.result
+
+
+def twins(labelled, policy, handler, **spec):
+    pair = [
+        PodJob(labelled(policy), handler, labels, **spec) for labels in ({}, {"cw-snapshot/protect": "false"})
+    ]
+    for job in pair:
+        job.steps.wait_for(2)
+    pair[0].team.wait_for_adoption()
+    return pair
+
+
+def counted(site):
+    """Return the outcomes that have reached the cluster's store."""
+    maps = json.loads(site.cluster.kubectl("get", "-n", "cw-snapshot-store", "configmaps", "-o", "json"))
+    keyed = [entry for entry in maps["items"] if "outcomes/" in json.dumps(entry["metadata"])]
+    return json.dumps([entry["data"] for entry in keyed])
+
+
+def test_a_handler_cleans_up_and_exits_with_0_after_the_save(site, labelled) -> None:
+    ours, twin = twins(labelled, "team", "rm scratch", podReplacementPolicy="Failed")
+    for job in (ours, twin):
+        job.delete_pod()
+        assert (job.team.data / "signalled").exists()
+    assert twin.finish() is None, "its handler's exit has completed it"
+    assert ours.finish()
+    assert ours.steps.starts == 1
+    assert ours.steps.repeated <= 1, "the step in which it had its signal"
+    until("the save is counted", lambda: "saved" in counted(site))
+
+
+def test_after_a_failed_save_the_jobs_own_checkpoint_wins(site, labelled) -> None:
+    ours, twin = twins(labelled, "impatient", "true")
+    ours.team.wait_for_codes("")
+    ours.steps.wait_for(5)
+    with site.repository_away():
+        ours.delete_pod()
+    twin.delete_pod()
+    assert ours.finish() == twin.finish() is not None
+    assert ours.steps.repeated == twin.steps.repeated == 0
+    assert "its own checkpoint" in ours.team.events("StartedAnew")
+    assert ours.team.records()[0]["abandoned"], "its snapshot is kept"
+
+
+def test_a_resumed_job_that_deletes_a_checkpoint_twice_costs_no_retry(site, labelled) -> None:
+    node, *others = NODES
+    site.cluster.kubectl("cordon", *others)
+    ours, twin = twins(labelled, "impatient", "")
+    site.cluster.kubectl("uncordon", *others)
+    ours.team.wait_for_codes("")
+    ours.steps.wait_for(61)
+    for job in (ours, twin):
+        (job.team.data / "strict").touch()
+    with dead(ours.team, node) as prove:
+        prove()
+        assert ours.finish() == twin.finish() is not None
+    assert "repeated the work" in ours.team.events("StartedAnew")

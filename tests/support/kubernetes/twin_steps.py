@@ -1,0 +1,34 @@
+"""Reads what `jobs/twin.py` has written in a pod's volume."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.support.engine import eventually, whole_lines
+
+
+@dataclass(frozen=True)
+class TwinSteps:
+    folder: Path
+
+    def lines(self) -> list[list[str]]:
+        path = self.folder / "steps"
+        return [line.split() for line in whole_lines(path.read_text())] if path.exists() else []
+
+    @property
+    def starts(self) -> int:
+        return len({start for start, _ in self.lines()})
+
+    @property
+    def repeated(self) -> int:
+        return len(self.lines()) - len({step for _, step in self.lines()})
+
+    @property
+    def result(self) -> str | None:
+        path = self.folder / "result"
+        return path.read_text() if path.exists() else None
+
+    def wait_for(self, steps: int) -> None:
+        before = len(self.lines())
+        eventually(f"it makes {steps} more steps", lambda: len(self.lines()) >= before + steps)
