@@ -28,6 +28,46 @@ groups:
         annotations:
           summary: "{{ $value }} takes of {{ $labels.job_id }} have failed in a row"
           description: "`cw-snapshot status --all` lists them, `cw-snapshot report latest:{{ $labels.job_id }}` bundles the last."
+      # The next three don't use increase(): their counter moves to another instance with the leader.
+      - alert: JobHarmed
+        expr: |
+          max by (outcome, cause) (cw_snapshot_job_outcomes_total{outcome="harmed"})
+            - min by (outcome, cause) (min_over_time(cw_snapshot_job_outcomes_total{outcome="harmed"}[1h])) > 0
+        labels: {severity: page}
+        annotations:
+          summary: "cw-snapshot may have ended {{ $value }} jobs within an hour ({{ $labels.cause }})"
+          description: "`cw-snapshot cluster status` names them. Tell their owners, and keep `cw-snapshot report latest:JOB`. To stop all takes, write `unchanged_jobs: observe`."
+      - alert: JobsNotSaved
+        expr: |
+          max by (outcome, cause) (cw_snapshot_job_outcomes_total{outcome="not-saved"})
+            - min by (outcome, cause) (min_over_time(cw_snapshot_job_outcomes_total{outcome="not-saved"}[1h])) > 0
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $value }} jobs were not saved at their notice within an hour ({{ $labels.cause }})"
+          description: "`cw-snapshot cluster status` names them. docs/reference/metrics.md#outcomes has the fix for each cause."
+      - alert: SavedWorkLost
+        expr: |
+          max by (outcome, cause) (cw_snapshot_job_outcomes_total{outcome="started-anew", cause!~"own-.*|no-snapshot"})
+            - min by (outcome, cause) (min_over_time(cw_snapshot_job_outcomes_total{outcome="started-anew", cause!~"own-.*|no-snapshot"}[1h])) > 0
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $value }} jobs with a snapshot have started from the top within an hour ({{ $labels.cause }})"
+          description: "`cw-snapshot cluster status` names them; their snapshots are kept for a week. docs/reference/metrics.md#outcomes has the fix for each cause."
+      - alert: JobsUnprotected
+        # Only the reasons that the operator can mend. The others follow from how a job was submitted.
+        expr: cw_snapshot_fleet_jobs{state=~"overdue|takes-fail|not-restorable|short-notice|no-agent|no-runner|node-.*"} > 0
+        for: 30m
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $value }} running jobs are not protected ({{ $labels.state }})"
+          description: "`cw-snapshot cluster status` names them, with the evidence and a fix."
+      - alert: GraceTooShort
+        expr: cw_snapshot_fleet_needed_grace_seconds > 0
+        for: 1h
+        labels: {severity: warn}
+        annotations:
+          summary: "a notice would send jobs back to their last snapshot; they need a grace time of {{ $value }} s"
+          description: "Raise Slurm's GraceTime, or the chart's `saveSeconds`. `cw-snapshot cluster status` names the jobs."
       - alert: PolicyRunnerDown
         expr: up{job="cw-snapshot"} == 0
         for: 5m

@@ -5,14 +5,22 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
+from typing import TypeVar
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
-from cw_snapshot.coordinator.protocol.messages.slurm import SLURM_TASKS, SlurmTasksQuestion, WrappedTask
+from cw_snapshot.coordinator.protocol.messages.slurm import (
+    SLURM_CONNECTIONS,
+    SLURM_TASKS,
+    SlurmTasksQuestion,
+    WrappedTask,
+)
+from cw_snapshot.coordinator.protocol.messages.topics import Topic
 from cw_snapshot.coordinator.records.commands import digest
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.errors import CwError
 
+_Answer = TypeVar("_Answer", bound=Mapping[str, object])
 ANSWER_TIME = timedelta(seconds=5)
 """Short, because a dead node must not use up the grace time of other jobs."""
 
@@ -61,19 +69,40 @@ class StepSurvey:
         return digest(str([first_ranks[node] for node in self.nodes]))
 
 
-def survey_steps(cluster: Cluster, steps: Mapping[str, tuple[int, Sequence[str]]]) -> dict[str, StepSurvey]:
-    """Return the tasks of each step. Each node is asked once, about all its steps.
-
-    :param steps: the uid and the nodes of each step, by JOB.STEP.
-    """
+def _ask_nodes(
+    topic: Topic[SlurmTasksQuestion, _Answer],
+    cluster: Cluster,
+    steps: Mapping[str, tuple[int, Sequence[str]]],
+) -> tuple[dict[str, SlurmTasksQuestion], Mapping[str, _Answer | CwError]]:
+    """Return each node's question, and the answers of the nodes that have an agent."""
     questions: dict[str, SlurmTasksQuestion] = {}
     for name, (uid, nodes) in steps.items():
         for node in nodes:
             questions.setdefault(node, {"steps": {}})["steps"][name] = uid
     with cluster.connect([node for node in questions if node in cluster.nodes]) as clients:
         addressed_questions = {node: (client, questions[node]) for node, client in clients.items()}
-        answers = ask_each(SLURM_TASKS, addressed_questions, ANSWER_TIME, only_reads=True)
+        return questions, ask_each(topic, addressed_questions, ANSWER_TIME, only_reads=True)
 
+
+def connections_of_steps(
+    cluster: Cluster, steps: Mapping[str, tuple[int, Sequence[str]]]
+) -> dict[str, set[str]]:
+    """Return the digests of each step's TCP connections, as far as its nodes answer. See `survey_steps`."""
+    connections: dict[str, set[str]] = {name: set() for name in steps}
+    answers = _ask_nodes(SLURM_CONNECTIONS, cluster, steps)[1] if steps else {}
+    for answer in answers.values():
+        if not isinstance(answer, CwError):
+            for name in answer["steps"].keys() & steps.keys():
+                connections[name].update(answer["steps"][name])
+    return connections
+
+
+def survey_steps(cluster: Cluster, steps: Mapping[str, tuple[int, Sequence[str]]]) -> dict[str, StepSurvey]:
+    """Return the tasks of each step. Each node is asked once, about all its steps.
+
+    :param steps: the uid and the nodes of each step, by JOB.STEP.
+    """
+    questions, answers = _ask_nodes(SLURM_TASKS, cluster, steps)
     surveys = {name: StepSurvey() for name in steps}
     for node, question in questions.items():
         answer = answers.get(node)

@@ -77,6 +77,7 @@ ROUTES: dict[str, TopicRoute] = {
     topics.ROLL_BACK: TopicRoute("node.jobs.rollback_trees:mark"),
     # Unchanged Slurm jobs
     slurm.SLURM_ADOPT: TopicRoute("standby.slurm.tasks:adopt"),
+    slurm.SLURM_CONNECTIONS: TopicRoute("standby.slurm.connections:find"),
     slurm.SLURM_RULES: TopicRoute("standby.slurm.service:store_rules"),
     slurm.SLURM_SAVE: TopicRoute("standby.slurm.saver_start:start_saver"),
     slurm.SLURM_TASKS: TopicRoute("standby.slurm.tasks:find"),

@@ -392,6 +392,12 @@ def _collisions(old: Sequence[OldTree], placement: Placement) -> list[str]:
     return messages
 
 
+def collisions_in_place(old: Sequence[OldTree]) -> list[str]:
+    """Return what `place` would have against restoring each tree beside the trees that it was taken with."""
+    placed = [PlacedTree(number, tree.node, tree.node, {}) for number, tree in enumerate(old)]
+    return _collisions(old, Placement(placed, peers={}))
+
+
 def participant_names(nodes: Sequence[str]) -> list[str]:
     """Return a name for each tree: that of its node, plus the tree's number where a node has several."""
     count = Counter(nodes)

@@ -37,10 +37,10 @@ from cw_snapshot.coordinator.operations.commits.previous import (
     previous_snapshot,
     previous_trees,
 )
-from cw_snapshot.coordinator.operations.containers import note_snapshot_of_run
+from cw_snapshot.coordinator.operations.containers import note_snapshot_of_run, old_tree
 from cw_snapshot.coordinator.operations.executor import Executor, NoProgress, ProgressSink
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult, PhaseDriver
-from cw_snapshot.coordinator.operations.placement import participant_names
+from cw_snapshot.coordinator.operations.placement import collisions_in_place, participant_names
 from cw_snapshot.coordinator.operations.reports import TakePlan, TakeReport
 from cw_snapshot.coordinator.operations.requests import TakeRequest
 from cw_snapshot.coordinator.operations.retry import Attempt, with_retries
@@ -53,6 +53,7 @@ from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 from cw_snapshot.coordinator.records.jobs.local import check_name
 from cw_snapshot.coordinator.records.operation_records import read_recoverable
 from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.format.index import ChunkIndex
@@ -290,6 +291,7 @@ class _TakeSteps:
         """Fill the report and return the commit. The caches and the repository must get the same id."""
         if self._commit is None:
             _fill_report(self.request, self.executor, self.done, self.report)
+            _check_placement(self.executor.nodes, self.report)
             before = self.caches.before if self.caches else ()
             self._commit = build_commit(self.request, self.executor, self.report, before, self.groups)
         return self._commit
@@ -319,6 +321,27 @@ class _TakeSteps:
             self.request.before_release()
             return False
         return is_restorable
+
+
+def _check_placement(nodes: Sequence[str], report: TakeReport) -> None:
+    """Add a finding if a restore would refuse the trees for their sockets (P9), as it does when the tasks of
+    a node have inherited one listener.
+    """
+    trees = list(report.node_facts.items())
+    if len(set(nodes)) == len(nodes) or not all("outline" in tree for _, tree in trees):
+        return
+    # A container with a network of its own counts as a node.
+    old_trees = [
+        old_tree(name if "interfaces" in tree["outline"] else node, {}, tree["outline"])
+        for node, (name, tree) in zip(nodes, trees, strict=True)
+    ]
+    what = "a restore that puts these trees on one node again would be refused"
+    fix = "don't let them share a socket; under Slurm, give srun --mpi=none, or start one task for each node"
+    _, first_tree = trees[0]
+    first_tree["findings"] += [
+        Finding(NOT_RESTORABLE, Severity.WARNING, what, collision, fix).to_json()
+        for collision in collisions_in_place(old_trees)
+    ]
 
 
 def _finish_stop(request: TakeRequest, executor: Executor, done: OperationResult, report: TakeReport) -> None:

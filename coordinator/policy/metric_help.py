@@ -114,6 +114,22 @@ _CLUSTER = {
         "state",
     ),
     "fleet_gpus": MetricHelp("The GPUs of the jobs in `cw_snapshot_fleet_jobs`.", "state"),
+    "fleet_fresh_jobs": MetricHelp("Those jobs whose newest snapshot is as recent as their policy demands."),
+    "fleet_saved_at_notice_jobs": MetricHelp(
+        "Those jobs whose save would fit into their grace time, by their last takes."
+    ),
+    "fleet_short_grace_jobs": MetricHelp(
+        "Protected jobs that a notice would send back to their last snapshot, for lack of grace time."
+    ),
+    "fleet_needed_grace_seconds": MetricHelp(
+        "The grace time that would save all of `cw_snapshot_fleet_short_grace_jobs`; 0 if there are none."
+    ),
+    "job_outcomes_total": MetricHelp(
+        "What has become of unchanged jobs at preemptions and failures. The counts are kept in the cluster "
+        "store. See docs/reference/metrics.md#outcomes.",
+        "outcome",
+        "cause",
+    ),
     "free_spares": MetricHelp(
         "Spares that answer, are idle and in service. See docs/guides/healing.md#spare-nodes."
     ),

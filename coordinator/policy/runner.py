@@ -31,6 +31,7 @@ from cw_snapshot.coordinator.policy.config.rules import (
     RunningJob,
 )
 from cw_snapshot.coordinator.policy.election import Election
+from cw_snapshot.coordinator.policy.fleet.outcomes import OutcomeCounter
 from cw_snapshot.coordinator.policy.healing.healer import Healer
 from cw_snapshot.coordinator.policy.jobs.documents import PolicyStateStorage
 from cw_snapshot.coordinator.policy.jobs.starts import save_selectors
@@ -43,6 +44,7 @@ from cw_snapshot.coordinator.policy.slurm.fleet import SlurmFleet
 from cw_snapshot.coordinator.policy.tasks import TaskExecutor
 from cw_snapshot.coordinator.policy.timetable import StartedRun
 from cw_snapshot.coordinator.records.directory import flocked, make_private_dir
+from cw_snapshot.coordinator.records.outcome_log import count_harm
 from cw_snapshot.errors import CwError, ExitCode
 
 POLL_INTERVAL = timedelta(seconds=5)
@@ -118,6 +120,7 @@ class RunnerDeps:
     election: Election | None = None
     fleets: Sequence[SlurmFleet | KubernetesFleet] = ()
     """The loops that protect a scheduler's jobs which know nothing of cw-snapshot."""
+    outcomes: OutcomeCounter | None = None
     background_cpu: Callable[[], float] = float
     """Returns the CPU seconds so far of threads that do no part of a poll, and so must not delay the next."""
 
@@ -204,6 +207,8 @@ class PolicyRunner:
             self._spawn(self.deps.election.run(self._on_election))
         for fleet in self.deps.fleets:
             self._spawn(fleet.run(self._poll_soon))
+        if self.deps.outcomes:
+            self._spawn(self.deps.outcomes.run())
         try:
             while not self._ending:
                 self._woken.clear()
@@ -308,6 +313,8 @@ class PolicyRunner:
             self._planner.notice_pods(jobs, self.deps.now())
             for fleet in self.deps.fleets:
                 fleet.note_jobs(jobs, self._planner.job_states)
+            if self.deps.outcomes:
+                self.deps.outcomes.note_jobs(jobs)
         except Exception as error:
             log_unexpected(error)
             problems.append(f"jobs can't be listed: {error}")
@@ -373,12 +380,18 @@ class PolicyRunner:
         outcome = RunOutcome.FAILED
         healer = self.deps.healer
         can_wait = task is PolicyTask.TAKE and start.why not in URGENT_REASONS
+        counter = self.deps.outcomes
+        is_unchanged = counter and start.job in counter.unchanged_jobs  # a harmed job leaves that list
         try:
             yields_to_healing = can_wait and healer and healer.defers_takes(start.job)
             if yields_to_healing:
                 outcome = RunOutcome.BUSY
             else:
                 outcome = await self._executor.execute(task, start.job, rules, start.why, stats)
+            if counter and is_unchanged and outcome is RunOutcome.HARMED:
+                await asyncio.to_thread(
+                    count_harm, counter.store, start.job, stats.public_failure(task.value)
+                )
         except Exception as error:  # a defect in the handling of one job must not hold up the others
             log_unexpected(error)
             self.deps.log(f"{start.job}: {type(error).__name__}: {error}")

@@ -15,11 +15,13 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
+from typing import cast
 
 from cw_snapshot._system.launcher import python_module
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
+from cw_snapshot.coordinator.node.phases.take_errors import restore_obstacles
 from cw_snapshot.coordinator.policy import subprocesses
 from cw_snapshot.coordinator.policy.config.model import HookCommand, RetentionConfig
 from cw_snapshot.coordinator.policy.config.rules import JobRules
@@ -33,7 +35,7 @@ from cw_snapshot.coordinator.policy.schedule.due import REPEATS_IN_SAVE, URGENT_
 from cw_snapshot.coordinator.policy.subprocesses import CLI_ARGV, LOW_PRIORITY_CLI_ARGV, CommandResult
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.leader import TERM, NotLeaderError
-from cw_snapshot.coordinator.records.operation_types import OperationResultJson
+from cw_snapshot.coordinator.records.operation_types import OperationResultJson, TakeReportJson
 from cw_snapshot.coordinator.records.requester import VIA
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.findings import HALF_WRITTEN, Finding, label, merge_similar
@@ -60,10 +62,23 @@ snapshots, plus one deletion for each expired one.
 """
 _MAINTENANCE_TIMEOUT = timedelta(days=1)
 """The time limit for a verification, drill or prune, which read snapshot contents."""
+_LONGEST_REFUSAL = 600
 _JOB_GONE = {"job-ended", "job-not-running", "job-not-found", "tree-gone", NotLeaderError.code}
 """The error codes of a take which say that this runner has no such job to serve any more."""
 
 Log = Callable[[str], None]
+
+
+def _refusal_in(report: OperationResultJson) -> str:
+    """Return why a restore would refuse the snapshot of a take's report, or ""."""
+    obstacles = restore_obstacles(map(Finding.from_json, report.get("findings", [])))
+    # After a requeue, a job may get other nodes.
+    obstacles += [
+        f"only {tree} has the temporary files that it needs: {facts['needs_node']}"
+        for tree, facts in cast("TakeReportJson", report).get("node_facts", {}).items()
+        if "needs_node" in facts
+    ]
+    return obstacles[0][:_LONGEST_REFUSAL] if obstacles else ""
 
 
 class TaskExecutor(ABC):
@@ -229,6 +244,7 @@ class CommandTaskExecutor(TaskExecutor):
         pages = report.get("pages") or {}
         assert report["snapshot"] is not None
         stats.record_take(report["snapshot"], begun, pause, report.get("durable_seconds") or 0.0)
+        stats.refusal = _refusal_in(report)
         phases = {
             "preflight": report.get("preflight_seconds"),
             "pause": pause,

@@ -11,7 +11,9 @@ from typing import Literal
 
 import msgspec
 
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import JobOutcome, OutcomeCause
 from cw_snapshot.coordinator.records.commands import digest
 from cw_snapshot.coordinator.records.store.interface import ClusterStore
 from cw_snapshot.errors import CwError
@@ -38,3 +40,10 @@ def count_outcome(store: ClusterStore, counted: CountedOutcome) -> None:
     name = digest(f"{counted.job} {counted.occasion} {counted.outcome}")
     with dropping(CwError):
         store.update(f"{FOLDER}/{name}.json", lambda stored: stored or msgspec.to_builtins(counted))
+
+
+def count_harm(store: ClusterStore, job: str, evidence: str) -> None:
+    """Record that a take has just ended its job, or may have."""
+    now = runtime.time()
+    harm = CountedOutcome(job, f"take at {now}", JobOutcome.HARMED, OutcomeCause.TAKE_FAILED, now, evidence)
+    count_outcome(store, harm)

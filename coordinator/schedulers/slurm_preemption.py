@@ -18,6 +18,8 @@ class PreemptionTerms:
     grace_seconds: int
     requeues: bool
     """Whether `PreemptMode` is REQUEUE, and not CANCEL."""
+    ends_job: bool = True
+    """False if the job is not preempted, or only suspended."""
 
 
 def parse_seconds(text: str) -> int:
@@ -45,7 +47,8 @@ def terms_of(job: SqueueJob) -> PreemptionTerms:
         mode = fields.get("PreemptMode", "")
     if mode in ("", "cluster"):
         mode = configuration.get("PreemptMode", "")
-    return PreemptionTerms(parse_seconds(grace), "REQUEUE" in mode.upper())
+    requeues = "REQUEUE" in mode.upper()
+    return PreemptionTerms(parse_seconds(grace), requeues, requeues or "CANCEL" in mode.upper())
 
 
 def _terms_of_qos(job: SqueueJob) -> tuple[str, str]:

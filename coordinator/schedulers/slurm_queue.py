@@ -151,13 +151,13 @@ def rows(fields: Sequence[str], *options: str) -> list[list[str]]:
     return slurm_client.ask("list its jobs", lambda text: split_rows(text, separator, len(fields)), *words)
 
 
-def active_jobs() -> list[SqueueJob]:
+def active_jobs(*options: str) -> list[SqueueJob]:
     """Return the jobs that have nodes, or are giving them up.
 
     :raises SlurmRefusedError: as do all functions that ask Slurm.
     """
     states = ",".join([*_RUNNING, *_PAUSED, "COMPLETING"])
-    return [parse_job(row) for row in rows(_FIELDS, f"--states={states}")]
+    return [parse_job(row) for row in rows(_FIELDS, f"--states={states}", *options)]
 
 
 def single_job(number: int) -> SqueueJob | None:

@@ -39,6 +39,7 @@ from cw_snapshot.snapshot.files.take import own_inputs
 from cw_snapshot.snapshot.files.take.own_inputs import OwnInputs
 from cw_snapshot.snapshot.files.take.required_paths import RequiredPath
 from cw_snapshot.snapshot.files.temporary.take import TemporaryFiles
+from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import HALF_WRITTEN, LEFT_BEHIND, NOT_RESTORABLE, Finding, Severity
 from cw_snapshot.snapshot.images.metadata import describe, platform_info
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
@@ -51,6 +52,9 @@ _IDLE_SQLITE = "database:idle"
 """The key under which the text of the warning about an open but idle SQLite database is kept. Users see the
 finding code `database`.
 """
+NEEDS_NODE = "needs-node"
+"""The variant of a `LEFT_BEHIND` warning about a path without which another node refuses the restore."""
+_NEEDED_TEMPORARY = f"{LEFT_BEHIND}:{NEEDS_NODE}"
 
 _WARNINGS = {
     NOT_RESTORABLE: (
@@ -135,8 +139,9 @@ def _check_places(places: Sequence[RequiredPath], root: Root) -> Iterator[tuple[
         # If the take has listed a temporary folder in the pause, it has warned of the missing files already.
         if not place.volatile or place.listed:
             continue
-        if place.entries or _is_refused_if_missing(place):
-            yield LEFT_BEHIND, f"{place.entries} file(s) in {place.path}"
+        is_needed = _is_refused_if_missing(place)
+        if place.entries or is_needed:
+            yield _NEEDED_TEMPORARY if is_needed else LEFT_BEHIND, f"{place.entries} file(s) in {place.path}"
     for place in places:
         try:
             stat_path(place.path, root)
@@ -147,6 +152,8 @@ def _check_places(places: Sequence[RequiredPath], root: Root) -> Iterator[tuple[
 
 
 def _warning(key: str, evidence: str) -> Finding:
+    if key == _NEEDED_TEMPORARY:
+        return as_variant(NEEDS_NODE, _warning(LEFT_BEHIND, evidence))
     code, _, _ = key.partition(":")
     what, fix = _WARNINGS[key]
     return Finding(code, Severity.WARNING, what, evidence, fix)
@@ -204,7 +211,7 @@ def _check_file(
     if record.volatile:
         decision = decide(record, CurrentFile(exists=False), FilePolicy.REFUSE, kind)
         if decision.act is FileAction.REFUSE:
-            yield LEFT_BEHIND, f"{record.path}, {record.size} bytes"
+            yield _NEEDED_TEMPORARY, f"{record.path}, {record.size} bytes"
 
     will_be_written = goes_on and record.writable and not only_read
     if will_be_written:

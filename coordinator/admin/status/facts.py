@@ -13,13 +13,14 @@ from typing import TYPE_CHECKING
 from cw_snapshot.coordinator.admin.status import remote_status
 from cw_snapshot.coordinator.admin.status.outages import NodeOverview
 from cw_snapshot.coordinator.admin.status.risk import JobOverview, TimelineEvent
-from cw_snapshot.coordinator.admin.status.slurm_fleet import SlurmFacts
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.redaction import Redactor
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.policy.fleet.view import FleetView
 from cw_snapshot.coordinator.policy.runner import runner_is_active
+from cw_snapshot.coordinator.policy.slurm.view import SlurmFacts
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.outcome_log import CountedOutcome
 from cw_snapshot.coordinator.records.recovery_history import PastRecovery
 from cw_snapshot.coordinator.records.store.interface import StoreHealth
 
@@ -60,6 +61,7 @@ class StatusFacts:
         self.probing = False
         self.prune_failure = ""
         self.recoveries: list[PastRecovery] = []
+        self.setbacks: list[CountedOutcome] = []
 
         # What the nodes, the schedulers, the repository and the probes have answered.
         self.nodes: dict[str, NodeOverview] = {}

@@ -56,6 +56,8 @@ class NodeMetrics:
         self._problem = ""
         self._families: list[Metric] = []
         self._renewed_at = 0.0
+        self.silent: set[str] = set()
+        """The nodes whose agents have not answered in the newest round."""
 
     def families(self) -> list[Metric]:
         """Return the newest metrics. Never waits for a node."""
@@ -91,6 +93,7 @@ class NodeMetrics:
             self._families = [_checked_metric(False)]
         else:
             self._problem = ""
+            self.silent = {node.name for node in nodes if not node.answers}
             self._families = [_checked_metric(True), *_node_families(nodes)]
 
 

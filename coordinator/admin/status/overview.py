@@ -11,6 +11,7 @@ shown.
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
@@ -32,12 +33,16 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.policy.fleet.view import FleetView, combined
 from cw_snapshot.coordinator.policy.slurm.view import JobSnapshotStatus, view_of
+from cw_snapshot.coordinator.protocol.lifecycle.protection import TakeStatus
 from cw_snapshot.coordinator.records import operation_records as records
+from cw_snapshot.coordinator.records.outcome_log import CountedOutcome
 from cw_snapshot.coordinator.records.recovery_history import PastRecovery
 from cw_snapshot.coordinator.records.store.interface import StoreHealth
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.fabric.verdict import NetworkVerdict
+
+_SETBACK_SECONDS = 86400
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +74,8 @@ class StatusOverview:
     recoveries: list[PastRecovery] = field(default_factory=list)
     fleet: FleetView | None = None
     """How many of Slurm's or Kubernetes' jobs are protected. None unless a scheduler has listed its jobs."""
+    setbacks: list[CountedOutcome] = field(default_factory=list)
+    """The unchanged jobs that were not saved, were harmed or started anew within a day, the newest first."""
 
 
 def read_overview(settings: Settings, limit: timedelta, *, snapshots: bool = True) -> StatusOverview:
@@ -104,21 +111,23 @@ def _assess(facts: StatusFacts, settings: Settings) -> StatusOverview:
             job.doubt = doubt_of(job, facts.nodes, now)
             risk = assess_risk(job, now, runner=runner, schedule_note=_why_schedule_is_unknown(facts, job))
         risks.append(risk)
-    risks.sort(key=by_urgency)
     outages.sort(key=lambda outage: (outage.since or now, outage.job))
 
     repository = repository_name(settings) or ""
     nodes = list(facts.nodes.values())
     texts = [*(outage.why for outage in outages), *(node.drained for node in nodes)]
+    setbacks = [setback for setback in reversed(facts.setbacks) if now - setback.at < _SETBACK_SECONDS]
+    texts += [setback.evidence for setback in setbacks]
     for entries in facts.series.values():
         texts += [entry.text for entry in entries]
     redacted = _redact(facts, repository, facts.prune_failure, *facts.read_errors, *texts)
+    fleet = combined(_slurm_fleet(facts, now), facts.pods)  # after the redaction, since it quotes failures
     return StatusOverview(
         host=records.host(),
         repository=redacted[repository],
         at=now,
         runner=facts.has_local_runner or facts.has_leader,
-        jobs=risks,
+        jobs=sorted(_with_verdicts(risks, fleet), key=by_urgency),
         unread=[*dict.fromkeys(redacted[text] for text in facts.read_errors)],
         prune_failure=redacted[facts.prune_failure],
         outages=[replace(outage, why=redacted[outage.why]) for outage in outages],
@@ -131,7 +140,8 @@ def _assess(facts: StatusFacts, settings: Settings) -> StatusOverview:
         },
         network=facts.network,
         recoveries=facts.recoveries,
-        fleet=combined(_slurm_fleet(facts), facts.pods),
+        fleet=fleet,
+        setbacks=[replace(setback, evidence=redacted[setback.evidence]) for setback in setbacks],
     )
 
 
@@ -143,31 +153,45 @@ def _why_schedule_is_unknown(facts: StatusFacts, job: JobOverview) -> str:
     return f"no schedule is known here; the agent on {job.nodes[0]} keeps it" if job.nodes else ""
 
 
-def _slurm_fleet(facts: StatusFacts) -> FleetView | None:
+def _slurm_fleet(facts: StatusFacts, now: float) -> FleetView | None:
     if facts.slurm is None:
         return None
     statuses = [
         JobSnapshotStatus(
-            job.id,
+            _take_status(job),
             facts.slurm_jobs[job.id],
             facts.owners[job.id],
-            has_snapshot=bool(job.stats.newest if job.snapshots is None else job.newest),
-            has_policy=bool(job.stats.policy),
-            failure=job.stats.failing.get("take", ""),
-            nodes=job.nodes,
+            bool(job.stats.policy),
+            job.nodes,
         )
         for job in facts.jobs.values()
         if job.may_run and facts.slurm_jobs.get(job.id)
     ]
     silent = {name for name, node in facts.nodes.items() if not node.answers}
-    return view_of(
-        facts.slurm.queue,
-        facts.slurm.fleet,
-        facts.slurm.records,
-        statuses,
-        silent,
-        has_runner=facts.has_leader,
+    return view_of(facts.slurm, statuses, now, silent, has_runner=facts.has_leader)
+
+
+def _take_status(job: JobOverview) -> TakeStatus:
+    """Correct the runner's statistics by the repository, where snapshots may have been added or deleted."""
+    if job.snapshots is None:
+        return job.stats.take_status(job.id, is_restored=bool(job.restored_from))
+    newest = job.newest
+    stats = replace(
+        job.stats,
+        newest=newest.id if newest else "",
+        newest_at=newest.at if newest else 0.0,
+        begun_at=max(job.stats.begun_at, job.started or 0.0),
     )
+    return stats.take_status(job.id)
+
+
+def _with_verdicts(risks: list[Risk], fleet: FleetView | None) -> Iterator[Risk]:
+    """Keep the list of our own jobs from calling one protected that the fleet's view does not."""
+    jobs = fleet.jobs if fleet else []
+    reasons = {ours: job.reason for job in jobs if job.code for ours in job.job_ids}
+    for risk in risks:
+        is_overruled = risk.level is RiskLevel.SAFE and risk.job.id in reasons
+        yield replace(risk, level=RiskLevel.RISK, reasons=[reasons[risk.job.id]]) if is_overruled else risk
 
 
 def _redact(facts: StatusFacts, *others: str) -> dict[str, str]:
@@ -181,6 +205,7 @@ def _redact(facts: StatusFacts, *others: str) -> dict[str, str]:
     for job in jobs:
         texts.update((job.command, job.labels, job.same_step, job.mirror), job.stats.failing.values())
         texts.update(job.stats.public_failure(task) for task in job.stats.failing)
+        texts.add(job.stats.refusal)
         texts.update(op.text for op in job.operations)
         texts.update(obstacle.message for obstacle in job.obstacles)
         texts.update(finding.evidence for finding in (*job.findings, *job.running_findings))
@@ -188,6 +213,7 @@ def _redact(facts: StatusFacts, *others: str) -> dict[str, str]:
     redacted = dict(zip(texts, hidden, strict=True))
 
     for job in jobs:
+        job.stats.refusal = redacted[job.stats.refusal]
         job.mirror = redacted[job.mirror]
         job.command = redacted[job.command]
         job.labels = redacted[job.labels]

@@ -15,6 +15,7 @@ from cw_snapshot.coordinator.admin.status.recoveries import fold_restores, recov
 from cw_snapshot.coordinator.admin.status.risk import JobLoss, JobOverview, TimelineEvent
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.fabric.monitor import is_always_on
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL
 from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
@@ -32,6 +33,7 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords,
 from cw_snapshot.coordinator.records.jobs.local import InvalidNameError, JobRecord
 from cw_snapshot.coordinator.records.leader import current_leader
 from cw_snapshot.coordinator.records.operations.shared import SharedOperations
+from cw_snapshot.coordinator.records.outcome_totals import read_totals
 from cw_snapshot.coordinator.records.owners import owner_of
 from cw_snapshot.coordinator.records.recovery_history import read_recoveries
 from cw_snapshot.coordinator.records.store.interface import StoreHealth
@@ -103,6 +105,9 @@ def _read_records(facts: StatusFacts, settings: Settings, *, on_nodes: bool = Tr
         facts.probing = facts.store_usable and is_always_on(settings)
     with facts.noting_errors("history of recoveries"):
         facts.recoveries = read_recoveries(open_store(settings)) if facts.store_usable else []
+    if cluster_store and facts.store_usable:
+        with facts.noting_errors("outcomes of unchanged jobs"):
+            facts.setbacks = read_totals(cluster_store, runtime.time()).setbacks
     with facts.noting_errors("history of prunes"):
         facts.prune_failure = read_stats(leaders_documents or local_documents, REPOSITORY).message
     return facts

@@ -17,11 +17,12 @@ from cw_snapshot.coordinator.admin.status.slurm_fleet import note_allocations, r
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.fabric.monitor import read_verdict
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.policy.fleet.reasons import node_fault_warnings
 from cw_snapshot.coordinator.policy.kubernetes.listing import KubernetesFacts, read_kubernetes
 from cw_snapshot.coordinator.policy.kubernetes.view import view_of_pods
 from cw_snapshot.coordinator.records.jobs import running_findings
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
-from cw_snapshot.coordinator.records.store.opening import kubernetes_api
+from cw_snapshot.coordinator.records.store.opening import kubernetes_api, open_store
 from cw_snapshot.storage.catalog.kinds import EntryKind
 
 
@@ -63,12 +64,13 @@ def ask_slurm(facts: StatusFacts, settings: Settings, limit: timedelta) -> None:
     if facts.slurm:
         note_allocations(facts.nodes, facts.slurm.queue)
         facts.warnings += facts.slurm.fleet.warnings
+        facts.warnings += node_fault_warnings(facts.slurm.node_faults, facts.nodes)
 
 
 def ask_kubernetes(facts: StatusFacts, settings: Settings, limit: timedelta) -> None:
     def read() -> Iterator[KubernetesFacts | None]:
         api = kubernetes_api(settings)
-        yield read_kubernetes(api, PodRunDocuments.of(settings)) if api else None
+        yield read_kubernetes(api, PodRunDocuments.of(settings), open_store(settings)) if api else None
 
     if not (facts.in_kubernetes and facts.store_usable):
         return
@@ -79,6 +81,7 @@ def ask_kubernetes(facts: StatusFacts, settings: Settings, limit: timedelta) -> 
         agents = {name for name, node in facts.nodes.items() if node.answers}
         facts.pods = view_of_pods(listing, agents, runtime.time())
         facts.warnings += listing.warnings
+        facts.warnings += node_fault_warnings(listing.node_faults, facts.nodes)
 
 
 def ask_repository(facts: StatusFacts, settings: Settings, limit: timedelta) -> None:

@@ -5,20 +5,18 @@ Times are seconds since 1970.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 
 from cw_snapshot.coordinator.policy.healing.outages import Outage
 from cw_snapshot.coordinator.policy.jobs.obstacles import Obstacle
 from cw_snapshot.coordinator.policy.jobs.state import JobStats
-from cw_snapshot.coordinator.policy.schedule.cron import Cron
 from cw_snapshot.snapshot.findings import Finding, refusals
 
 _SLACK = 60.0
-"""The tolerance, in seconds, before a job is flagged because a scheduled snapshot is late, or because a
-snapshot's time lies in the future.
-"""
+"""The tolerance, in seconds, before a job is flagged because a snapshot's time lies in the future."""
 _ATTENTION_SECONDS = 7 * 86400.0
 """A dead job is flagged for this many seconds after its last sign of life."""
 
@@ -252,17 +250,9 @@ def saved_at(job: JobOverview) -> float | None:
 
 def _next_snapshot_deadline(stats: JobStats, started: float, saved_until: float | None) -> float | None:
     """Return the time by which the next scheduled snapshot should be durable, or None without a schedule."""
-    schedule = stats.schedule
-    if not schedule:
-        return None
-    since = saved_until or started
-    if schedule["cron"]:
-        take_begins = Cron(schedule["cron"], schedule["timezone"]).next_after(since)
-    else:
-        take_begins = since + (schedule["every"] or 0.0)
-    take_begins = max(take_begins, started + schedule["start_after"])
-    longest_take = max(stats.durables, default=0.0)
-    return take_begins + float(schedule["jitter"]) + 2 * longest_take + _SLACK
+    newest_at = saved_until if saved_until and saved_until > started else 0.0
+    deadline = replace(stats, begun_at=started, newest_at=newest_at).fresh_until()
+    return deadline if math.isfinite(deadline) else None
 
 
 def _risk_of_ended_job(job: JobOverview, now: float) -> Risk:

@@ -3,23 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 
 from cw_snapshot.coordinator.admin.status.outages import NodeOverview
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.policy.slurm.terms import NoticeTermsReader
+from cw_snapshot.coordinator.policy.slurm.view import SlurmFacts
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument
-from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
 from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.records.unprotected import read_node_faults
 from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
-
-
-@dataclass(frozen=True, slots=True)
-class SlurmFacts:
-    queue: list[SqueueJob]
-    fleet: FleetDocument
-    records: dict[int, SlurmJobRecord]
 
 
 def read_slurm(settings: Settings, *, store_usable: bool) -> SlurmFacts | None:
@@ -35,7 +29,12 @@ def read_slurm(settings: Settings, *, store_usable: bool) -> SlurmFacts | None:
     uses_slurm = has_rules or (settings.ask_slurm and slurm_queue.is_configured())
     if not uses_slurm:
         return None
-    return SlurmFacts(slurm_queue.active_jobs(), fleet or FleetDocument(), documents.jobs() if fleet else {})
+    queue = slurm_queue.active_jobs()
+    if fleet is None:
+        return SlurmFacts(queue, FleetDocument())
+    records = documents.jobs()
+    terms = NoticeTermsReader().read([job for job in queue if job.number in records])
+    return SlurmFacts(queue, fleet, records, terms, read_node_faults(documents.store))
 
 
 def note_allocations(nodes: Mapping[str, NodeOverview], queue: Iterable[SqueueJob]) -> None:

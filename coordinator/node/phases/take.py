@@ -77,6 +77,7 @@ from cw_snapshot.snapshot.preflight.job.job_checks import PreflightRefusedError
 from cw_snapshot.snapshot.preflight.job.shadow_budget import GROWN, ShadowBudget
 from cw_snapshot.snapshot.preflight.prediction import tree_size
 from cw_snapshot.snapshot.preflight.prediction.predict import Prediction, TreeSize
+from cw_snapshot.snapshot.preflight.restorability import NEEDS_NODE
 from cw_snapshot.snapshot.take.tree_take import TreeTake
 from cw_snapshot.snapshot.tree_metadata import as_tree_metadata
 
@@ -427,6 +428,9 @@ class TakeParticipant(Participant):
         result = storage.result(manifest, report.extra_memory_bytes, runtime.monotonic() - started_at)
         result["findings"] = [finding.to_json() for finding in findings]
         result["outside_ends"] = outside_ends(findings)
+        node_bound = [finding.evidence for finding in report.findings if finding.variant == NEEDS_NODE]
+        if node_bound:
+            result["needs_node"] = node_bound[0]
         if self._sends_outline:
             result["outline"] = self._connections.outline(as_tree_metadata(storage.upload.metadata))
         return result

@@ -22,4 +22,12 @@ def fleet_families(view: FleetView | None) -> list[Metric]:
     for family, counts in zip(families, (jobs, gpus), strict=True):
         for state, number in counts.items():
             family.add_metric([state], number)
-    return [*families]
+    short_of_grace = [job for job in view.jobs if job.is_short_of_grace]
+    needed_grace = max((job.needed_grace_seconds or 0 for job in short_of_grace), default=0)
+    return [
+        *families,
+        gauge("fleet_fresh_jobs", len(view.fresh)),
+        gauge("fleet_saved_at_notice_jobs", len(view.saved_at_notice)),
+        gauge("fleet_short_grace_jobs", len(short_of_grace)),
+        gauge("fleet_needed_grace_seconds", needed_grace),
+    ]

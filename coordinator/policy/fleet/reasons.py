@@ -2,23 +2,42 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
-from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+from cw_snapshot.coordinator.protocol.lifecycle.protection import fault_among
+from cw_snapshot.coordinator.records.unprotected import CANNOT_READ, CANNOT_RESTORE, UnprotectedReason
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import OUT_OF_SERVICE
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.runs import MOST_PODS
 
 ReasonTexts = Mapping[str, tuple[str, str]]
 """The reason and the fix, by code."""
+STEPS_TALK = "steps-talk"
 MOST_TASKS = 4096
 MOST_STEPS = 1000
 MOST_STEPS_AT_ONCE = 64
+SHORT_GRACE_FIX = "raise Slurm's GraceTime, or the chart's `saveSeconds`"
 _GUIDE = "docs/guides/slurm-cluster.md"
 _SCRIPTS_REFERENCE = "docs/reference/slurm-scripts.md"
 _COMMON_TEXTS = {
     "observed": ("it would be protected, but its policy only observes", "write `unchanged_jobs: protect`"),
     "too-young": ("it has no snapshot yet", "wait for its first take"),
     "takes-fail": ("its takes fail", "`cw-snapshot take --plan` with its id gives the fix"),
+    "overdue": (
+        "its next snapshot is overdue",
+        "read the policy runner's log; if takes start late, raise `parallel` in the policy file",
+    ),
+    "not-restorable": (
+        "a restore would refuse its newest snapshot",
+        "remove that cause; its next take checks again",
+    ),
+    CANNOT_RESTORE: (
+        "one of its nodes has failed to restore a test process",
+        "run `cw-snapshot doctor` there; the agent tries again each minute",
+    ),
+    CANNOT_READ: (
+        "one of its nodes can't open the repository",
+        "give its agent the repository's key, credentials and mount; it tries again each minute",
+    ),
 }
 SLURM_TEXTS = _COMMON_TEXTS | {
     "not-selected": ("no policy selects it", f"add a policy with `unchanged_jobs: protect`; see {_GUIDE}"),
@@ -49,6 +68,14 @@ SLURM_TEXTS = _COMMON_TEXTS | {
         "leave that to the plugin, give it --nodes, or start a policy runner on its node",
     ),
     "no-requeue": ("Slurm may not requeue it", "submit it with --requeue"),
+    "short-notice": (
+        "Slurm would cancel it at a preemption, before it is saved",
+        "raise GraceTime, or set PreemptMode=REQUEUE, on its partition or QOS",
+    ),
+    STEPS_TALK: (
+        "its steps are connected to each other, and can't be saved at one instant",
+        "start the programs that talk to each other from one srun",
+    ),
     "interactive": ("nothing would start it again", "submit it with sbatch"),
     "heterogeneous": ("it is heterogeneous", "submit it as one component, without `:` or hetjob"),
     "terminal": ("it has a terminal", "leave out --pty"),
@@ -101,6 +128,10 @@ KUBERNETES_TEXTS = _COMMON_TEXTS | {
         "leave that to the namespace's label, or add a policy that selects it",
     ),
     "no-owner": ("nothing would make its pod again", "run it as a Job"),
+    "no-retries": (
+        "its owner would fail at an eviction, and not replace the pod",
+        "allow retries with `backoffLimit`, or add a `podFailurePolicy` that ignores DisruptionTarget",
+    ),
     "other-owner": (
         "pods of this kind of owner can't be resumed",
         "use a Job, JobSet, PyTorchJob, TrainJob or LeaderWorkerSet",
@@ -133,6 +164,19 @@ KUBERNETES_TEXTS = _COMMON_TEXTS | {
         f"bring the node back; or power it off, and taint it with {OUT_OF_SERVICE}=nodeshutdown:NoExecute",
     ),
 }
+
+
+def node_fault_warnings(node_faults: Mapping[str, UnprotectedReason], nodes: Collection[str]) -> list[str]:
+    """Return a warning for each kind of failed self-check among `nodes`, also while they have no job."""
+    warnings = []
+    for code in (CANNOT_RESTORE, CANNOT_READ):
+        fault = fault_among(
+            {node: fault for node, fault in node_faults.items() if fault.code == code and node in nodes}
+        )
+        if fault:
+            _, fix = _COMMON_TEXTS[code]
+            warnings.append(f"jobs are not protected on {fault.evidence.rstrip('.')}. Fix: {fix}")
+    return warnings
 
 
 def pod_event_text(reason: UnprotectedReason) -> str:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, replace
 from typing import TypedDict
 
 from cw_snapshot.coordinator.policy.fleet.reasons import ReasonTexts
-from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+from cw_snapshot.coordinator.protocol.lifecycle.protection import ProtectionFacts, protection_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,12 +28,44 @@ class FleetJob:
     fix: str = ""
     started_anew: str = ""
     """Why it has lost its work at its last start."""
+    job_ids: tuple[str, ...] = ()
+    """Our own jobs: one for each protected step, or one for the pods."""
+    has_fresh_snapshot: bool = False
+    saved_at_notice: bool | None = None
+    grace_seconds: float | None = None
+    """What its scheduler would give it; None if it gets no notices."""
+    needed_grace_seconds: int | None = None
 
-    def with_reason(self, reason: UnprotectedReason | None, texts: ReasonTexts) -> FleetJob:
+    def judged(self, facts: ProtectionFacts, texts: ReasonTexts, now: float) -> FleetJob:
+        """Return the job with the verdict on these facts."""
+        protection = protection_of(facts, now)
+        needed_grace = protection.needed_grace
+        job = replace(
+            self,
+            job_ids=tuple(take.job for take in facts.takes),
+            has_fresh_snapshot=protection.has_fresh_snapshot,
+            saved_at_notice=protection.is_saved_at_notice,
+            grace_seconds=facts.terms.grace_seconds if facts.terms else None,
+            needed_grace_seconds=None if needed_grace is None else math.ceil(needed_grace),
+        )
+        reason = protection.reason
         if reason is None:
-            return self
+            return job
         text, fix = texts.get(reason.code, (reason.code, ""))
-        return replace(self, code=reason.code, reason=text, evidence=reason.evidence, fix=fix)
+        return replace(job, code=reason.code, reason=text, evidence=reason.evidence, fix=fix)
+
+    @property
+    def is_short_of_grace(self) -> bool:
+        """Whether it is protected, but would go back to its last snapshot at a notice."""
+        return not self.code and self.saved_at_notice is False
+
+    @property
+    def short_grace_text(self) -> str:
+        needed = "" if self.needed_grace_seconds is None else f", and needs {self.needed_grace_seconds} s"
+        return (
+            f"a notice would send it back to its last snapshot: it has a grace time of "
+            f"{self.grace_seconds:.0f} s{needed}"
+        )
 
     @property
     def explanation(self) -> str:
@@ -54,6 +87,23 @@ class FleetView:
     @property
     def protected(self) -> list[FleetJob]:
         return [job for job in self.jobs if not job.code]
+
+    @property
+    def fresh(self) -> list[FleetJob]:
+        return [job for job in self.jobs if job.has_fresh_snapshot]
+
+    @property
+    def saved_at_notice(self) -> list[FleetJob]:
+        return [job for job in self.jobs if job.saved_at_notice]
+
+    @property
+    def short_of_grace(self) -> list[list[FleetJob]]:
+        """Return those jobs in groups with the same grace time. In each, the one that needs most is first."""
+        groups: dict[float | None, list[FleetJob]] = {}
+        for job in sorted(self.jobs, key=lambda job: -(job.needed_grace_seconds or 0)):
+            if job.is_short_of_grace:
+                groups.setdefault(job.grace_seconds, []).append(job)
+        return list(groups.values())
 
     @property
     def restarted(self) -> list[FleetJob]:

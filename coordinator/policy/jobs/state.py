@@ -24,6 +24,7 @@ from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.schedule.cron import Cron
 from cw_snapshot.coordinator.policy.schedule.due import LastRun
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost
+from cw_snapshot.coordinator.protocol.lifecycle.protection import TakeStatus
 from cw_snapshot.coordinator.protocol.lifecycle.start import fresh_until
 from cw_snapshot.coordinator.records.directory import StateDamagedError
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
@@ -70,6 +71,8 @@ class JobStats:
     """
     newest_at: float = 0.0
     """When the take of the job's newest snapshot began, in seconds since 1970; 0 if there is none."""
+    refusal: str = ""
+    """Why a restore would refuse the newest snapshot, as its take has found; empty if it would not."""
     good: int = 0
     """The number of takes that succeeded."""
     failed: dict[str, int] = field(default_factory=dict)
@@ -145,6 +148,20 @@ class JobStats:
             due_after = max(due_after, self.schedule.get("start_after", 0.0))
         due_after += self.schedule.get("jitter", 0.0)
         return fresh_until(self.safe_at, due_after, self.measured().durable)
+
+    def take_status(self, job: str, *, is_restored: bool = False) -> TakeStatus:
+        """Return the facts for the verdict on the job.
+
+        :param is_restored: it was restored from a snapshot, which may be a save that no runner has seen.
+        """
+        return TakeStatus(
+            job,
+            has_snapshot=bool(self.newest) or is_restored,
+            fresh_until=self.fresh_until(),
+            failure=self.public_failure(PolicyTask.TAKE.value),
+            refusal=self.refusal,
+            cost=self.save_cost(),
+        )
 
     def record_take(self, snapshot: str, at: float, pause: float | None, durable: float) -> None:
         """Add a successful take to the job's statistics.

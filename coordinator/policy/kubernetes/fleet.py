@@ -18,12 +18,12 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
-from cw_snapshot.coordinator.policy.fleet.reasons import pod_event_text
+from cw_snapshot.coordinator.policy.fleet.reasons import SHORT_GRACE_FIX, pod_event_text
 from cw_snapshot.coordinator.policy.fleet.repeating import repeat
-from cw_snapshot.coordinator.policy.fleet.view import FleetView
+from cw_snapshot.coordinator.policy.fleet.view import FleetJob, FleetView
 from cw_snapshot.coordinator.policy.jobs.state import PolicyJobState, PolicyTask
 from cw_snapshot.coordinator.policy.kubernetes.expiry import abandon_overtaken, expire_runs
-from cw_snapshot.coordinator.policy.kubernetes.listing import labelled_namespaces, read_kubernetes
+from cw_snapshot.coordinator.policy.kubernetes.listing import ListedRun, labelled_namespaces, read_kubernetes
 from cw_snapshot.coordinator.policy.kubernetes.view import PUBLISH_SECONDS, judged_runs
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
 from cw_snapshot.coordinator.records import audit
@@ -36,7 +36,11 @@ from cw_snapshot.coordinator.records.kubernetes.run_record import (
 )
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreDeniedError
 from cw_snapshot.coordinator.records.store.opening import open_store
-from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+from cw_snapshot.coordinator.records.unprotected import (
+    UnprotectedReason,
+    publish_node_fault,
+    read_node_faults,
+)
 from cw_snapshot.coordinator.schedulers.kubernetes.events import EventReason, post_event
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import POD_LABEL
 
@@ -46,8 +50,20 @@ _ABANDON_SECONDS = 60
 _EXPIRY_SECONDS = 900
 _EVENT_SECONDS = 1800
 """How often an Event is posted again. Kubernetes deletes an Event after an hour."""
-_NO_EVENT = ("", "too-young", "resuming", "opted-out", "own-wrapper", "tasks-ended")
+_EVENTS_IN_A_LOOK = 200
+"""Warnings come first. The first look of a large cluster must not hold up the view."""
+_NO_EVENT = ("too-young", "resuming", "opted-out", "own-wrapper", "tasks-ended")
 """The reasons that get no Event: healthy jobs pass through these states, or their owners have chosen them."""
+
+
+def _event_of(job: FleetJob) -> tuple[str, EventReason, str]:
+    """Return a word for a job's verdict, and the reason and text of its Event."""
+    if job.code:
+        return job.code, EventReason.UNPROTECTED, pod_event_text(UnprotectedReason(job.code, job.evidence))
+    if job.is_short_of_grace:
+        text = f"This job is protected, but {job.short_grace_text}. Fix: {SHORT_GRACE_FIX}"
+        return "short-grace", EventReason.SHORT_GRACE, text
+    return "protected", EventReason.PROTECTED, "This job is protected: it has a fresh snapshot"
 
 
 class KubernetesFleet:
@@ -64,8 +80,8 @@ class KubernetesFleet:
         """For each of this runner's jobs: how its takes go, and the name of its run if it has one."""
         self._published: dict[PodJobTakes, float] = {}
         """When each of those reports was last published. A report that has changed is a new key."""
-        self._posted_at: dict[tuple[str, str, str], float] = {}
-        """When an Event was last posted, by namespace, run and reason code."""
+        self._posted: dict[tuple[str, str], tuple[str, float]] = {}
+        """By namespace and pod: the last verdict that was posted there, and when."""
         self._view: FleetView | None = None
 
     async def run(self, _on_change: Callable[[], None]) -> None:
@@ -75,6 +91,7 @@ class KubernetesFleet:
             ("the labelled namespaces can't be listed", self._look, _LOOK_SECONDS, self._leads),
             ("the outcomes of pods can't be counted", self._count, _LOOK_SECONDS, self._leads),
             ("unwrapped pods can't be looked for", self._abandon, _ABANDON_SECONDS, self._leads),
+            ("departed nodes can't be forgotten", self._forget_departed_nodes, _EXPIRY_SECONDS, self._leads),
             ("snapshots of ended runs can't expire", self._expire, _EXPIRY_SECONDS, self._leads),
         ]
         await asyncio.gather(
@@ -101,6 +118,7 @@ class KubernetesFleet:
                 safe_at=stats.safe_at,
                 stale_at=fresh_until if math.isfinite(fresh_until) else None,  # JSON has no infinity
                 cost=stats.save_cost(),
+                refusal=stats.refusal,
             )
             takes_with_runs.append((takes, job.labels.get(RUN_LABEL, "")))
         self._takes = takes_with_runs
@@ -122,9 +140,9 @@ class KubernetesFleet:
             self._published[takes] = now
 
     def _look(self) -> None:
-        """Update the view of the running jobs, and post an Event on each job that is not protected."""
+        """Update the view of the running jobs, and post each job's verdict as an Event."""
         try:
-            facts = read_kubernetes(self._api, self._documents)
+            facts = read_kubernetes(self._api, self._documents, open_store(self.settings))
         except Exception:
             self._view = None
             raise
@@ -134,22 +152,26 @@ class KubernetesFleet:
         now = runtime.time()
         judged = list(judged_runs(facts, set(ClusterFile.load(self.settings.cluster).nodes), now))
         self._view = FleetView([job for _, job in judged])
-        self._posted_at = {
-            key: posted_at for key, posted_at in self._posted_at.items() if now - posted_at < _EVENT_SECONDS
-        }
-        for listed_run, job in judged:
-            key = (listed_run.run.namespace, listed_run.run.name, job.code)
-            if job.code not in _NO_EVENT and key not in self._posted_at:
-                text = pod_event_text(UnprotectedReason(job.code, job.evidence))
-                post_event(
-                    self._api,
-                    listed_run.run.namespace,
-                    listed_run.pods[0],
-                    EventReason.UNPROTECTED,
-                    text,
-                    once=job.code,
-                )
-                self._posted_at[key] = now
+        first_pods = {(listed.run.namespace, listed.pods[0]) for listed, _ in judged}
+        self._posted = {pod: posted for pod, posted in self._posted.items() if pod in first_pods}
+        due = [(listed, job) for listed, job in judged if self._is_event_due(listed, job, now)]
+        due.sort(key=lambda pair: not pair[1].code)
+        for listed, job in due[:_EVENTS_IN_A_LOOK]:
+            self._post_verdict(listed, job, now)
+
+    def _is_event_due(self, listed: ListedRun, job: FleetJob, now: float) -> bool:
+        verdict, posted_at = self._posted.get((listed.run.namespace, listed.pods[0]), ("", -math.inf))
+        is_current = verdict == _event_of(job)[0] and now - posted_at < _EVENT_SECONDS
+        return job.code not in _NO_EVENT and not is_current
+
+    def _post_verdict(self, listed: ListedRun, job: FleetJob, now: float) -> None:
+        pod = (listed.run.namespace, listed.pods[0])
+        verdict, reason, text = _event_of(job)
+        # The driver may have posted the first verdict already. A later one is posted even if the pod has had
+        # it before, since its owner goes by the newest Event.
+        once = "" if pod in self._posted else verdict
+        post_event(self._api, *pod, reason, text, once=once)
+        self._posted[pod] = (verdict, now)
 
     def _count(self) -> None:
         with dropping(ClusterStoreDeniedError):  # the chart's `protect` is off
@@ -171,3 +193,10 @@ class KubernetesFleet:
         get_repository = cache(lambda: audit.audit_deletions(self.settings, open_repository(self.settings)))
         for snapshot in expire_runs(self._documents, read_owner, get_repository, runtime.time()):
             self._log(f"snapshot {snapshot} has expired: nothing resumes its run")
+
+    def _forget_departed_nodes(self) -> None:
+        """Delete the faults of nodes that have left. An autoscaler gives each new node another name."""
+        if self.settings.cluster:
+            store = open_store(self.settings)
+            for node in read_node_faults(store).keys() - ClusterFile.load(self.settings.cluster).nodes.keys():
+                publish_node_fault(store, node, None)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import cache
 from http import HTTPStatus
 from typing import Any
@@ -12,7 +12,8 @@ from typing import Any
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.records.kubernetes.run_record import PodJobTakes, PodRun, PodRunRecord
-from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+from cw_snapshot.coordinator.records.store.interface import ClusterStore
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason, read_node_faults
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import MIGRATING, has_ended, pod_path
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged import wrapping
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.runs import ReadOwner, RunMember, member_of
@@ -33,6 +34,10 @@ class ListedRun:
     gpus: int
     reason: UnprotectedReason | None
     """Why the run can't be protected, as far as its pods and their owner show."""
+    save_seconds: int = 0
+    """What admission has added to its pods' grace periods, at least."""
+    no_retries: UnprotectedReason | None = None
+    """Why its owner would not survive the next eviction."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +46,7 @@ class KubernetesFacts:
     records: list[PodRunRecord]
     takes: list[PodJobTakes]
     warnings: list[str]
+    node_faults: Mapping[str, UnprotectedReason] = field(default_factory=dict)
 
 
 def labelled_namespaces(api: KubernetesApi) -> dict[str, str] | None:
@@ -56,7 +62,9 @@ def labelled_namespaces(api: KubernetesApi) -> dict[str, str] | None:
     }
 
 
-def read_kubernetes(api: KubernetesApi, documents: PodRunDocuments) -> KubernetesFacts | None:
+def read_kubernetes(
+    api: KubernetesApi, documents: PodRunDocuments, cluster_store: ClusterStore
+) -> KubernetesFacts | None:
     """Read the running jobs and what the runners have recorded. Return None if no namespace has our label.
 
     :raises CwError: the API server does not answer.
@@ -80,7 +88,9 @@ def read_kubernetes(api: KubernetesApi, documents: PodRunDocuments) -> Kubernete
                 f"namespace {namespace} is not protected: its label {wrapping.PROTECT_LABEL} must be `true`"
             )
     warnings += _missing_drivers(api, sorted(filter(None, waiting_nodes)))
-    return KubernetesFacts(runs, documents.runs(), documents.takes(), warnings)
+    return KubernetesFacts(
+        runs, documents.runs(), documents.takes(), warnings, read_node_faults(cluster_store)
+    )
 
 
 def runs_among(pods: Sequence[Any], read: ReadOwner) -> Iterator[ListedRun]:
@@ -103,6 +113,8 @@ def runs_among(pods: Sequence[Any], read: ReadOwner) -> Iterator[ListedRun]:
             sorted({pod["spec"]["nodeName"] for pod in run_pods}),
             sum(wrapping.gpus_in(container) for pod in run_pods for container in pod["spec"]["containers"]),
             reason,
+            min(map(wrapping.save_seconds_of, run_pods)),
+            next((member.no_retry.reason for member, _ in ranked if member.no_retry), None),
         )
 
 

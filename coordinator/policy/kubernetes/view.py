@@ -19,6 +19,7 @@ from collections.abc import Iterator, Set
 from cw_snapshot.coordinator.policy.fleet.reasons import KUBERNETES_TEXTS
 from cw_snapshot.coordinator.policy.fleet.view import FleetJob, FleetView
 from cw_snapshot.coordinator.policy.kubernetes.listing import KubernetesFacts, ListedRun
+from cw_snapshot.coordinator.protocol.lifecycle.protection import NoticeTerms, ProtectionFacts, TakeStatus
 from cw_snapshot.coordinator.records.kubernetes.run_record import PodJobTakes, PodRunRecord
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.schedulers.host_lists import compress
@@ -48,38 +49,47 @@ def judged_runs(facts: KubernetesFacts, agents: Set[str], now: float) -> Iterato
         else:  # its pods may start cw-standby themselves, with a job id of their own
             pod_keys = [(namespace, pod) for pod in listed.pods]
             takes = next((takes_by_pod[key] for key in pod_keys if key in takes_by_pod), None)
-        reason = _reason(listed, record, takes, agents, now)
+        silent = set(listed.nodes) - agents
+        objection = _objection(listed, record, is_taken=takes is not None)
+        if objection is None and not silent:  # a missing agent is the cause of what follows
+            objection = _why_not_taken(listed, record, takes, now) or listed.no_retries
+        protection = ProtectionFacts(
+            [_take_status(takes, record)] if takes else [],
+            objection,
+            compress(silent),
+            {node: facts.node_faults[node] for node in listed.nodes if node in facts.node_faults},
+            NoticeTerms(listed.save_seconds, is_added=True) if record else None,
+        )
         why_anew = record.generation.why_anew if record else ""
         job = FleetJob(
             listed.run.title, namespace, compress(listed.nodes), listed.gpus, started_anew=why_anew
         )
-        yield listed, job.with_reason(reason, KUBERNETES_TEXTS)
+        yield listed, job.judged(protection, KUBERNETES_TEXTS, now)
 
 
-def _reason(
-    listed: ListedRun, record: PodRunRecord | None, takes: PodJobTakes | None, agents: Set[str], now: float
-) -> UnprotectedReason | None:
-    """Return why a run is not protected, or None if it is."""
-    is_taken_without_record = record is None and takes is not None
-    if is_taken_without_record and not listed.reason:
-        return UnprotectedReason("not-adopted", "the record of its run was deleted")
-    known_reason = listed.reason or (record.reason if record else None)
-    # A pod that starts cw-standby itself has a reason against it, but is taken all the same.
-    if known_reason and not is_taken_without_record:
-        return known_reason
-    without_agent = set(listed.nodes) - agents
-    if without_agent:
-        return UnprotectedReason("no-agent", compress(without_agent))
-    unsettled = _why_unsettled(listed, record, now) if record else None
-    if unsettled:
-        return unsettled
-    if takes is None:
-        is_new = record is None or now - record.generation.since < _SETTLES_WITHIN
-        return UnprotectedReason("too-young" if is_new else "no-runner")
-    if takes.failure:
-        return UnprotectedReason("takes-fail", f"{takes.job}: {takes.failure}")
+def _take_status(takes: PodJobTakes, record: PodRunRecord | None) -> TakeStatus:
     has_snapshot = record.generation.has_snapshot if record else takes.has_snapshot
-    return None if has_snapshot else UnprotectedReason("too-young")
+    return TakeStatus(takes.job, has_snapshot, takes.fresh_until(), takes.failure, takes.refusal, takes.cost)
+
+
+def _objection(listed: ListedRun, record: PodRunRecord | None, *, is_taken: bool) -> UnprotectedReason | None:
+    """Return what the run's pods, their owner or its record have against protecting it."""
+    if record is None and is_taken:
+        # A pod that starts cw-standby itself has a reason against it, but is taken all the same.
+        if listed.reason is None:
+            return UnprotectedReason("not-adopted", "the record of its run was deleted")
+        return None
+    return listed.reason or (record.reason if record else None)
+
+
+def _why_not_taken(
+    listed: ListedRun, record: PodRunRecord | None, takes: PodJobTakes | None, now: float
+) -> UnprotectedReason | None:
+    if record is None:
+        return None
+    unsettled = _why_unsettled(listed, record, now)
+    is_overlooked = takes is None and now - record.generation.since >= _SETTLES_WITHIN
+    return unsettled or (UnprotectedReason("no-runner") if is_overlooked else None)
 
 
 def _why_unsettled(listed: ListedRun, record: PodRunRecord, now: float) -> UnprotectedReason | None:
@@ -87,11 +97,11 @@ def _why_unsettled(listed: ListedRun, record: PodRunRecord, now: float) -> Unpro
     generation = record.generation
     if generation.state == "ended":
         return UnprotectedReason("tasks-ended")
-    if generation.state == "starting":
+    if generation.state == "starting":  # it has no snapshot, so without a reason it is too young
         if generation.obstacle:
             return UnprotectedReason("not-adopted", generation.obstacle)
         is_late = len(listed.pods) >= record.run.size and now - generation.since > _SETTLES_WITHIN
-        return UnprotectedReason("not-adopted" if is_late else "too-young")
+        return UnprotectedReason("not-adopted") if is_late else None
 
     # The census, a listing of the run's pods, is made only while a pod waits to be resumed.
     census = generation.census

@@ -31,6 +31,7 @@ from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.policy.fleet import reasons
 from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
 from cw_snapshot.coordinator.policy.slurm.attempts import AttemptTracker
+from cw_snapshot.coordinator.protocol.lifecycle.protection import fault_among
 from cw_snapshot.coordinator.protocol.messages.slurm import SLURM_ADOPT, AdoptTasksQuestion
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.local import now_text
@@ -38,7 +39,7 @@ from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetRule
 from cw_snapshot.coordinator.records.slurm.job_record import ProtectedStep, SlurmJobRecord, step_digests
-from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+from cw_snapshot.coordinator.records.unprotected import CANNOT_READ, CANNOT_RESTORE, UnprotectedReason
 from cw_snapshot.coordinator.schedulers.host_lists import compress
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
@@ -53,6 +54,8 @@ _TRANSIENT_REASONS = (
     "own-wrapper",
     "container",
     "observed",
+    CANNOT_READ,
+    CANNOT_RESTORE,
 )
 """The reasons against protecting a step that may go away, so that its nodes are asked again."""
 _LONGEST_CLUSTER_NAME = 20
@@ -86,6 +89,8 @@ class StepAdopter:
         self._log = log
         self._asked_at: dict[str, float] = {}
         """When the nodes of each JOB.STEP were last asked, if that was not long ago."""
+        self.node_faults: Mapping[str, UnprotectedReason] = {}
+        """The nodes that have failed their self-check. A step there runs as it would without us."""
 
     def look(self, selected_jobs: Sequence[SelectedJob], cluster: Cluster, cluster_name: str) -> None:
         """Ask the nodes of the steps that are new, and update each job's `record`."""
@@ -160,7 +165,8 @@ class StepAdopter:
             self._abandon_script(selected)
         if any(task["state"] != "started" for task in survey.tasks):  # the restorer records it
             return
-        reason = _why_unprotected(selected, step, survey)
+        faults = {node: self.node_faults[node] for node in survey.nodes if node in self.node_faults}
+        reason = _why_unprotected(selected, step, survey) or fault_among(faults)
         if reason:
             selected.record = self._documents.change_if_needed(
                 selected.record, lambda stored: stored.reasons.update({step: reason})
@@ -247,6 +253,9 @@ def _why_unprotected(selected: SelectedJob, step: str, survey: StepSurvey) -> Un
     record = selected.record
     if "+" in step:  # Slurm's notation for a component
         return UnprotectedReason("heterogeneous")
+    script_reason = record.reasons.get(BATCH)
+    if script_reason and script_reason.code == reasons.STEPS_TALK:
+        return script_reason
     if survey.silent:
         return UnprotectedReason("no-agent", compress(survey.silent))
 

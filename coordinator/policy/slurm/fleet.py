@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.config.settings import Settings
@@ -15,7 +15,7 @@ from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.election import Election
 from cw_snapshot.coordinator.policy.fleet.view import FleetView
-from cw_snapshot.coordinator.policy.jobs.state import PolicyJobState, PolicyTask
+from cw_snapshot.coordinator.policy.jobs.state import PolicyJobState
 from cw_snapshot.coordinator.policy.slurm.view import JobSnapshotStatus
 from cw_snapshot.coordinator.policy.tasks import TaskExecutor
 from cw_snapshot.coordinator.schedulers import slurm_queue
@@ -72,17 +72,13 @@ class SlurmFleet(AllocationEndTimes):
         for job in jobs:
             if JOB_LABEL not in job.labels or job.id not in states:
                 continue
-            stats = states[job.id].stats
-            has_snapshot = bool(stats.newest or (job.leaders_record and job.leaders_record.restored_from))
-            failure = stats.public_failure(PolicyTask.TAKE.value)
-            self._statuses.append(
-                JobSnapshotStatus(
-                    job.id, job.labels[JOB_LABEL], job.owner, has_snapshot, has_policy=True, failure=failure
-                )
-            )
+            is_restored = bool(job.leaders_record and job.leaders_record.restored_from)
+            takes = states[job.id].stats.take_status(job.id, is_restored=is_restored)
+            self._statuses.append(JobSnapshotStatus(takes, job.labels[JOB_LABEL], job.owner, nodes=job.hosts))
 
     def queue(self) -> list[slurm_queue.SqueueJob]:
         return list(self._watcher.queue.values()) if self._watcher else []
 
-    def view(self) -> FleetView | None:
-        return self._watcher.view(self._statuses) if self._watcher else None
+    def view(self, silent: Set[str] = frozenset()) -> FleetView | None:
+        """Return which jobs are protected. `silent` are the nodes whose agents are known not to answer."""
+        return self._watcher.view(self._statuses, silent) if self._watcher else None

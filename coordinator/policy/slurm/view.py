@@ -7,10 +7,11 @@ record has the reasons against its other steps. `fleet/reasons.py` explains each
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 
-from cw_snapshot.coordinator.policy.fleet.reasons import SLURM_TEXTS
+from cw_snapshot.coordinator.policy.fleet.reasons import SLURM_TEXTS, STEPS_TALK
 from cw_snapshot.coordinator.policy.fleet.view import FleetJob, FleetView
+from cw_snapshot.coordinator.protocol.lifecycle.protection import NoticeTerms, ProtectionFacts, TakeStatus
 from cw_snapshot.coordinator.records.owners import ROOT, of_uid
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, rule_for
 from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
@@ -19,32 +20,43 @@ from cw_snapshot.coordinator.schedulers.host_lists import compress
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 
+_SIDE_STEP_REASONS = ("no-plugin", "terminal", "opted-out", "input")
+
 
 @dataclass(frozen=True, slots=True)
 class JobSnapshotStatus:
     """One of our running jobs, with the Slurm job that its label names."""
 
-    id: str
+    takes: TakeStatus
     slurm_job: str
     owner: str
-    has_snapshot: bool
-    has_policy: bool
-    failure: str
+    has_policy: bool = True
     nodes: Sequence[str] = ()
 
 
+@dataclass(frozen=True, slots=True)
+class SlurmFacts:
+    """What Slurm and the cluster's store say about the running jobs."""
+
+    queue: Sequence[SqueueJob]
+    fleet: FleetDocument
+    """The rules by which the policies select Slurm's jobs."""
+    records: Mapping[int, SlurmJobRecord] = field(default_factory=dict)
+    terms: Mapping[int, NoticeTerms] = field(default_factory=dict)
+    """By job number, for the jobs that Slurm may preempt."""
+    node_faults: Mapping[str, UnprotectedReason] = field(default_factory=dict)
+
+
 def view_of(
-    queue: Iterable[SqueueJob],
-    fleet: FleetDocument,
-    records: Mapping[int, SlurmJobRecord],
+    slurm: SlurmFacts,
     taken: Iterable[JobSnapshotStatus],
+    now: float,
     silent: Set[str] = frozenset(),
     *,
-    has_runner: bool,
+    has_runner: bool = True,
 ) -> FleetView:
     """Return Slurm's running jobs, each protected or with the reason why it is not.
 
-    :param fleet: the rules by which the policies select Slurm's jobs.
     :param taken: our own running jobs. A Slurm job has one for each protected step.
     :param silent: the nodes whose agents are known not to answer.
     """
@@ -52,8 +64,8 @@ def view_of(
     for status in taken:
         statuses_by_slurm_job.setdefault(status.slurm_job, []).append(status)
     jobs = []
-    for job in sorted((job for job in queue if job.runs), key=lambda job: job.number):
-        record = records.get(job.number)
+    for job in sorted((job for job in slurm.queue if job.runs), key=lambda job: job.number):
+        record = slurm.records.get(job.number)
         if record is None or (record.uid, record.attempt) != (job.uid, job.attempt):
             record = SlurmJobRecord(job.number, job.uid)
         # A user can name any Slurm job in a label, so the owners must match too, unless one is root.
@@ -62,40 +74,58 @@ def view_of(
             for status in statuses_by_slurm_job.get(job.name, ())
             if job.uid == 0 or status.owner in (of_uid(job.uid), ROOT)
         ]
-        reason = _reason(job, fleet, record, statuses) if has_runner else UnprotectedReason("no-runner")
-        # Check our jobs' nodes, not Slurm's: a healed job has left its dead node, which Slurm still lists.
-        unreachable = silent & {node for status in statuses for node in status.nodes}
-        if unreachable and reason is None:
-            reason = UnprotectedReason("no-agent", compress(unreachable))
+        facts = replace(_facts_of(job, record, statuses, slurm, silent), has_runner=has_runner)
         causes = [record.why_anew, *(start.why for start in record.starts.values())]
         why_anew = "; ".join(cause for cause in causes if cause)
         fleet_job = FleetJob(job.name, job.user, job.hostlist, job.gpus, started_anew=why_anew)
-        jobs.append(fleet_job.with_reason(reason, SLURM_TEXTS))
+        jobs.append(fleet_job.judged(facts, SLURM_TEXTS, now))
     return FleetView(jobs)
 
 
-def _reason(
-    job: SqueueJob, fleet: FleetDocument, record: SlurmJobRecord, statuses: Sequence[JobSnapshotStatus]
-) -> UnprotectedReason | None:
-    """Return why a Slurm job is not protected, or None if it is."""
-    step_reasons = [reason for step, reason in record.reasons.items() if step != BATCH]
-    if not any(status.has_policy for status in statuses):
-        # No policy takes any step. The batch script's reason comes last, and counts only if no protected step
-        # runs.
-        recorded = step_reasons if record.running else [*step_reasons, *record.reasons.values()]
-        first_recorded = recorded[0] if recorded else UnprotectedReason("too-young")
-        return by_slurms_facts(job, fleet) or first_recorded
+def _facts_of(
+    job: SqueueJob,
+    record: SlurmJobRecord,
+    statuses: Sequence[JobSnapshotStatus],
+    slurm: SlurmFacts,
+    silent: Set[str],
+) -> ProtectionFacts:
+    # Check our jobs' nodes, not Slurm's: a healed job has left its dead node, which Slurm still lists.
+    nodes = {node for status in statuses for node in status.nodes}
+    if record.running and not nodes:  # a runner does not list a job whose node is silent
+        nodes = set(job.nodes)
+    return ProtectionFacts(
+        _takes_of(record, statuses),
+        _objection(job, slurm.fleet, record, is_taken=any(status.has_policy for status in statuses)),
+        compress(silent & nodes),
+        {node: slurm.node_faults[node] for node in nodes if node in slurm.node_faults},
+        slurm.terms.get(job.number) if record.running else None,
+    )
 
-    if record.running:
-        for reason in step_reasons:
-            # Such a step does not count. It may have been started from outside, to look at the job.
-            is_side_step = reason.code in ("no-plugin", "terminal", "opted-out", "input")
-            if not is_side_step:
-                return reason
-    for status in statuses:
-        if status.failure:
-            return UnprotectedReason("takes-fail", f"{status.id}: {status.failure}")
-    return None if all(status.has_snapshot for status in statuses) else UnprotectedReason("too-young")
+
+def _takes_of(record: SlurmJobRecord, statuses: Sequence[JobSnapshotStatus]) -> list[TakeStatus]:
+    takes = {status.takes.job: status.takes for status in statuses}
+    for step in record.running:
+        # A step that no policy takes yet would be lost, however well the job's others are protected.
+        known = takes.get(step.id, TakeStatus(step.id, has_snapshot=False))
+        takes[step.id] = replace(known, has_handler=step.has_handler)
+    return list(takes.values())
+
+
+def _objection(
+    job: SqueueJob, fleet: FleetDocument, record: SlurmJobRecord, *, is_taken: bool
+) -> UnprotectedReason | None:
+    """Return what Slurm or the job's record has against protecting it."""
+    step_reasons = [reason for step, reason in record.reasons.items() if step != BATCH]
+    if not is_taken:
+        # The batch script's reason comes last, and counts only if no protected step runs.
+        recorded = step_reasons if record.running else [*step_reasons, *record.reasons.values()]
+        return by_slurms_facts(job, fleet) or next(iter(recorded), None)
+    if not record.running:  # it runs our commands itself, or its steps have just been given up
+        return next((reason for reason in step_reasons if reason.code == STEPS_TALK), None)
+    # A side step does not count. It may have been started from outside, to look at the job.
+    return by_slurms_facts(job, fleet) or next(
+        (reason for reason in step_reasons if reason.code not in _SIDE_STEP_REASONS), None
+    )
 
 
 def by_slurms_facts(job: SqueueJob, fleet: FleetDocument) -> UnprotectedReason | None:

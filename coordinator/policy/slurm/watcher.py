@@ -1,10 +1,11 @@
-"""The leading runner's three loops for Slurm jobs that know nothing of cw-snapshot.
+"""The leading runner's four loops for Slurm jobs that know nothing of cw-snapshot.
 
 - `_look` polls the queue, with two requests however many jobs there are. It updates our records of Slurm's
   jobs (`attempts.py`), and adopts each new step as a job of ours (`adoption.py`). It supervises the save of a
   job that is about to lose its nodes (`saving.py`).
 - `_send_rules` sends the nodes the `FleetDocument`: the rules by which our Slurm plugin selects jobs.
   `_look` does nothing until this loop has computed them.
+- `_review` looks again at the adopted steps (`reviews.py`), and asks on which terms Slurm preempts them.
 - `_expire` deletes the snapshots of jobs that have ended long ago.
 """
 
@@ -12,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from dataclasses import replace
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
@@ -29,8 +30,11 @@ from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
 from cw_snapshot.coordinator.policy.slurm import expiry, publishing, saving
 from cw_snapshot.coordinator.policy.slurm.adoption import SelectedJob, StepAdopter
 from cw_snapshot.coordinator.policy.slurm.attempts import JOBS_IN_A_LOOK, AttemptTracker
-from cw_snapshot.coordinator.policy.slurm.view import JobSnapshotStatus, by_slurms_facts, view_of
+from cw_snapshot.coordinator.policy.slurm.reviews import StepReviewer
+from cw_snapshot.coordinator.policy.slurm.terms import NoticeTermsReader
+from cw_snapshot.coordinator.policy.slurm.view import JobSnapshotStatus, SlurmFacts, by_slurms_facts, view_of
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor, TaskExecutor
+from cw_snapshot.coordinator.protocol.lifecycle.protection import NoticeTerms
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
@@ -38,6 +42,7 @@ from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, rul
 from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
 from cw_snapshot.coordinator.records.slurm.saves import SaveReport, take_reports
 from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.records.unprotected import read_node_faults
 from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.storage.catalog.repository import Repository
@@ -79,6 +84,11 @@ class SlurmWatcher:
         self._looked_at = -math.inf
         self.queue: dict[str, SqueueJob] = {}
         self._records: dict[int, SlurmJobRecord] = {}
+        self._selected: list[SelectedJob] = []
+
+        self._reviewer = StepReviewer(self._documents, self._jobs, log)
+        self._terms_reader = NoticeTermsReader()
+        self._terms: dict[int, NoticeTerms] = {}
 
         # The saves in progress, by Slurm's job number.
         self._saves: dict[int, asyncio.Task[None]] = {}
@@ -108,6 +118,9 @@ class SlurmWatcher:
                     _LOOK_SECONDS,
                 ),
                 self._repeat(
+                    "adopted steps can't be reviewed", lambda: asyncio.to_thread(self._review), _LOOK_SECONDS
+                ),
+                self._repeat(
                     "snapshots of ended jobs can't expire",
                     lambda: asyncio.to_thread(self._expire),
                     _EXPIRY_SECONDS,
@@ -117,11 +130,13 @@ class SlurmWatcher:
             # Their jobs are about to be killed, and no other runner will find their reports.
             await asyncio.gather(*self._saves.values(), *self._announcements)
 
-    def view(self, taken: Sequence[JobSnapshotStatus]) -> FleetView | None:
+    def view(self, taken: Sequence[JobSnapshotStatus], silent: Set[str]) -> FleetView | None:
         """Return which of Slurm's jobs are protected; None unless this runner has a recent list of them."""
         if self._fleet is None or not self._has_recent_queue():
             return None
-        return view_of(self.queue.values(), self._fleet, self._records, taken, has_runner=True)
+        queue = list(self.queue.values())
+        facts = SlurmFacts(queue, self._fleet, self._records, self._terms, self._adopter.node_faults)
+        return view_of(facts, taken, runtime.time(), silent)
 
     def end_time(self, name: str) -> float | None:
         """Return a Slurm job's time limit: None if it is unknown, or no take is to come before it."""
@@ -183,6 +198,12 @@ class SlurmWatcher:
             up_to_date_nodes = nodes_to_update
         self._rules_sent |= dict.fromkeys(up_to_date_nodes, fleet)
 
+    def _review(self) -> None:
+        selected = self._selected if self._has_recent_queue() else []
+        if selected:
+            self._reviewer.review(selected, self._cluster())
+            self._terms = self._terms_reader.read([selected_job.job for selected_job in selected])
+
     def _expire(self) -> None:
         def open_audited() -> Repository:
             return audit.audit_deletions(self._settings, open_repository(self._settings))
@@ -219,7 +240,7 @@ class SlurmWatcher:
                 self._announcements.add(asyncio.create_task(self._announce(report, documents.term)))
 
     def _running_ids(self) -> set[tuple[str, int]]:
-        return {(step.id, step.attempt) for record in self._records.values() for step in record.running}
+        return {(step.id, step.attempt) for selected in self._selected for step in selected.record.running}
 
     async def _save(self, selected_job: SelectedJob, rules: JobRules) -> None:
         supervisor = saving.SaveSupervisor(
@@ -246,6 +267,7 @@ class SlurmWatcher:
         self._problems.clear()
         self._tracker.note_queue(queue.values(), records)
         selected = self._select(fleet, queue, records, steps)
+        self._adopter.node_faults = read_node_faults(self._documents.store) if selected else {}
         self._adopter.look(selected, self._cluster(), self._cluster_name)
         holding_nodes = {number for number, job in queue.items() if job.holds_nodes}
         with isolate_job_errors("list of Slurm", self._problems.append):
@@ -254,7 +276,8 @@ class SlurmWatcher:
             self._log(line)
         self._logged = set(self._problems)
         self.queue = {job.name: job for job in queue.values()}
-        self._records = {selected_job.job.number: selected_job.record for selected_job in selected}
+        self._records = records | {selected_job.job.number: selected_job.record for selected_job in selected}
+        self._selected = selected
         self._looked_at = runtime.monotonic()
         return selected
 

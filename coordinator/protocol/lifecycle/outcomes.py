@@ -33,6 +33,8 @@ class OutcomeCause(StrEnum):
     """It has made way for saves that rescue more work with the same bandwidth."""
     TAKE_FAILED = "take-failed"
     HOOK_FAILED = "hook-failed"
+    UNPROTECTED = "unprotected"
+    """Only its save has found that it can't be resumed."""
 
     # Why a job has started from the top.
     NO_SNAPSHOT = "no-snapshot"
@@ -46,3 +48,19 @@ class OutcomeCause(StrEnum):
     RESTORE_FAILED = "restore-failed"
     NOT_RESUMED_IN_TIME = "not-resumed-in-time"
     FAILED_REPEATING_WORK = "failed-repeating-work"
+
+
+def _from_to(first: OutcomeCause, last: OutcomeCause) -> list[OutcomeCause]:
+    causes = list(OutcomeCause)
+    return causes[causes.index(first) : causes.index(last) + 1]
+
+
+_OCCASIONS = _from_to(OutcomeCause.PREEMPTION, OutcomeCause.REQUESTED)
+CAUSES = {
+    JobOutcome.SAVED: _OCCASIONS,
+    JobOutcome.NOT_SAVED: _from_to(OutcomeCause.SHORT_NOTICE, OutcomeCause.UNPROTECTED),
+    JobOutcome.RESUMED: _OCCASIONS,
+    JobOutcome.STARTED_ANEW: _from_to(OutcomeCause.NO_SNAPSHOT, list(OutcomeCause)[-1]),
+    JobOutcome.HARMED: [OutcomeCause.TAKE_FAILED, OutcomeCause.RESTORE_FAILED],
+}
+"""The causes that each outcome can have."""

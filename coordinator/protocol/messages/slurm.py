@@ -59,6 +59,16 @@ class SlurmTasksAnswer(TypedDict):
 SLURM_TASKS = Topic[SlurmTasksQuestion, SlurmTasksAnswer]("slurm-tasks")
 
 
+class SlurmConnectionsAnswer(TypedDict):
+    steps: dict[str, list[str]]
+    """By JOB.STEP, a digest of each TCP connection that leaves the step's processes on this node. Both ends
+    of a connection have the same digest.
+    """
+
+
+SLURM_CONNECTIONS = Topic[SlurmTasksQuestion, SlurmConnectionsAnswer]("slurm-connections")
+
+
 class AdoptTasksQuestion(JobQuestion):
     """Asks a node to record running tasks as the trees of a job. May be repeated."""
 

@@ -235,12 +235,16 @@ class StoredPages(PacksChecked):
 class PagesResult(StoredPages, OutsideEnds):
     findings: NotRequired[list[FindingJson]]
     """The findings that were made after the pause, and those that waited for a `PagesInput`."""
+    needs_node: NotRequired[str]
+    """The evidence of a finding by which every other node would refuse the restore."""
 
 
 class TakenTree(PreflightResult, StoredPages):
     """What a node has reported about one tree in a take: the results of preflight and of storing its data,
     and the findings of both.
     """
+
+    needs_node: NotRequired[str]
 
 
 PLAN = PhaseKey[TreeReportJson](Phase.PLAN)

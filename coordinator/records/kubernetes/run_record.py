@@ -241,6 +241,8 @@ class PodJobTakes:
     stale_at: float | None = None
     """When a regular take counts as missed; None without a schedule, and from a runner of c2abaf65."""
     cost: SaveCost | None = None
+    refusal: str = ""
+    """Why a restore would refuse its newest snapshot."""
     version: Literal[1] = 1
 
     def save_cost(self) -> SaveCost | None:

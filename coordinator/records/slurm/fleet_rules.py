@@ -6,12 +6,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from itertools import product
+from pathlib import Path
 from typing import Literal
 
 from cw_snapshot.snapshot.gpu.environment import FRAMEWORK_SWITCHES, NEEDED
 
 RULES_FILE = "slurm-rules"
 """The name of the file, in each node's state directory, from which our Slurm plugin reads the rules."""
+SOCKET = Path("/run/cw-snapshot/slurm.sock")
+"""Where the agent of a node with such rules answers tasks, and the owners of jobs."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -79,6 +79,8 @@ class ProtectedStep:
     variables: str = ""
     """A digest of its environment. It tells apart steps with one command, as in `SEED=$seed srun train`."""
     state: Literal["unfinished", "finished", "abandoned"] = "unfinished"
+    has_handler: bool = True
+    """Whether a task caught SIGTERM when the runner last looked; for the status only."""
     last_end: LastEnd = field(default_factory=LastEnd)
     """How it last lost its nodes. `missed_take` is left False: the restorer works that out."""
     end_cause: RequeueCause = RequeueCause.UNKNOWN

@@ -31,10 +31,11 @@ from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.operations.abort import request_abort_of
+from cw_snapshot.coordinator.records.outcome_log import count_harm
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.recovery.saving.deadline import SaveDeadline
 from cw_snapshot.coordinator.recovery.saving.retries import save_for_preemption
-from cw_snapshot.errors import CwError
+from cw_snapshot.errors import CwError, ExitCode
 
 _LONGEST_EVIDENCE = 600
 _WAITING_SHARE = 0.5
@@ -106,6 +107,8 @@ class _Save:
             with self._deadline.enforced():
                 report = self._save()
         except CwError as error:
+            if error.exit_code is ExitCode.HARMED:
+                count_harm(open_store(self._settings), self._order.job, error.message)
             if not self._state.is_saved:
                 cause = self._deadline.cause or OutcomeCause.TAKE_FAILED
                 evidence = "" if self._deadline.cause else error.message[:_LONGEST_EVIDENCE]

@@ -25,8 +25,13 @@ class EventReason(StrEnum):
     RESTORED = "Restored"
     ROLLED_BACK = "RolledBack"
     CANNOT_HEAL = "CannotHeal"
+    PROTECTED = "Protected"
+    SHORT_GRACE = "ShortGrace"
     UNPROTECTED = "Unprotected"
     STARTED_ANEW = "StartedAnew"
+
+
+_NORMAL = (EventReason.MIGRATED, EventReason.RESTORED, EventReason.PROTECTED)
 
 
 def post_event(
@@ -47,7 +52,7 @@ def post_event(
         event = {
             "metadata": {"name": f"{uid}.{once}"} if once else {"generateName": f"{pod}-"},
             "involvedObject": dict(apiVersion="v1", kind="Pod", namespace=namespace, name=pod, uid=uid),  # noqa: C408
-            "type": "Normal" if reason in (EventReason.MIGRATED, EventReason.RESTORED) else "Warning",
+            "type": "Normal" if reason in _NORMAL else "Warning",
             "reason": reason,
             "message": text[:_LONGEST],
             "source": {"component": "cw-snapshot"},

@@ -32,6 +32,7 @@ from cw_snapshot.coordinator.records.kubernetes.run_record import (
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.schedulers.kubernetes.events import EventReason, post_event
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import pod_path
+from cw_snapshot.coordinator.schedulers.kubernetes.unchanged import retries
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.census import census_of
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.runs import is_over, member_of
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import empty_dir_of_sidecar, labels_of
@@ -200,7 +201,10 @@ class PodRunControl:
         def join_record(stored: PodRunRecord | None) -> PodRunRecord:
             if stored and stored.run.template == run.template:
                 return stored
-            new_record = self._first_record(pod, run, pod_object)
+            no_retries = retries.why_left_alone(member.no_retry, read(run.owner_path))
+            new_record = (
+                PodRunRecord(run, no_retries) if no_retries else self._first_record(pod, run, pod_object)
+            )
             if stored is None:
                 return replace(new_record, generation=RunGeneration(since=runtime.time(), old_wrappers=()))
             ended = stored.anew(runtime.time(), "its size, image, command or variables were changed")

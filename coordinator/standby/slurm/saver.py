@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
-from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey, survey_steps
+from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey, connections_of_steps, survey_steps
 from cw_snapshot.coordinator.config.settings import Settings, load_settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -27,6 +27,7 @@ from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps, rais
 from cw_snapshot.coordinator.policy.jobs.documents import cluster_documents
 from cw_snapshot.coordinator.policy.jobs.state import JobStats, read_stats
 from cw_snapshot.coordinator.policy.slurm.requeueing import JobRequeuer
+from cw_snapshot.coordinator.policy.slurm.reviews import connected_steps, stop_protecting
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveState
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
@@ -111,6 +112,9 @@ class StepSaver:
             self.change_save(partial(SaveState.durable, is_stopped=True))
             return
 
+        if self._job.preempted and self._gives_up_talking_steps():
+            return
+
         has_handler = bool(self._job.preempted) and any(task.get("has_handler") for task in survey.tasks)
         notice = replace(self._save.state.notice, has_handler=has_handler)
         state = self.change_save(lambda stored: stored.with_notice(notice))
@@ -127,6 +131,19 @@ class StepSaver:
         )
         with dropping(CwError):  # the requeue matters more
             leave_report(self._documents, report_of(self._record, self._step, begun, _document_of(result)))
+
+    def _gives_up_talking_steps(self) -> bool:
+        """Leave the job to Slurm if its steps talk to each other. The runner may not have seen that yet."""
+        record = self._record
+        if len(record.running) < 2:
+            return False
+        steps = {f"{record.number}.{step.step}": (record.uid, self._job.nodes) for step in record.running}
+        connections = connections_of_steps(self._cluster, steps)
+        evidence = connected_steps({name.partition(".")[2]: held for name, held in connections.items()})
+        if evidence:
+            self.change_save(lambda state: state.given_up(OutcomeCause.UNPROTECTED, f"its {evidence} talk"))
+            stop_protecting(self._documents, ClusterJobStore.of(self._settings), record, evidence)
+        return bool(evidence)
 
     def requeue(self) -> None:
         """Return once the job is requeued, or is left to Slurm."""

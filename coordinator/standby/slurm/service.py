@@ -6,6 +6,7 @@ The questions are (docs/internals/slurm.md):
 - `term`, whose number is not used: is it to `hold` back a SIGTERM for a save, or `pass` it on?
 - `ended STATUS`, `terminated STATUS`: it has exited by itself, or after a SIGTERM.
 - `exit STATUS`: is it to `hold` that exit back until the job is requeued, or `pass` it on to Slurm?
+- `status 0`, from `cluster status` of an ordinary user: which of that user's jobs are protected?
 
 Each question has its own connection, and a task asks again until it gets a final answer. So an agent may be
 restarted at any time. Threads answer, since a process would delay `scancel` by its start.
@@ -16,7 +17,6 @@ from __future__ import annotations
 import re
 import socket
 from functools import partial
-from pathlib import Path
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
@@ -24,12 +24,11 @@ from cw_snapshot.coordinator.node import local_socket
 from cw_snapshot.coordinator.node.quotas.question_server import QuestionServer
 from cw_snapshot.coordinator.protocol.messages.slurm import SlurmRulesQuestion
 from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer
-from cw_snapshot.coordinator.records.slurm.fleet_rules import RULES_FILE
-from cw_snapshot.coordinator.standby.slurm import on_begin, on_ended, on_exit, on_term
+from cw_snapshot.coordinator.records.slurm.fleet_rules import RULES_FILE, SOCKET
+from cw_snapshot.coordinator.standby.slurm import on_begin, on_ended, on_exit, on_status, on_term
 from cw_snapshot.coordinator.standby.slurm.caller import CallingTask
 
-SOCKET = Path("/run/cw-snapshot/slurm.sock")
-_QUESTION = re.compile(r"(begin|term|ended|terminated|exit) ([0-9]{1,9})")
+_QUESTION = re.compile(r"(begin|term|ended|terminated|exit|status) ([0-9]{1,9})")
 _MOST_OF_USER = 256
 _QUESTION_BYTES = 64
 _ANSWER_BYTES = 2048
@@ -70,6 +69,9 @@ def _answer(settings: Settings, connection: socket.socket) -> None:
     if question is None:
         return
     connection.send(b"received")
+    if question[1] == "status":  # any user's command may ask this
+        on_status.answer(connection, settings)
+        return
     caller = CallingTask.of(connection, settings)
     kind = question[1]
     number = int(question[2])

@@ -51,10 +51,7 @@ def find(_node: str, settings: Settings, question: SlurmTasksQuestion) -> SlurmT
     with _inspections_lock:
         for pid in [pid for pid, inspection in _inspections.items() if inspection.done()]:
             del _inspections[pid]
-        for pid, step in _local_daemons():
-            uid = question["steps"].get(str(step))
-            if uid is None:
-                continue
+        for pid, step, uid in asked_daemons(question):
             if pid not in _inspections:
                 _inspections[pid] = runtime.in_background(partial(_unless_ending, settings, pid, uid, step))
             inspections[str(step)] = _inspections[pid]
@@ -67,6 +64,12 @@ def find(_node: str, settings: Settings, question: SlurmTasksQuestion) -> SlurmT
         for name, inspection in inspections.items()
     }
     return {"steps": {name: step for name, step in steps.items() if step}}
+
+
+def asked_daemons(question: SlurmTasksQuestion) -> list[tuple[int, SlurmStepId, int]]:
+    """Return the pid of the slurmstepd, the step and its owner's uid, for each asked step on this node."""
+    uids = question["steps"]
+    return [(pid, step, uids[str(step)]) for pid, step in _local_daemons() if str(step) in uids]
 
 
 def _local_daemons() -> Iterator[tuple[int, SlurmStepId]]:

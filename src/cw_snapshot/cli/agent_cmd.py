@@ -15,9 +15,24 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.path_option import GivenPath
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.errors import ExitCode, UsageError
 
 _file = GivenPath()
+
+
+def _start_self_check(node: str | None, settings: Settings, *, serves_pods: bool) -> None:
+    """Check this node once it may get unchanged jobs: in Kubernetes, or with rules for Slurm's plugin."""
+    from cw_snapshot.coordinator.records.slurm.fleet_rules import RULES_FILE
+    from cw_snapshot.coordinator.records.store.opening import kubernetes_api
+    from cw_snapshot.coordinator.standby.unchanged.self_check import NodeSelfCheck
+
+    if not node:  # it serves only users or containers
+        return
+    is_in_kubernetes = serves_pods and kubernetes_api(settings) is not None
+    NodeSelfCheck(node, settings).start(
+        lambda: is_in_kubernetes or (settings.state_dir / RULES_FILE).exists()
+    )
 
 
 @command("agent", ExitCode.REFUSED)
@@ -108,6 +123,7 @@ def agent_command(
             from cw_snapshot.coordinator.standby.slurm.service import serve_tasks
 
             serve_tasks(context.settings)
+        _start_self_check(node, context.settings, serves_pods=bool(standby_dir))
         expire_in_background(context.settings)
         start_missing_watchers(context.settings)
         click.echo("ready")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
+from collections.abc import Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
@@ -48,6 +49,13 @@ def _print(total: Savings, by_job: dict[str, Savings]) -> None:
     click.echo("\n" + "\n".join(method_lines(total.baseline)))
 
 
+def _print_outcomes(outcomes: Sequence[tuple[str, str, int]]) -> None:
+    if outcomes:
+        click.echo("\nUnchanged jobs at their preemptions and failures:\n")
+        rows = [(outcome, cause, f"{count:,}") for outcome, cause, count in outcomes]
+        print_table(("OUTCOME", "CAUSE", "COUNT"), rows)
+
+
 @command("savings")
 @settings_options("cluster")
 @click.option("--last", metavar="DURATION", help="Count only this much of the past, such as 7d.")
@@ -64,10 +72,14 @@ def savings_command(
     from --checkpoint-interval and --restart-time, so give your own figures. The newest 1,000 recoveries
     are kept.
 
+    It also counts how often unchanged jobs of Slurm or Kubernetes were saved, not saved, resumed, started
+    anew and harmed, by cause. For these, --last begins at a full hour.
+
     \b
     cw-snapshot cluster savings --last 7d --checkpoint-interval 30m --restart-time 15m
     """
     from cw_snapshot.coordinator.admin.status.savings import RestartBaseline, add_up
+    from cw_snapshot.coordinator.records.outcome_totals import read_totals
     from cw_snapshot.coordinator.records.recovery_history import read_recoveries
     from cw_snapshot.coordinator.records.store.opening import open_store
 
@@ -91,4 +103,12 @@ def savings_command(
     total = add_up(recoveries, baseline)
     by_job = {job: add_up(recoveries_by_job[job], baseline) for job in sorted(recoveries_by_job)}
     document = {**asdict(total), "recoveries": [asdict(recovery) for recovery in recoveries]}
-    context.answer("cluster-savings", document, lambda: _print(total, by_job))
+    counts = read_totals(open_store(context.settings), now).counts(since)
+    outcomes = sorted((outcome, cause, count) for (outcome, cause), count in counts.items())
+    document["outcomes"] = [dict(zip(("outcome", "cause", "count"), row, strict=True)) for row in outcomes]
+
+    def print_text() -> None:
+        _print(total, by_job)
+        _print_outcomes(outcomes)
+
+    context.answer("cluster-savings", document, print_text)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
+from collections.abc import Callable
 from datetime import timedelta
+from typing import TYPE_CHECKING
 
 import click
 
@@ -13,11 +16,43 @@ from cw_snapshot.cli.base.streams import nobody_reads
 from cw_snapshot.cli.status_page_cmd import parse_timeout
 from cw_snapshot.errors import UsageError
 
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.admin.status.overview import StatusOverview
+
 _WATCH_PERIOD = timedelta(seconds=5)
 
 
+def _show(context: CommandContext, read: Callable[[], StatusOverview], *, watch: bool) -> None:
+    from cw_snapshot.cli.status_page.terminal import print_overview, to_json
+
+    if watch and context.json:
+        raise UsageError(what="--json is one document, and --watch has no end; give one of them")
+    while watch:
+        overview = read()
+        click.clear()
+        print_overview(overview)
+        sys.stdout.flush()
+        if nobody_reads():
+            return
+        time.sleep(_WATCH_PERIOD.total_seconds())
+    overview = read()
+    context.answer("cluster-status", to_json(overview), lambda: print_overview(overview))
+
+
+def _show_own_jobs(context: CommandContext, watch: bool, timeout: str | None) -> None:
+    from cw_snapshot.coordinator.admin.status.own_jobs import read_own_jobs
+    from cw_snapshot.coordinator.records.directory import require_root
+    from cw_snapshot.coordinator.records.slurm.fleet_rules import SOCKET
+    from cw_snapshot.coordinator.schedulers.slurm_queue import is_configured
+
+    limit = parse_timeout(timeout)
+    if not (os.path.lexists(SOCKET) or is_configured()):
+        require_root()
+    _show(context, lambda: read_own_jobs(SOCKET, limit), watch=watch)
+
+
 @command("status")
-@settings_options("repository", "cluster")
+@settings_options("repository", "cluster", for_users=_show_own_jobs)
 @click.option("--watch", "-w", is_flag=True, help="Refresh every 5 seconds until interrupted.")
 @click.option(
     "--timeout", metavar="DURATION", help="Wait this long for the nodes, and for the repository (30s)."
@@ -30,21 +65,15 @@ def status_command(context: CommandContext, watch: bool, timeout: str | None) ->
 
     `status-page` writes the same as a web page, with each job's history. `ps` lists only jobs,
     `cluster nodes` only nodes, and `status` operations such as takes.
+
+    Without root, on a node of Slurm with an agent, it says which of your own jobs are protected.
     """
-    from cw_snapshot.cli.status_page.terminal import print_overview, to_json
     from cw_snapshot.coordinator.admin.status.overview import read_overview
 
-    if watch and context.json:
-        raise UsageError(what="--json is one document, and --watch has no end; give one of them")
     limit = parse_timeout(timeout)
-    context.prepare_state_dir()
-    while watch:
-        overview = read_overview(context.settings, limit)
-        click.clear()
-        print_overview(overview)
-        sys.stdout.flush()
-        if nobody_reads():
-            return
-        time.sleep(_WATCH_PERIOD.total_seconds())
-    overview = read_overview(context.settings, limit)
-    context.answer("cluster-status", to_json(overview), lambda: print_overview(overview))
+
+    def read() -> StatusOverview:
+        context.prepare_state_dir()
+        return read_overview(context.settings, limit)
+
+    _show(context, read, watch=watch)

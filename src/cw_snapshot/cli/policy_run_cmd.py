@@ -29,6 +29,8 @@ from cw_snapshot.errors import CwError, ExitCode
 if TYPE_CHECKING:
     from prometheus_client import Metric
 
+    from cw_snapshot.coordinator.admin.status.node_metrics import NodeMetrics
+    from cw_snapshot.coordinator.policy.fleet.outcomes import OutcomeCounter
     from cw_snapshot.coordinator.policy.kubernetes.fleet import KubernetesFleet
     from cw_snapshot.coordinator.policy.slurm.fleet import SlurmFleet
 
@@ -87,6 +89,7 @@ def run_command(
     from cw_snapshot.coordinator.policy.config.parser import read_policy
     from cw_snapshot.coordinator.policy.config.settings import settings_of
     from cw_snapshot.coordinator.policy.election import Election
+    from cw_snapshot.coordinator.policy.fleet.outcomes import OutcomeCounter
     from cw_snapshot.coordinator.policy.healing.healer import Healer
     from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
     from cw_snapshot.coordinator.policy.healing.supervisor import HealingContext
@@ -100,7 +103,7 @@ def run_command(
     from cw_snapshot.coordinator.policy.slurm.fleet import SlurmFleet
     from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
     from cw_snapshot.coordinator.records.jobs.removal import expire_in_background
-    from cw_snapshot.coordinator.records.store.opening import kubernetes_api
+    from cw_snapshot.coordinator.records.store.opening import kubernetes_api, open_shared_store
     from cw_snapshot.snapshot.kernel.procfs import boot_id
 
     context.prepare_state_dir()
@@ -114,6 +117,8 @@ def run_command(
     slurm_fleet = SlurmFleet(election, _log_event)
     api = kubernetes_api(settings)
     kubernetes_fleet = KubernetesFleet(api, settings, lambda: election.leads, _log_event) if api else None
+    store = open_shared_store(settings)
+    outcomes = OutcomeCounter(store, lambda: election.leads, _log_event) if store else None
 
     wants_metrics = metrics or metrics_file
     watched_cluster = settings.cluster if wants_metrics else None
@@ -126,7 +131,7 @@ def run_command(
         expiries,
         election,
         fabric,
-        _with_fleet_metrics(node_metrics, slurm_fleet, kubernetes_fleet),
+        _with_fleet_metrics(node_metrics, slurm_fleet, kubernetes_fleet, outcomes),
     )
     # The server is started at the end, under the runner's lock. `apply_policy` is first called after that.
     server: PageServer | None = None
@@ -163,6 +168,7 @@ def run_command(
         healer=healer,
         election=election,
         fleets=[slurm_fleet, kubernetes_fleet] if kubernetes_fleet else [slurm_fleet],
+        outcomes=outcomes,
         background_cpu=fabric.cpu_seconds,
     )
 
@@ -192,28 +198,30 @@ def _expiries(cluster_file: Path) -> Callable[[], dict[tuple[str, str], float]]:
     return expiry.earliest
 
 
-def _node_metrics(
-    settings: Settings, leads: Callable[[], bool], fleet: SlurmFleet
-) -> Callable[[], list[Metric]]:
-    """Start to follow the cluster's nodes. Return a function that gives their metrics."""
+def _node_metrics(settings: Settings, leads: Callable[[], bool], fleet: SlurmFleet) -> NodeMetrics:
+    """Start to follow the cluster's nodes."""
     from cw_snapshot.coordinator.admin.status.node_metrics import NodeMetrics, read_nodes
 
     nodes = NodeMetrics(lambda: read_nodes(settings, fleet.queue()), leads, note)
     nodes.start()
-    return nodes.families
+    return nodes
 
 
 def _with_fleet_metrics(
-    node_metrics: Callable[[], list[Metric]] | None, slurm: SlurmFleet, kubernetes: KubernetesFleet | None
+    nodes: NodeMetrics | None,
+    slurm: SlurmFleet,
+    kubernetes: KubernetesFleet | None,
+    outcomes: OutcomeCounter | None,
 ) -> Callable[[], list[Metric]]:
     """Return a function that gives the metrics of the nodes, and then those of both fleets together."""
     from cw_snapshot.coordinator.policy.fleet.metrics import fleet_families
     from cw_snapshot.coordinator.policy.fleet.view import combined
 
     def collect() -> list[Metric]:
-        node_families = node_metrics() if node_metrics else []
-        fleet = combined(slurm.view(), kubernetes.view() if kubernetes else None)
-        return [*node_families, *fleet_families(fleet)]
+        node_families = nodes.families() if nodes else []
+        silent = nodes.silent if nodes else set()
+        fleet = combined(slurm.view(silent), kubernetes.view() if kubernetes else None)
+        return [*node_families, *fleet_families(fleet), *(outcomes.families() if outcomes else [])]
 
     return collect
 

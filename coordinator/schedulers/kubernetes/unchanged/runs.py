@@ -20,6 +20,7 @@ from cw_snapshot.coordinator.host.dropped_errors import log_dropped
 from cw_snapshot.coordinator.records.kubernetes.run_record import PodRun
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import true_conditions
+from cw_snapshot.coordinator.schedulers.kubernetes.unchanged import retries
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import (
     JOB,
     LWS,
@@ -50,6 +51,7 @@ class RunMember:
     rank: int = 0
     reason: UnprotectedReason | None = None
     """Why no job of this shape can be protected."""
+    no_retry: retries.NoRetry | None = None
 
 
 def member_of(pod: Any, read: ReadOwner) -> RunMember:
@@ -113,19 +115,20 @@ def _of_job(pod: Any, owners: _OwnerReader) -> RunMember:
     if controller.get("kind") in _LAUNCHER_KINDS:
         return _unprotected_member(pod, controller, "other-owner")
     if kind_of(controller) == "jobset.x-k8s.io/v1alpha2/JobSet":
-        return _of_job_set(pod, controller, owners)
+        return _of_job_set(pod, job, owners)
     spec = job["spec"]
     selector = f"batch.kubernetes.io/job-name={job['metadata']['name']}"
     run = _with_pods(run, _pod_count(spec), selector, [spec["template"]])
+    no_retry = retries.of_job(job, pod)
     if _has_independent_pods(spec):
         index = _index_of(pod)
-        return RunMember(
-            replace(_separate_run(run, str(index)), size=1, selector=f"{selector},{_INDEX}={index}")
-        )
-    return RunMember(run, _index_of(pod), _why_no_ranks([spec]))
+        run = replace(_separate_run(run, str(index)), size=1, selector=f"{selector},{_INDEX}={index}")
+        return RunMember(run, no_retry=no_retry)
+    return RunMember(run, _index_of(pod), _why_no_ranks([spec]), no_retry)
 
 
-def _of_job_set(pod: Any, reference: Mapping[str, Any], owners: _OwnerReader) -> RunMember:
+def _of_job_set(pod: Any, job: Any, owners: _OwnerReader) -> RunMember:
+    reference = controller_of(job)
     job_set, run = owners.get("jobset.x-k8s.io/v1alpha2", "jobsets", reference)
     controller = controller_of(job_set)
     if controller.get("kind") == "TrainJob":
@@ -154,7 +157,7 @@ def _of_job_set(pod: Any, reference: Mapping[str, Any], owners: _OwnerReader) ->
     reason = _why_no_ranks({"completionMode": "Indexed"} | spec for spec in specs.values())
     if is_prerequisite:
         run = _separate_run(run, own_part)
-    return RunMember(run, rank, reason)
+    return RunMember(run, rank, reason, retries.of_job_set(job_set, job, pod))
 
 
 def _of_pytorch_job(pod: Any, owners: _OwnerReader) -> RunMember:
@@ -170,7 +173,8 @@ def _of_pytorch_job(pod: Any, owners: _OwnerReader) -> RunMember:
     elastic = job["spec"].get("elasticPolicy") or {}
     bounds = {elastic.get("minReplicas"), elastic.get("maxReplicas")} - {None}
     reason = UnprotectedReason("elastic") if len(bounds) > 1 else None
-    return RunMember(run, first_rank_of_role + int(labels[f"{_KUBEFLOW}replica-index"]), reason)
+    rank = first_rank_of_role + int(labels[f"{_KUBEFLOW}replica-index"])
+    return RunMember(run, rank, reason, retries.of_pytorch_job(job))
 
 
 def _of_leader_worker_set(pod: Any, owners: _OwnerReader) -> RunMember:

@@ -136,6 +136,13 @@ def empty_dir_of_sidecar(pod: Any) -> str:
     return min(on_disk & written_by([trainer]) & written_by(sidecars), default="")
 
 
+def save_seconds_of(pod: Any) -> int:
+    """Return the `save_seconds` with which a pod was wrapped; 0 if it was not."""
+    command = pod["spec"]["containers"][training_container(pod)].get("command") or []
+    option = re.search(r" --grace=([0-9]{1,9})s", " ".join(command[:4])) if is_wrapped(pod) else None
+    return int(option[1]) if option else 0
+
+
 def patch_for(pod: Any, save_seconds: int) -> list[dict[str, Any]]:
     """Return the JSON patch that wraps a pod; empty if it is left alone.
 

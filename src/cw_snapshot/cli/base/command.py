@@ -215,11 +215,16 @@ def _callers_settings(overrides: Mapping[str, Any], config: Path | None) -> Sett
     return with_jobs_gpu_features(settings, user.environment) if user else settings
 
 
-def settings_options(*names: str, json_help: str = "Print one JSON document.") -> Decorator:
+def settings_options(
+    *names: str, json_help: str = "Print one JSON document.", for_users: Callable[..., Any] | None = None
+) -> Decorator:
     """Add --json, --state-dir, --config, and an option for each of the settings `names`.
 
     The command receives their values as a :class:`CommandContext`. An ordinary user's command is sent to the
     agent instead, before any file that an option names is read.
+
+    :param for_users: runs in place of the command for an ordinary user. It gets the default settings, since
+        the machine's may be for root's eyes only.
     """
     names = with_key_settings(names)
 
@@ -233,6 +238,8 @@ def settings_options(*names: str, json_help: str = "Print one JSON document.") -
             if output is not None:
                 output.as_json = as_json
                 if os.geteuid() != 0:
+                    if for_users:
+                        return for_users(CommandContext(Settings(), as_json, config), **values)
                     status = _run_through_agent(output, overrides, config)
                     if status is not None:
                         return status

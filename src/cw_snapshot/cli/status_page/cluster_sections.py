@@ -14,12 +14,21 @@ from cw_snapshot._text import count_text, first_names
 from cw_snapshot.cli.base.tables import truncate
 from cw_snapshot.cli.status_page.markup import Html, tag
 from cw_snapshot.cli.status_page.savings_text import method_lines, saved_text
-from cw_snapshot.cli.status_page.texts import LONGEST, figure, fleet_jobs_text, span_text, utc_text
+from cw_snapshot.cli.status_page.texts import (
+    LONGEST,
+    figure,
+    fleet_jobs_text,
+    setback_text,
+    span_text,
+    utc_text,
+)
 from cw_snapshot.coordinator.admin.status.outages import NodeCondition, NodeOverview, OutageReport
 from cw_snapshot.coordinator.admin.status.overview import StatusOverview
 from cw_snapshot.coordinator.admin.status.risk import JobOverview
 from cw_snapshot.coordinator.admin.status.savings import RestartBaseline, add_up
+from cw_snapshot.coordinator.policy.fleet.reasons import SHORT_GRACE_FIX
 from cw_snapshot.coordinator.policy.fleet.view import FleetView, gpus_of
+from cw_snapshot.coordinator.records.outcome_log import CountedOutcome
 
 _AT_ONCE = 5
 """How many outages, nodes with trouble, or recoveries are shown; the reader must click to see the rest."""
@@ -115,7 +124,7 @@ def cluster(overview: StatusOverview) -> Iterator[Html]:
     yield tag("section", tag("h2", "Cluster"), tag("div.card.lines", figures, *rows), id="cluster")
 
 
-def fleet(view: FleetView | None) -> Iterator[Html]:
+def fleet(view: FleetView | None, setbacks: Sequence[CountedOutcome]) -> Iterator[Html]:
     """Yield the section about all of the scheduler's running jobs."""
     if view is None:
         return
@@ -124,6 +133,10 @@ def fleet(view: FleetView | None) -> Iterator[Html]:
     ]
     if gpus_of(view.jobs):
         figures.append(figure("Protected GPUs", f"{gpus_of(view.protected):,} of {gpus_of(view.jobs):,}", ""))
+    figures += [
+        figure("Fresh snapshot", f"{len(view.fresh):,}", "jobs"),
+        figure("Saved at a notice", f"{len(view.saved_at_notice):,}", "jobs, by their last takes"),
+    ]
     rows = [
         tag(
             "p",
@@ -135,12 +148,22 @@ def fleet(view: FleetView | None) -> Iterator[Html]:
     ]
     rows += [
         tag(
+            "p",
+            tag("b", fleet_jobs_text(jobs)),
+            f": {jobs[0].short_grace_text}",
+            tag("span.dim", f" · Fix: {SHORT_GRACE_FIX}"),
+        )
+        for jobs in view.short_of_grace
+    ]
+    rows += [
+        tag(
             "p.watch",
             tag("b", fleet_jobs_text([job])),
             f" has started from the top: {truncate(job.started_anew, LONGEST)}",
         )
         for job in view.restarted
     ]
+    rows += [tag("p.watch", tag("b", setback.job), f": {setback_text(setback)}") for setback in setbacks]
     yield tag(
         "section",
         tag("h2", "Fleet"),

@@ -62,7 +62,7 @@ def render(overview: StatusOverview) -> bytes:
     main = tag(
         "main",
         *cluster_sections.outages(overview),
-        *cluster_sections.fleet(overview.fleet),
+        *cluster_sections.fleet(overview.fleet, overview.setbacks),
         *cluster_sections.cluster(overview),
         *([] if clear else network),
         *_problems(overview),

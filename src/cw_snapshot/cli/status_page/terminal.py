@@ -16,10 +16,11 @@ import click
 from cw_snapshot._text import first_names
 from cw_snapshot.cli.base.tables import print_table, printable, truncate
 from cw_snapshot.cli.status_page.headline import headline_of
-from cw_snapshot.cli.status_page.texts import LONGEST, fleet_jobs_text, span_text, utc_text
+from cw_snapshot.cli.status_page.texts import LONGEST, fleet_jobs_text, setback_text, span_text, utc_text
 from cw_snapshot.coordinator.admin.status.outages import NodeOverview, OutageReport
 from cw_snapshot.coordinator.admin.status.overview import StatusOverview
 from cw_snapshot.coordinator.admin.status.risk import Risk, RiskLevel
+from cw_snapshot.coordinator.policy.fleet.reasons import SHORT_GRACE_FIX
 from cw_snapshot.coordinator.policy.fleet.view import FleetView, FleetViewJson
 from cw_snapshot.coordinator.schedulers.host_lists import compress
 
@@ -43,6 +44,7 @@ class ClusterStatusJson(TypedDict):
     free_spares: list[str] | None
     jobs: list[_JobRiskJson]
     fleet: FleetViewJson | None
+    setbacks: list[dict[str, object]]
     down: list[dict[str, object]]
     warnings: list[str]
     unread: list[str]
@@ -69,6 +71,10 @@ def to_json(overview: StatusOverview) -> ClusterStatusJson:
             for risk in _current_jobs(overview)
         ],
         "fleet": overview.fleet.to_json() if overview.fleet else None,
+        "setbacks": [
+            {name: getattr(setback, name) for name in ("job", "outcome", "cause", "at", "evidence")}
+            for setback in overview.setbacks
+        ],
         "down": [asdict(outage) for outage in overview.outages],
         "warnings": _warnings(overview),
         "unread": overview.unread,
@@ -83,6 +89,9 @@ def print_overview(overview: StatusOverview) -> None:
         _print_lines(["", *_outage_lines(outage, overview.at)])
     if overview.fleet:
         _print_lines(list(_fleet_lines(overview.fleet, headline)))
+    if overview.setbacks:
+        lines = [f"  {setback.job}: {setback_text(setback)}" for setback in overview.setbacks[:_NAMED_JOBS]]
+        _print_lines(["", "The newest setbacks of the last 24 h; `cluster savings` counts all:", *lines])
     if overview.nodes:
         click.echo()
         print_table(("NODES", "STATE", "USE"), _node_rows(overview.nodes))
@@ -130,9 +139,15 @@ def _warnings(overview: StatusOverview) -> list[str]:
 def _fleet_lines(fleet: FleetView, headline: str) -> Iterator[str]:
     if fleet.headline != headline:
         yield from ("", fleet.headline)
+    if fleet.jobs:
+        saved = len(fleet.saved_at_notice)
+        yield f"  with a fresh snapshot: {len(fleet.fresh):,}; known to be saved at a notice: {saved:,}"
     for jobs in fleet.by_reason:
         yield f"  {fleet_jobs_text(jobs)}: {truncate(jobs[0].explanation, LONGEST)}"
         yield f"    Fix: {jobs[0].fix}"
+    for jobs in fleet.short_of_grace:
+        yield f"  {fleet_jobs_text(jobs)}: {jobs[0].short_grace_text}"
+        yield f"    Fix: {SHORT_GRACE_FIX}"
     for job in fleet.restarted[:_NAMED_JOBS]:
         yield f"  {fleet_jobs_text([job])} has started from the top: {truncate(job.started_anew, LONGEST)}"
 

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from cw_snapshot._text import count_text, first_names
 from cw_snapshot.cli.status_page.markup import Html, tag
 from cw_snapshot.coordinator.policy.fleet.view import FleetJob, gpus_of
+from cw_snapshot.coordinator.records.outcome_log import CountedOutcome
 
 LONGEST = 1500
 """Commands and messages are truncated to this many characters."""
@@ -36,6 +37,12 @@ def figure(label: str, value: str, remark: str, tone: str = "") -> Html:
     """
     selector = f"span.figure.{tone}" if tone else "span.figure"
     return tag(selector, tag("small.label", label), tag("b", value), tag("small", remark))
+
+
+def setback_text(setback: CountedOutcome) -> str:
+    """Return words such as "not saved at 2026-01-02 03:04:05 UTC (late)", with the evidence."""
+    evidence = f": {setback.evidence}" if setback.evidence else ""
+    return f"{setback.outcome.replace('-', ' ')} at {utc_text(setback.at)} UTC ({setback.cause}){evidence}"
 
 
 def fleet_jobs_text(jobs: Sequence[FleetJob]) -> str:

@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.policy.kubernetes.listing import KubernetesFacts, r
 from cw_snapshot.coordinator.policy.kubernetes.selection import record_by_policy
 from cw_snapshot.coordinator.policy.kubernetes.view import view_of_pods
 from cw_snapshot.coordinator.policy.slurm.publishing import fleet_of
+from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.records.kubernetes.run_record import (
     RUN_LABEL,
@@ -25,6 +26,7 @@ from cw_snapshot.coordinator.records.kubernetes.run_record import (
     PodRunRecord,
     RunGeneration,
 )
+from cw_snapshot.coordinator.records.unprotected import CANNOT_RESTORE, UnprotectedReason
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.runs import member_of
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
@@ -77,6 +79,8 @@ def test_the_driver_and_the_runner_read_a_policy_alike(fields, code):
         ("no-agent", {}, {}, "n0"),
         ("too-young", {"has_snapshot": False}, {}, "n0 n1"),
         ("takes-fail", {}, {"failure": "no room"}, "n0 n1"),
+        ("overdue", {}, {"stale_at": NOW - 1}, "n0 n1"),
+        ("not-restorable", {}, {"refusal": "a file is gone"}, "n0 n1"),
         ("no-runner", {}, {"at": 0}, "n0 n1"),
         ("not-adopted", {"state": "starting"}, {}, "n0 n1"),
         ("resuming", {"census": PodCensus(NOW)}, {}, "n0 n1"),
@@ -95,6 +99,51 @@ def test_each_running_job_is_counted_once(code, generation, takes, agents):
     view = view_of_pods(facts, set(agents.split()), NOW)
     assert {job.id: job.code for job in view.jobs} == {"Job/llama": code, "RayCluster/ray": "other-owner"}
     assert view.headline == f"{0 if code else 1} of 2 running jobs are protected"
+
+
+def facts_of(api, job, **takes):
+    pod = api.pod("rank-0", job)
+    record = PodRunRecord(member_of(pod, api.get).run, generation=SAVED)
+    published = PodJobTakes(record.job, "team", "rank-0", True, "", NOW, **takes)
+    return KubernetesFacts(list(runs_among([pod], api.get)), [record], [published], [])
+
+
+def test_a_job_is_protected_until_its_last_retry_is_used():
+    api = TableApi()
+    job = api.job(1, backoffLimit=1)
+    assert view_of_pods(facts_of(api, job), {"n0"}, NOW).jobs[0].code == ""
+    job["status"] = {"failed": 1}
+    (judged,) = view_of_pods(facts_of(api, job), {"n0"}, NOW).jobs
+    assert (judged.code, judged.evidence) == ("no-retries", "its backoffLimit of 1 is used up")
+
+
+def test_only_the_fault_of_its_own_node_counts_against_a_job():
+    api = TableApi()
+    facts = facts_of(api, api.job(1))
+    for node, code in (("n0", CANNOT_RESTORE), ("n1", "")):
+        faulty = replace(facts, node_faults={node: UnprotectedReason(CANNOT_RESTORE, "no")})
+        assert view_of_pods(faulty, {"n0"}, NOW).jobs[0].code == code
+
+
+def test_the_newest_event_is_the_verdict(tmp_path, monkeypatch):
+    api = TableApi()
+    job = api.job(1)
+    runner = fleet.KubernetesFleet(api, Settings(tmp_path), lambda: True, print)
+    runner.settings = mock.Mock()
+    monkeypatch.setattr(fleet, "open_store", lambda _: None)
+    monkeypatch.setattr(fleet.ClusterFile, "load", lambda _: mock.Mock(nodes=["n0"]))
+    monkeypatch.setattr(fleet.runtime, "time", lambda: NOW)
+    for takes in ({}, {}, {"stale_at": 1}, {}, {"cost": SaveCost(400)}):
+        monkeypatch.setattr(fleet, "read_kubernetes", lambda *_, takes=takes: facts_of(api, job, **takes))
+        runner._look()
+    assert [(event["reason"], event["type"]) for event in api.events] == [
+        ("Protected", "Normal"),
+        ("Unprotected", "Warning"),
+        ("Protected", "Normal"),
+        ("ShortGrace", "Warning"),
+    ]
+    assert "name" not in api.events[2]["metadata"], "Kubernetes would refuse the first one's name"
+    assert "a grace time of 300 s, and needs 410 s" in api.events[3]["message"]
 
 
 def test_snapshots_expire_a_week_after_the_run_unless_pinned(tmp_path, monkeypatch):

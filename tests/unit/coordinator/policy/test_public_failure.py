@@ -28,4 +28,4 @@ def test_the_view_of_slurms_jobs_hides_a_hook():
     stats.record_failure("take", HOOK_FAILED, "curl -u me:secret failed")
     fleet = SlurmFleet(Mock(), print)
     fleet.note_jobs([Mock(id="job", labels={JOB_LABEL: "7"})], {"job": Mock(stats=stats)})
-    assert [status.failure for status in fleet._statuses] == [HIDDEN]
+    assert [status.takes.failure for status in fleet._statuses] == [HIDDEN]

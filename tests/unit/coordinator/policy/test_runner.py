@@ -21,6 +21,9 @@ from cw_snapshot.coordinator.host.slurm_allocation import AllocationEndTimes
 from cw_snapshot.coordinator.policy import runner as runner_module
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.election import Election, ElectionStatus
+from cw_snapshot.coordinator.policy.fleet.metrics import fleet_families
+from cw_snapshot.coordinator.policy.fleet.outcomes import OutcomeCounter
+from cw_snapshot.coordinator.policy.fleet.view import FleetView
 from cw_snapshot.coordinator.policy.healing.decisions import Blocker
 from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue
 from cw_snapshot.coordinator.policy.jobs.discovery import running_jobs
@@ -36,6 +39,7 @@ from cw_snapshot.coordinator.policy.runner import (
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.records.directory import make_private_dir
 from cw_snapshot.coordinator.records.jobs.local import JobStore, new_record
+from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.process.launch import LaunchedTree
 from tests.support.coordinator.runner import POLICY, World
@@ -345,13 +349,15 @@ def test_alerts_and_dashboard_name_metrics_that_there_are(tmp_path: Path) -> Non
     (fabric := FabricMonitor(lambda: verdict(["spine2 -> leaf1"]))).fresh(timedelta())
     nodes = NodeMetrics(lambda: [NodeOverview("n1")], lambda: True, print)
     nodes.renew()
+    outcomes = OutcomeCounter(open_store(Settings(tmp_path)), lambda: True, print)
+    outcomes.renew()
     metrics = PolicyMetrics(
         None,
         [supervisor],
         expiries=lambda: {("node", "n1"): 1.0},
         election=election,
         fabric=fabric,
-        nodes=nodes.families,
+        nodes=lambda: [*nodes.families(), *fleet_families(FleetView([])), *outcomes.families()],
     )
     metrics.update({"a": PolicyJobState(stats=stats, refusals=("nccl",))}, {"a"})
     told = {sample.name for family in metrics.collect() for sample in family.samples}

@@ -17,7 +17,7 @@ from cw_snapshot.coordinator.host import trusted_paths
 from cw_snapshot.coordinator.policy.config.parser import PolicyFileError, parse_policy
 from cw_snapshot.coordinator.policy.config.rules import RunningJob, assign_rules
 from cw_snapshot.coordinator.policy.slurm.publishing import fleet_of
-from cw_snapshot.coordinator.policy.slurm.view import JobSnapshotStatus, by_slurms_facts, view_of
+from cw_snapshot.coordinator.policy.slurm.view import by_slurms_facts
 from cw_snapshot.coordinator.records.commands import digest_of_variables, digests_of
 from cw_snapshot.coordinator.records.slurm import local_tasks
 from cw_snapshot.coordinator.records.slurm.fleet_rules import plugin_text
@@ -238,20 +238,6 @@ def test_whether_a_script_may_still_start_a_step(script, may):
 )
 def test_gpus_are_counted(allocated, asked, gpus):
     assert slurm_queue.parse_job([*ROW[:-3], allocated, asked, "2"]).gpus == gpus
-
-
-@pytest.mark.parametrize(("nodes", "code"), [(["n1", "n2"], "no-agent"), (["n1", "n3"], "")])
-def test_a_silent_node_counts_until_the_job_has_left_it(nodes, code):
-    taken = JobSnapshotStatus("job", "7", "uid:1000", True, True, "", nodes)
-    assert view_of([JOB], FLEET, {}, [taken], {"n2"}, has_runner=True).jobs[0].code == code
-
-
-def test_another_users_label_protects_no_job():
-    for owner, protected in (("uid:1000", 1), ("uid:1001", 0)):
-        view = view_of(
-            [JOB], FLEET, {}, [JobSnapshotStatus("job", "7", owner, True, True, "")], has_runner=True
-        )
-        assert view.headline == f"{protected} of 1 running jobs are protected"
 
 
 @seeded

@@ -1,0 +1,151 @@
+"""Decides whether a running unchanged job is protected (P16), under Slurm and Kubernetes alike.
+
+The status, its page, the metrics, Events and the owner's own view all show this one verdict. A scheduler only
+supplies facts. `policy/fleet/reasons.py` has the words for each code. Times are seconds since 1970.
+
+Invariant: a job is called protected only if it would resume now.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost, needed_grace
+
+_NAMED_NODES = 3
+
+
+@dataclass(frozen=True, slots=True)
+class UnprotectedReason:
+    code: str
+    """A key of `policy/fleet/reasons.py`."""
+    evidence: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class TakeStatus:
+    """How the takes of one job of ours go: of a Slurm step, or of a run of pods."""
+
+    job: str
+    has_snapshot: bool
+    fresh_until: float = math.inf
+    failure: str = ""
+    """Why its last take has failed."""
+    refusal: str = ""
+    """Why a restore would refuse its newest snapshot."""
+    cost: SaveCost | None = None
+    """None until a take has been measured."""
+    has_handler: bool = True
+    """Whether it catches its stop signal. That is assumed unless known, since it doubles the needed grace."""
+
+
+@dataclass(frozen=True, slots=True)
+class NoticeTerms:
+    """How a job's scheduler would preempt or evict it."""
+
+    grace_seconds: float
+    restarts: bool = True
+    """Whether the scheduler starts the job again if we have not saved it."""
+    is_added: bool = False
+    """Whether that time is all ours, on top of the job's own, as a wrapped pod's `saveSeconds` are."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProtectionFacts:
+    takes: Sequence[TakeStatus] = ()
+    objection: UnprotectedReason | None = None
+    """What the scheduler or our record of the job has against it, such as that nothing would restart it."""
+    silent_nodes: str = ""
+    """The hostlist of the job's nodes without a working agent."""
+    node_faults: Mapping[str, UnprotectedReason] = field(default_factory=dict)
+    """The job's nodes that have failed their self-check."""
+    terms: NoticeTerms | None = None
+    """None if the scheduler gives this job no notices, or has not told its terms."""
+    has_runner: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class Protection:
+    reason: UnprotectedReason | None
+    """Why the job is not protected; None if it is."""
+    has_fresh_snapshot: bool
+    is_saved_at_notice: bool | None
+    """Whether a notice would cost it no work. None without notices, and until a take has been measured."""
+    needed_grace: float | None
+    """The seconds of grace time that its save needs; None until a take has been measured."""
+
+
+def protection_of(facts: ProtectionFacts, now: float) -> Protection:
+    """Return the verdict on one running job."""
+    takes = facts.takes
+    # A job's steps are saved side by side, so the slowest decides.
+    graces = [_needed_grace(take, take.cost, facts.terms) for take in takes if take.cost]
+    needed = max(graces) if takes and len(graces) == len(takes) else None
+    has_fresh_snapshot = bool(takes) and all(take.has_snapshot and now <= take.fresh_until for take in takes)
+
+    # An obstacle defeats the save at a notice too. A missing or stale snapshot does not.
+    obstacle = _obstacle(facts)
+    is_saved = False if obstacle else _fits(facts.terms, needed)
+    reason = obstacle or _why_not_fresh(takes, now) or _why_not_restarted(facts.terms, needed)
+    if not facts.has_runner:  # a job's own node still saves it, but no regular take will come
+        reason = UnprotectedReason("no-runner")
+    return Protection(reason, has_fresh_snapshot, is_saved, needed)
+
+
+def fault_among(node_faults: Mapping[str, UnprotectedReason]) -> UnprotectedReason | None:
+    """Return one reason for the failed self-checks of a job's nodes; None if there are none."""
+    if not node_faults:
+        return None
+    first = node_faults[min(node_faults)]
+    nodes = sorted(node for node, fault in node_faults.items() if fault.code == first.code)
+    more = f" and {len(nodes) - _NAMED_NODES} more" if len(nodes) > _NAMED_NODES else ""
+    return UnprotectedReason(first.code, f"{', '.join(nodes[:_NAMED_NODES])}{more}: {first.evidence}")
+
+
+def _obstacle(facts: ProtectionFacts) -> UnprotectedReason | None:
+    """Return why no snapshot would bring the job back, however new. Causes come before their effects."""
+    if facts.objection:
+        return facts.objection
+    if facts.silent_nodes:
+        return UnprotectedReason("no-agent", facts.silent_nodes)
+    if facts.node_faults:
+        return fault_among(facts.node_faults)
+    for take in facts.takes:
+        if take.failure:
+            return UnprotectedReason("takes-fail", f"{take.job}: {take.failure}")
+        if take.refusal:
+            return UnprotectedReason("not-restorable", f"{take.job}: {take.refusal}")
+    return None
+
+
+def _why_not_fresh(takes: Sequence[TakeStatus], now: float) -> UnprotectedReason | None:
+    # Also without a snapshot: a job whose first take is overdue is not young, and waiting does not help.
+    if any(now > take.fresh_until for take in takes):
+        return UnprotectedReason("overdue")
+    if not takes or not all(take.has_snapshot for take in takes):
+        return UnprotectedReason("too-young")
+    return None
+
+
+def _needed_grace(take: TakeStatus, cost: SaveCost, terms: NoticeTerms | None) -> float:
+    seconds = needed_grace(cost, has_handler=take.has_handler)
+    has_own_grace = take.has_handler and terms and terms.is_added
+    return seconds / 2 if has_own_grace else seconds  # the other half would be the handler's
+
+
+def _fits(terms: NoticeTerms | None, needed: float | None) -> bool | None:
+    if terms is None:
+        return None
+    if not terms.grace_seconds:
+        return False
+    return None if needed is None else terms.grace_seconds >= needed
+
+
+def _why_not_restarted(terms: NoticeTerms | None, needed: float | None) -> UnprotectedReason | None:
+    """With Slurm's PreemptMode=CANCEL, a preempted job comes back only if we have saved it."""
+    if terms is None or terms.restarts or _fits(terms, needed) is not False:
+        return None
+    need = "some" if needed is None else f"{math.ceil(needed)} s"
+    return UnprotectedReason("short-notice", f"it has {terms.grace_seconds:.0f} s, and needs {need}")

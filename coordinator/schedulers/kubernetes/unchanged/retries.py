@@ -1,0 +1,115 @@
+"""Tells whether a run's owner would replace an evicted pod, or would fail. Pure.
+
+An evicted pod has the condition `DisruptionTarget`, and exits with 143 once it is saved. The rules are those
+of the Job controller (kubernetes.io/docs/concepts/workloads/controllers/job), JobSet and Kubeflow.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+
+_KUEUE_LABEL = "kueue.x-k8s.io/queue-name"
+_EVICTED_STATUS = 143
+_DEFAULT_BACKOFF_LIMIT = 6
+_INDEX_FAILURES = "batch.kubernetes.io/job-index-failure-count"
+
+
+@dataclass(frozen=True, slots=True)
+class NoRetry:
+    """The finding that the next eviction would end a run."""
+
+    evidence: str
+    is_used_up: bool = False
+    """The owner has allowed retries. The pods that run now may be the last of them, and must resume."""
+
+    @property
+    def reason(self) -> UnprotectedReason:
+        return UnprotectedReason("no-retries", self.evidence)
+
+
+def why_left_alone(no_retry: NoRetry | None, owner: Any) -> UnprotectedReason | None:
+    """Return why a new run is to run as it would without us, since nothing would ever resume it.
+
+    Kueue preempts by suspending the owner, which needs no retry. So such a run is saved all the same, though
+    it is not called protected.
+    """
+    if no_retry is None or no_retry.is_used_up:
+        return None
+    is_queued = owner and _KUEUE_LABEL in (owner["metadata"].get("labels") or {})
+    return None if is_queued else no_retry.reason
+
+
+def of_job(job: Any, pod: Any) -> NoRetry | None:
+    return _job_failure(job, pod)[0]
+
+
+def of_job_set(job_set: Any, job: Any, pod: Any) -> NoRetry | None:
+    """A JobSet may make all its Jobs again when `job`, the pod's own, has failed."""
+    no_retry, failure_reason = _job_failure(job, pod)
+    policy = job_set["spec"].get("failurePolicy")
+    if no_retry is None or policy is None:
+        return no_retry
+    facts = {
+        "onJobFailureReasons": failure_reason,
+        "targetReplicatedJobs": pod["metadata"]["labels"]["jobset.sigs.k8s.io/replicatedjob-name"],
+    }
+    actions = (
+        rule["action"]
+        for rule in policy.get("rules") or ()
+        if all(fact in rule[name] for name, fact in facts.items() if rule.get(name))
+    )
+    action = next(actions, "RestartJobSet")
+    if action.endswith("IgnoreMaxRestarts"):
+        return None
+    if action == "FailJobSet":
+        return NoRetry("a rule of its failurePolicy fails the JobSet", no_retry.is_used_up)
+    restarts = job_set.get("status", {}).get("restartsCountTowardsMax", 0)
+    no_restart = _beyond("maxRestarts", policy.get("maxRestarts", 0), restarts)
+    if no_restart is None:
+        return None
+    evidence = f"{no_retry.evidence}, and {no_restart.evidence}"
+    return NoRetry(evidence, no_retry.is_used_up or no_restart.is_used_up)
+
+
+def of_pytorch_job(job: Any) -> NoRetry | None:
+    """Its `backoffLimit` counts only restarted containers, unless it is 0."""
+    spec = job["spec"]
+    if any(replica.get("restartPolicy") == "Never" for replica in spec["pytorchReplicaSpecs"].values()):
+        return NoRetry("restartPolicy is Never")
+    return NoRetry("backoffLimit is 0") if (spec.get("runPolicy") or {}).get("backoffLimit") == 0 else None
+
+
+def _job_failure(job: Any, pod: Any) -> tuple[NoRetry | None, str]:
+    """Return why an eviction would fail a Job, and the `reason` that its condition would then have."""
+    spec = job["spec"]
+    rules = (spec.get("podFailurePolicy") or {}).get("rules") or ()
+    action = next((rule["action"] for rule in rules if _matches_eviction(rule)), "Count")
+    if action == "Ignore":
+        return None, ""
+    if action != "Count":
+        return NoRetry(f"its podFailurePolicy says {action}"), "PodFailurePolicy"
+    if "backoffLimitPerIndex" in spec:
+        failures = int((pod["metadata"].get("annotations") or {}).get(_INDEX_FAILURES, 0))
+        return _beyond("backoffLimitPerIndex", spec["backoffLimitPerIndex"], failures), "FailedIndexes"
+    limit = spec.get("backoffLimit", _DEFAULT_BACKOFF_LIMIT)
+    return _beyond("backoffLimit", limit, job.get("status", {}).get("failed", 0)), "BackoffLimitExceeded"
+
+
+def _matches_eviction(rule: Any) -> bool:
+    exit_codes = rule.get("onExitCodes")
+    if exit_codes:
+        return bool((_EVICTED_STATUS in exit_codes["values"]) == (exit_codes["operator"] == "In"))
+    conditions = rule.get("onPodConditions") or ()
+    return any(
+        (condition["type"], condition.get("status", "True")) == ("DisruptionTarget", "True")
+        for condition in conditions
+    )
+
+
+def _beyond(setting: str, limit: int, used: int) -> NoRetry | None:
+    if not limit:
+        return NoRetry(f"{setting} is 0")
+    return NoRetry(f"its {setting} of {limit} is used up", is_used_up=True) if used >= limit else None

@@ -1,0 +1,80 @@
+"""That "protected" is true (P16), in the views of the administrator and of a job's owner."""
+
+from __future__ import annotations
+
+import json
+import signal
+from contextlib import suppress
+
+import pytest
+
+from tests.support.lab.slurm_site import OTHER_USER, USER
+
+pytestmark = [pytest.mark.root, pytest.mark.lab]
+SOCKETS = """
+import socket, sys, time
+role, port = sys.argv[1], 20000 + int(sys.argv[2]) % 10000
+if role == "client":
+    while (held := socket.socket()).connect_ex(("127.0.0.1", port)):
+        time.sleep(0.2)
+else:
+    listener = socket.create_server(("", port), reuse_port=True)
+    held = listener.accept()
+time.sleep(600)
+"""
+HANDLER = "srun python3 -c 'import signal, time; signal.signal(15, print); time.sleep(600)'"
+
+
+def wait_for_reasons(site, expected):
+    with suppress(AssertionError):
+        site.wait("all are judged", lambda: site.reasons() == expected, 90)
+    assert site.reasons() == expected
+
+
+def own_jobs(site, user):
+    # The capability only lets the user read the checkout.
+    as_user = f"setpriv --reuid {user} --inh-caps +dac_read_search --ambient-caps +dac_read_search"
+    document = json.loads(site.type(f"{as_user} cw-snapshot cluster status --json", "n3"))
+    return {job["id"]: job["code"] for job in document["fleet"]["jobs"]}
+
+
+@pytest.mark.quick("P16")
+def test_only_jobs_that_would_resume_are_protected_and_each_owner_sees_only_their_own(site):
+    site.write_policy(start_after="1s")
+    (site.home / "sockets.py").write_text(SOCKETS)
+    run = "python3 sockets.py {} $SLURM_JOB_ID".format
+    healthy = site.submit(HANDLER)
+    talking = site.submit(f"srun -n1 --overlap {run('server')} &\nsrun -n1 --overlap {run('client')}", "-N1")
+    colliding = site.submit(f"srun {run('server')}", "-N1", "-n2", user=OTHER_USER)
+    wait_for_reasons(site, {healthy: "", talking: "steps-talk", colliding: "not-restorable"})
+    assert own_jobs(site, USER) == {healthy: "", talking: "steps-talk"}
+    assert own_jobs(site, OTHER_USER) == {colliding: "not-restorable"}
+
+    status = site.status()
+    job = status["fleet"]["jobs"][0]
+    assert (job["has_fresh_snapshot"], job["saved_at_notice"], job["grace_seconds"]) == (True, True, 120)
+    assert job["needed_grace_seconds"] >= 20
+    assert [risk["id"] for risk in status["jobs"] if risk["level"] == "safe"] == job["job_ids"]
+    assert status["warnings"] == []
+
+
+@pytest.mark.slow
+def test_a_node_that_cannot_open_the_repository_protects_no_job(site):
+    variables = site.site.path("n2", "/etc/cw-snapshot/agent.env")
+    before = variables.read_text()
+
+    def restart_agent(text):
+        variables.write_text(text)
+        site.signal_unit("n2", "cw-snapshot-agent", signal.SIGKILL)
+        site.type("sleep 1; systemctl enable --now cw-snapshot-agent", "n2")
+
+    site.write_policy(start_after="1s")
+    try:
+        restart_agent(f"{before}\nCW_SNAPSHOT_KEY_FILE=/etc/cw-snapshot/forgotten.key\n")
+        site.wait("the status warns", lambda: "forgotten.key" in str(site.status()["warnings"]))
+        job = site.submit("srun sleep 600", "--nodelist=n2")
+        wait_for_reasons(site, {job: "node-cannot-read"})
+        assert f"slurm-test-{job}.0" not in site.runner_log, "it must run as it would without us"
+    finally:
+        restart_agent(before)
+    wait_for_reasons(site, {job: ""})
