@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -64,35 +65,30 @@ def _terms_of_qos(job: SqueueJob) -> tuple[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class SubmittedJob:
-    """A job that the same user has submitted from one of another job's nodes."""
+    """A job that another job has submitted."""
 
     number: str
     is_same_script: bool
     """Whether its name shows that it runs that other job's script."""
 
 
-def submitted_by(job: SqueueJob, since: float) -> list[SubmittedJob]:
-    """Return the jobs that this one may have submitted since a time. Slurm knows only from which host."""
-    fields = ("JobID", "Name", "SubmitTime", "RestartCnt", "AllocNodes", "State")
+def submitted_by(job: SqueueJob, sessions: Collection[int], since: float) -> list[SubmittedJob]:
+    """Return the jobs that a job's processes have submitted since a time.
+
+    They are known by their session. The host would not do: another job of the same user may run there, and
+    Slurm names it by a reverse lookup of munge's address.
+    """
+    if not sessions:
+        return []
+    fields = ("JobID", "Name", "SubmitTime", "RestartCnt", "AllocSID", "State")
     rows = slurm_queue.rows(fields, f"--user={job.uid}", "--states=all")
     own_names = {name for number, name, *_ in rows if number == str(job.number)}
-    # A requeue renews a job's SubmitTime.
-    new_rows = [
-        (number, name, host)
-        for number, name, submitted, restarts, host, state in rows
-        if submitted.isdecimal() and int(submitted) >= int(since)
-        if number != str(job.number) and restarts == "0" and state != "CANCELLED"
-    ]
-    if not new_rows:
-        return []
-    output = slurm_client.run(
-        "describe the job's nodes", "scontrol", "-o", "show", "node", job.hostlist
-    ).stdout
-    hosts = {host.partition(".")[0] for host in (*job.nodes, *re.findall(r"NodeHostName=(\S+)", output))}
     return [
         SubmittedJob(number, is_same_script=name in (*own_names, _SPOOLED_SCRIPT))
-        for number, name, host in new_rows
-        if host.partition(".")[0] in hosts
+        for number, name, submitted, restarts, session, state in rows
+        if session in map(str, sessions) and state != "CANCELLED"
+        # A requeue renews a job's SubmitTime.
+        if submitted.isdecimal() and int(submitted) >= int(since) and restarts == "0"
     ]
 
 

@@ -214,6 +214,11 @@ def catches(pid: int, signal_number: int) -> bool:
     return bool(int(status(pid)["SigCgt"], 16) >> (signal_number - 1) & 1)
 
 
+def ns_session(pid: int) -> int:
+    """Return the id of a process's session as that process sees it, in its innermost pid namespace."""
+    return int(status(pid)["NSsid"].split()[-1])
+
+
 def status_bytes(status: dict[str, str], *fields: str) -> int:
     """Return the sum in bytes of some size fields of a parsed /proc/PID/status; missing fields count as 0."""
     return 1024 * sum(int(status.get(field, "0 kB").split()[0]) for field in fields)

@@ -92,6 +92,8 @@ class JobRequeuer:
         self._log = log
         self._has_snapshot: dict[str, bool] = {}
         self._requeued_at = 0.0
+        self._sessions: list[int] = []
+        """Those of the batch script."""
 
     @property
     def has_requeued(self) -> bool:
@@ -104,7 +106,7 @@ class JobRequeuer:
         """
         job = slurm_queue.single_job(self._job.number)
         if self.has_requeued:
-            return self._yield_to_successor(job)
+            return self._yield_to_script(job)
         record = self._documents.find(self._job.number, self._job.uid)
         is_same_attempt = job and job.runs and job.attempt == self._job.attempt
         if not (job and record and is_same_attempt) or record.save == "failed":
@@ -120,18 +122,34 @@ class JobRequeuer:
             self._leave(record, "not saved; it gets Slurm's signals")
             return True
 
-        # A handler may submit a successor, which goes on from the job's own checkpoint.
-        notices = [save.state.notice for save in record.saves.values() if save.state.notice.has_handler]
-        successors = slurm_preemption.submitted_by(job, notices[0].at) if notices else []
-        if successors:
-            self._leave(record, f"not requeued, since it has submitted job {successors[0].number}")
-            self._count_own_restart(record)
-            # A stopped step's tasks would wait until Slurm requeues the job itself.
-            if any(save.state.stage is SaveStage.STOPPED for save in record.saves.values()):
-                slurm_preemption.cancel(job)
-            return True
-        self._requeue(job, record)
-        return False
+        is_replaced = self._yield_to_handler(job, record)
+        if not is_replaced:
+            self._requeue(job, record)
+        return is_replaced
+
+    def _yield_to_handler(self, job: SqueueJob, record: SlurmJobRecord) -> bool:
+        """Return whether the job has submitted a successor since its notice, and leave it to Slurm if so. The
+        successor goes on from the job's own checkpoint.
+        """
+        scripts = self._survey({BATCH: job.batch_host}).values()
+        self._sessions = [
+            number for survey in scripts for task in survey.tasks for number in task.get("sessions", ())
+        ]
+        saves = record.saves.values()
+        sessions = [*self._sessions, *(number for save in saves for number in save.sessions)]
+        since = min((save.state.notice.at for save in saves), default=runtime.time())
+        successors = slurm_preemption.submitted_by(job, sessions, since)
+        # A stopped step's tasks would wait until Slurm requeues the job itself, so it must be cancelled.
+        # That needs more evidence: a job may also submit an evaluation.
+        is_stopped = any(save.state.stage is SaveStage.STOPPED for save in saves)
+        successors = [successor for successor in successors if successor.is_same_script or not is_stopped]
+        if not successors:
+            return False
+        self._leave(record, f"not requeued, since it has submitted job {successors[0].number}")
+        self._count_own_restart(record)
+        if is_stopped:
+            slurm_preemption.cancel(job)
+        return True
 
     def _end_overdue_saves(self, record: SlurmJobRecord) -> SlurmJobRecord:
         now = runtime.time()
@@ -213,14 +231,13 @@ class JobRequeuer:
         is_saved = all(save.state.is_saved for save in record.saves.values())
         self._log(f"Slurm job {job.name}: {'saved and requeued' if is_saved else 'not saved, but requeued'}")
 
-    def _yield_to_successor(self, job: SqueueJob | None) -> bool:
+    def _yield_to_script(self, job: SqueueJob | None) -> bool:
         """Cancel the requeued job if its batch script has submitted itself again at the requeue's SIGTERM.
         Return False while the script may still do so.
         """
         if job and job.state == "COMPLETING":
             return False
-        submitted = slurm_preemption.submitted_by(self._job, self._requeued_at) if job else []
-        # To cancel a job needs more evidence than to leave it alone.
+        submitted = slurm_preemption.submitted_by(self._job, self._sessions, self._requeued_at) if job else []
         successors = [successor for successor in submitted if successor.is_same_script]
         if successors:
             slurm_preemption.cancel(self._job)

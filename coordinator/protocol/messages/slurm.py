@@ -37,6 +37,8 @@ class WrappedTask(TypedDict):
     has_handler: NotRequired[bool]
     """Whether the task's command catches SIGTERM."""
     withholds_exit: NotRequired[bool]
+    sessions: NotRequired[list[int]]
+    """The session ids of its processes; only for a batch script."""
 
 
 class StepOnNode(TypedDict):

@@ -102,6 +102,8 @@ class StepSave:
     """Whether Slurm's policy is to requeue the job in that case."""
     awaits_hooks: bool = False
     """Whether the policy runner has yet to run the policy's `before` hooks."""
+    sessions: list[int] = field(default_factory=list)
+    """The session ids in the step's first task, from which its handler may submit a successor."""
 
 
 @dataclass(slots=True)

@@ -1,4 +1,4 @@
-"""Tells whether a Slurm task handles SIGTERM. Slurm signals only a task's first process."""
+"""Tells whether a Slurm task handles SIGTERM, and by what the jobs are known that a handler may submit."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from cw_snapshot.coordinator.records.jobs.local import JobView, tree_store
 from cw_snapshot.coordinator.records.jobs.standbys import process_key
 from cw_snapshot.snapshot.kernel import orphans, procfs
 
+_MOST_PROCESSES = 64
+
 
 def trees_of_task(settings: Settings, rank: int, reaper: int, starttime: int) -> list[JobView]:
     """Return the running tree of the task with this cw-reaper; none before its adoption."""
@@ -18,10 +20,32 @@ def trees_of_task(settings: Settings, rank: int, reaper: int, starttime: int) ->
     return [view for view in running_trees if view.record.standby == process_key(reaper, starttime)]
 
 
-def has_handler(settings: Settings, rank: int, reaper: int, starttime: int) -> bool:
-    with dropping(OSError, procfs.ProcessGoneError):  # it has exited
+def _roots(settings: Settings, rank: int, reaper: int, starttime: int) -> list[int]:
+    """Return the first process of a task; none if that has exited."""
+    with dropping(OSError, procfs.ProcessGoneError):
         # A restored tree is no child of its cw-reaper.
         roots = [view.record.root_pid for view in trees_of_task(settings, rank, reaper, starttime)]
-        roots = roots or orphans.children_by_age(reaper)[:1]
-        return any(procfs.catches(root, signal.SIGTERM) for root in roots)
+        return roots or orphans.children_by_age(reaper)[:1]
+    return []
+
+
+def has_handler(settings: Settings, rank: int, reaper: int, starttime: int) -> bool:
+    """Look only at the task's first process, since Slurm signals no other."""
+    with dropping(OSError, procfs.ProcessGoneError):
+        return any(procfs.catches(root, signal.SIGTERM) for root in _roots(settings, rank, reaper, starttime))
     return False
+
+
+def sessions_of(settings: Settings, rank: int, reaper: int, starttime: int) -> list[int]:
+    """Return the session ids of a task's topmost processes. Slurm records the session that has submitted a
+    job, and torchrun gives each worker its own.
+    """
+    sessions = set()
+    pids = _roots(settings, rank, reaper, starttime)
+    for place in range(_MOST_PROCESSES):
+        if place == len(pids):
+            break
+        with dropping(OSError, procfs.ProcessGoneError):
+            sessions.add(procfs.ns_session(pids[place]))
+            pids += procfs.children(pids[place])
+    return sorted(sessions)

@@ -24,7 +24,7 @@ from cw_snapshot.coordinator.records.slurm.saves import change_save
 from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.coordinator.standby.slurm.caller import CallingTask, SingleFlightCache
-from cw_snapshot.coordinator.standby.slurm.handlers import has_handler
+from cw_snapshot.coordinator.standby.slurm.handlers import has_handler, sessions_of
 from cw_snapshot.coordinator.standby.slurm.saver_start import keep_saver
 from cw_snapshot.legacy.slurm_saves import state_of_runners_save
 
@@ -114,5 +114,15 @@ def _follow(caller: CallingTask, record: SlurmJobRecord, notice: StopNotice) -> 
     state = save.state.with_notice(own_notice)
     if state != save.state:
         change_save(caller.documents, record, step, lambda stored: stored.with_notice(own_notice))
+    if caller.facts.rank == 0 and notice.has_handler and not save.sessions:
+        _note_sessions(caller, record)
     keep_saver(caller, record, caller.documents)
     return state
+
+
+def _note_sessions(caller: CallingTask, record: SlurmJobRecord) -> None:
+    """Do this before the signal is delivered. The processes may be gone when the requeue is decided."""
+    sessions = sessions_of(caller.settings, 0, caller.peer.pid, caller.peer.starttime)
+    caller.documents.change(
+        record, lambda stored: setattr(stored.saves[caller.step.step], "sessions", sessions)
+    )

@@ -71,7 +71,7 @@ class SlurmJob:
     copy: JobCopy
     uses_srun: bool
     submitted: float
-    submit_host: str = "login"
+    submit_session: int = 1
     state: str = "PENDING"
     next_state: str = ""
     """While it is COMPLETING."""
@@ -145,9 +145,9 @@ class Controller:
         self._later(0.1, job, partial(self._schedule, job))
         return job
 
-    def submit_successor(self, job: SlurmJob, host: Machine) -> None:
+    def submit_successor(self, job: SlurmJob, session: int) -> None:
         successor = self.submit(job.copy, uses_srun=job.uses_srun)
-        successor.submit_host = host.name
+        successor.submit_session = session
         successor.predecessor = job
         self._note(job, f"submits job {successor.number}")
 

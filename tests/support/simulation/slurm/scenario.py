@@ -76,7 +76,7 @@ class SlurmScenario(TwinScenario):
         if attempt.copy.kind.handler is Handler.REQUEUES:
             job.controller.requeue(job)
         else:
-            job.controller.submit_successor(job, attempt.ranks[0].machine)
+            job.controller.submit_successor(job, attempt.ranks[0].process.pid)
 
     def _ask_if_protected(self, interruption: Interruption) -> None:
         self._with_us.grace = interruption.episode.grace

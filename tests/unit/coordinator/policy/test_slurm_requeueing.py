@@ -107,3 +107,8 @@ def test_a_script_that_submits_itself_at_the_requeue_replaces_the_job(site, is_s
     site.submitted = [SubmittedJob("8", is_same_script)]
     assert site.requeuer.advance()
     assert len(site.cancelled) == is_same_script
+
+
+def test_a_stopped_job_is_not_given_up_for_an_evaluation_that_it_has_submitted(site):
+    site.submitted = [SubmittedJob("8", is_same_script=False)]
+    assert advance(site, SaveStage.STOPPED) == "requeued"

@@ -47,19 +47,19 @@ def test_the_terms_are_those_of_the_partition_or_the_qos(monkeypatch, kind, mode
     assert slurm_preemption.terms_of(replace(RUNNING_JOB, partition=f"{kind}-{mode}")) == expected
 
 
-def test_a_successor_was_submitted_since_the_notice_from_one_of_the_jobs_nodes(monkeypatch):
+def test_a_successor_was_submitted_since_the_notice_from_one_of_the_jobs_sessions(monkeypatch):
     rows = [
-        ["7", "train", "110", "1", "login", "RUNNING"],
-        ["8", "train", "110", "0", "n1", "PENDING"],
-        ["9", "slurm_script", "110", "0", "gpu2.example", "PENDING"],
-        ["10", "report", "110", "0", "n2", "PENDING"],
-        ["11", "train", "110", "0", "login", "PENDING"],
-        ["12", "train", "90", "0", "n1", "PENDING"],
-        ["13", "train", "110", "1", "n1", "PENDING"],
-        ["14", "train", "110", "0", "n1", "CANCELLED"],
+        ["7", "train", "110", "1", "5", "RUNNING"],
+        ["8", "train", "110", "0", "41", "PENDING"],
+        ["9", "slurm_script", "110", "0", "42", "PENDING"],
+        ["10", "report", "110", "0", "42", "PENDING"],
+        ["11", "train", "110", "0", "5", "PENDING"],
+        ["12", "train", "90", "0", "41", "PENDING"],
+        ["13", "train", "110", "1", "41", "PENDING"],
+        ["14", "train", "110", "0", "41", "CANCELLED"],
     ]
-    answer(monkeypatch, rows, scontrol="NodeName=n1 NodeHostName=n1\nNodeName=n2 NodeHostName=gpu2")
-    assert slurm_preemption.submitted_by(RUNNING_JOB, 100) == [
+    answer(monkeypatch, rows)
+    assert slurm_preemption.submitted_by(RUNNING_JOB, [41, 42], 100) == [
         SubmittedJob("8", is_same_script=True),
         SubmittedJob("9", is_same_script=True),
         SubmittedJob("10", is_same_script=False),

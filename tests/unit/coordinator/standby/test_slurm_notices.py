@@ -30,6 +30,7 @@ def site(tmp_path, monkeypatch):
     made.savers = []
     made.documents.publish(FleetDocument([RULE]))
     monkeypatch.setattr(on_term, "has_handler", lambda *_: made.has_handler)
+    monkeypatch.setattr(on_term, "sessions_of", lambda *_: [41])
     monkeypatch.setattr(saver_start, "start_saver", lambda _, __, step: made.savers.append(step["step"]))
     monkeypatch.setattr(slurm_preemption, "terms_of", lambda _: slurm_preemption.PreemptionTerms(100, True))
     return made
@@ -109,6 +110,7 @@ def test_a_handler_that_exits_with_0_completes_nothing(site, by_itself):
     record_end(site.task(), 0, by_itself=by_itself)
     assert site.record.running_step("0")
     assert must_withhold(site.task(), 0)
+    assert site.record.saves["0"].sessions == [41]
 
 
 def test_a_step_that_finishes_while_its_signal_is_held_lets_its_script_go_on(site):
