@@ -43,6 +43,7 @@ policies:
     max_pause: 120s
     schedule: {{every: 1h, start_after: {start_after}}}
     triggers: [before_time_limit]
+    {more}
 """
 COUNT = """
 import itertools, os, sys, time
@@ -130,8 +131,8 @@ class SlurmSite:
     def plug(self, on: bool) -> None:
         (self.slurm.folder / "plugstack.conf").write_text(self._plugin_line * on)
 
-    def write_policy(self, start_after="1h", mode="protect", wait=90, gpu=False) -> None:
-        text = POLICY.format(start_after=start_after, mode=mode, wait=wait, gpu=str(gpu).lower())
+    def write_policy(self, start_after="1h", mode="protect", wait=90, gpu=False, more="") -> None:
+        text = POLICY.format(start_after=start_after, mode=mode, wait=wait, gpu=str(gpu).lower(), more=more)
         path = self.site.path(ADMIN, "/etc/cw-snapshot/policy.yaml")
         if not path.exists():
             path.write_text(text)

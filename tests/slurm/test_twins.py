@@ -1,0 +1,213 @@
+"""A job fares no worse than its twin: the same job, through the same events, with `--snapshot=off` (P15).
+
+The simulation tries thousands of jobs and events. These few run on a real Slurm.
+"""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.lab.slurm_site import ADMIN, ENDED, OTHER_USER, USER
+
+pytestmark = [pytest.mark.root, pytest.mark.lab]
+PROGRAM = Path(__file__).parents[1] / "support/jobs/twin.py"
+REQUEUES = "scontrol requeue $SLURM_JOB_ID"
+
+
+class Job:
+    """`twin.py` in a folder of its own."""
+
+    def __init__(self, site, handler, *options, script=""):
+        self.site = site
+        self.folder = site.home / f"job-{len(list(site.home.glob('job-*')))}"
+        self.folder.mkdir()
+        shutil.chown(self.folder, USER)
+        shutil.copy(PROGRAM, self.folder)
+        text = f"#!/bin/bash\n{script}\nsrun python3 twin.py '{handler}'\n"
+        (self.folder / "job.sh").write_text(text)
+        words = ("sbatch", "--parsable", f"--chdir={self.folder}", f"--output={site.home}/slurm-%j.out")
+        self.id = site.as_user(*words, *options, self.folder / "job.sh").strip()
+
+    def lines(self):
+        path = self.folder / "steps"
+        return [line.split() for line in path.read_text().splitlines()] if path.exists() else []
+
+    @property
+    def starts(self):
+        return len({run for run, _ in self.lines()})
+
+    @property
+    def repeated_steps(self):
+        return len(self.lines()) - len({step for _, step in self.lines()})
+
+    @property
+    def result(self):
+        path = self.folder / "result"
+        return path.read_text() if path.exists() else None
+
+    def works(self, steps=2):
+        before = len(self.lines())
+        self.site.wait(f"job {self.id} works", lambda: len(self.lines()) >= before + steps)
+
+
+def twins(site, handler, *options, script=""):
+    pair = [Job(site, handler, *options, *off, script=script) for off in ([], ["--snapshot=off"])]
+    for job in pair:
+        job.works()
+    site.wait_adopted(f"{pair[0].id}.0")
+    return pair
+
+
+def preempt_all(site):
+    """Preempt every job, and free the nodes once they have left them."""
+    nodes = f"--nodes={len(site.nodes)}"
+    urgent = site.submit("sleep 900", "--partition=urgent", "--exclusive", nodes, user=OTHER_USER)
+    site.wait("the urgent job runs", lambda: site.slurm.state(urgent) == "RUNNING", 200)
+    site.slurm.run("scancel", urgent)
+
+
+def run_to_the_end(site, *jobs):
+    """Let Slurm start what it has queued, and wait until nothing is left."""
+    for job in jobs:
+        (job.folder / "end").touch()
+    hurried = set()
+
+    def is_empty():
+        queue = site.slurm.run("squeue", "-h", f"--user={USER}", "--Format=JobID,RestartCnt,State")
+        for number, restarts, state in map(str.split, queue.splitlines()):
+            if state == "PENDING" and restarts != "0" and (number, restarts) not in hurried:
+                hurried.add((number, restarts))
+                site.restart(number)
+        return not queue.strip()
+
+    site.wait("all jobs end", is_empty, 240)
+
+
+def state_of(job):
+    state = job.site.slurm.state(job.id)
+    assert state in ENDED
+    return state
+
+
+@pytest.fixture
+def grace(site):
+    yield lambda seconds: site.slurm.run("scontrol", "update", "PartitionName=main", f"GraceTime={seconds}")
+    site.slurm.run("scontrol", "update", "PartitionName=main", "GraceTime=120")
+
+
+@pytest.mark.quick("P15")
+def test_handlers_run_after_a_save_that_needs_no_runner(site):
+    leaves, leaves_twin = twins(site, "rm scratch")
+    requeues, requeues_twin = twins(site, REQUEUES)
+    submits, submits_twin = twins(site, "sbatch --snapshot=off job.sh")
+    jobs = (leaves, leaves_twin, requeues, requeues_twin, submits, submits_twin)
+    site.signal_unit(ADMIN, "cw-snapshot-policy", signal.SIGKILL)
+    preempt_all(site)
+    assert all((job.folder / "signalled").exists() for job in jobs)
+    run_to_the_end(site, *jobs)
+
+    # The handler's exit has completed the twin before its work was done.
+    assert (state_of(leaves_twin), leaves_twin.result) == ("COMPLETED", None)
+    assert leaves.result == requeues.result == submits.result == requeues_twin.result == submits_twin.result
+    assert leaves.result.count("\n") == 1
+    assert (leaves.starts, requeues.starts, submits.starts) == (1, 1, 2)
+    assert [job.repeated_steps for job in jobs] == [0] * len(jobs)
+    assert {state_of(job) for job in jobs} == {"COMPLETED"}
+
+
+def test_after_a_failed_save_the_jobs_own_checkpoint_wins_over_an_old_snapshot(site):
+    ours, twin = twins(site, REQUEUES)
+    site.take(f"{ours.id}.0")
+    ours.works(10)
+    repository = site.folder / "repo"
+    unmounted = repository.rename(site.folder / "unmounted")
+    repository.touch()
+    try:
+        preempt_all(site)
+    finally:
+        repository.unlink()
+        unmounted.rename(repository)
+    run_to_the_end(site, ours, twin)
+
+    assert ours.result == twin.result is not None
+    assert ours.repeated_steps == twin.repeated_steps == 0
+    assert "starting from the top" in site.output(ours.id)
+    assert f"{ours.id}.0 " in site.type("cw-snapshot list")
+
+
+@pytest.mark.slow
+def test_a_late_save_leaves_the_handler_half_of_its_grace_time(site, grace):
+    grace(40)
+    ours, twin = twins(site, REQUEUES)
+    site.take(f"{ours.id}.0")
+    # The save waits for ever for an operation that holds the job.
+    holder = f"""
+from cw_snapshot.coordinator.config.settings import load_settings
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
+import os, time
+with ClusterJobStore.of(load_settings(os.environ, {{}})).lock("slurm-test-{ours.id}.0"):
+    print("held", flush=True)
+    while not os.path.exists("{ours.folder}/signalled") and os.path.exists("{ours.folder}"):
+        time.sleep(0.2)
+"""
+    (site.home / "hold.py").write_text(holder)
+    site.type(f"timeout 100 {sys.executable} {site.home}/hold.py >{site.home}/held 2>&1 &")
+    site.wait("it is held", lambda: "held" in (site.home / "held").read_text())
+    preempt_all(site)
+    delay = (ours.folder / "signalled").stat().st_mtime - (twin.folder / "signalled").stat().st_mtime
+    assert 5 < delay <= 20
+    run_to_the_end(site, ours, twin)
+    assert ours.result == twin.result is not None
+    assert ours.repeated_steps == 0
+
+
+@pytest.mark.slow
+def test_a_script_that_submits_itself_at_sigterm_runs_once(site, grace):
+    grace(20)
+    script = "trap 'sbatch --snapshot=off job.sh; exit' TERM; srun() { command srun \"$@\" & wait; }"
+    ours = Job(site, "", script=script)
+    ours.works()
+    site.wait_adopted(f"{ours.id}.0")
+    preempt_all(site)
+    site.wait("its successor replaces it", lambda: site.slurm.state(ours.id) == "CANCELLED", 30)
+    run_to_the_end(site, ours)
+    assert ours.result.count("\n") == 1
+
+
+@pytest.mark.slow
+def test_a_resumed_job_that_deletes_a_checkpoint_twice_starts_once_from_the_top(site):
+    ours, twin = twins(site, "")
+    for job in (ours, twin):
+        (job.folder / "strict").touch()
+    ours.works(45)
+    site.take(f"{ours.id}.0")
+    ours.works(45)
+    site.lose(site.slurm.facts(ours.id)["NodeList"])
+    run_to_the_end(site, ours, twin)
+
+    assert "FileNotFoundError" in site.output(ours.id)
+    assert "before it had regained" in site.output(ours.id)
+    assert ours.result == twin.result is not None
+    assert state_of(ours) == state_of(twin) == "COMPLETED"
+    first_steps = {run: int(step) for run, step in reversed(ours.lines())}
+    assert max(first_steps.values()) > 80, "its newest checkpoint was not put back"
+
+
+@pytest.mark.slow
+def test_hooks_run_on_the_runners_machine(site):
+    log = site.home / "hooks"
+    hooks = {name: [f"echo {name} $(hostname) >>{log}"] for name in ("before", "after")}
+    site.write_policy(more=f"hooks: {hooks}")
+    ours = Job(site, "")
+    ours.works()
+    site.wait_adopted(f"{ours.id}.0")
+    preempt_all(site)
+    site.wait("both have run", lambda: "after" in log.read_text(), 30)
+    assert log.read_text() == f"before {ADMIN}\nafter {ADMIN}\n"
+    run_to_the_end(site, ours)
+    assert (ours.starts, ours.repeated_steps) == (1, 0)
