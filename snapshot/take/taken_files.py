@@ -36,6 +36,7 @@ from cw_snapshot.snapshot.files import locked_files
 from cw_snapshot.snapshot.files import records as file_records
 from cw_snapshot.snapshot.files.access import access_modes
 from cw_snapshot.snapshot.files.container import standby_libraries
+from cw_snapshot.snapshot.files.container.areas import is_unchanged_job
 from cw_snapshot.snapshot.files.container.changes_take import TakenChanges
 from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.descriptors import folder_positions
@@ -66,6 +67,8 @@ from cw_snapshot.snapshot.tree_metadata import (
 
 _MOST_ENVIRONMENTS = 8
 """How many processes' environments are read. The root's is not enough: a launch script may set variables."""
+_HANDLERS_CARRY_SIZE = 256 << 20
+"""The least `carry_size` of a save. The job stays paused anyway."""
 
 
 class TakenFiles:
@@ -76,13 +79,22 @@ class TakenFiles:
     :param goes_on: the job keeps running after the take.
     :param carry_size: how many bytes of large files that the job writes may be copied into the snapshot. None
         for a migration: its job does not run on here, so we need not detect later writes to those files.
+    :param has_handler: the tree's root process handles SIGTERM.
     """
 
-    def __init__(self, root: Root, *, goes_on: bool, carry_size: int | None = None) -> None:
+    def __init__(
+        self, root: Root, *, goes_on: bool, carry_size: int | None = None, has_handler: bool = False
+    ) -> None:
         self._root = root
         self._goes_on = goes_on
         self._migrates = carry_size is None
-        self._write_protects = goes_on and not self._migrates
+        self._is_save = not goes_on and not self._migrates and is_unchanged_job(root)
+        """Whether the job's clean-up runs after the take, when its scheduler ends it."""
+        # A saved job gets its signal, so its handler may still write to the files that it has open.
+        self._may_write_later = goes_on or (self._is_save and has_handler)
+        self._write_protects = self._may_write_later and not self._migrates
+        if self._is_save and has_handler:
+            carry_size = max(carry_size or 0, _HANDLERS_CARRY_SIZE)
 
         # Each of these handles one kind of file.
         self._large_files = LargeFiles(root, carry_size or 0)
@@ -146,6 +158,8 @@ class TakenFiles:
         pids = [member.pid for member in tree.living]
         if self._temporary is None:
             self._temporary = TemporaryFiles(self._root, pids, job.uid, job.began, job.shared_folders)
+            if self._is_save:
+                self._temporary.add_scratch(pids, self._used_paths)
             for pid in pids[:_MOST_ENVIRONMENTS]:
                 variables = environment_of(pid)
                 self._path_variables |= path_variables(
@@ -229,7 +243,7 @@ class TakenFiles:
                 self._root,
                 outputs=outputs,
                 began=job.began,
-                goes_on=self._goes_on,
+                goes_on=self._may_write_later,
                 inputs=self._inputs,
             )
         self._note_folders(images)

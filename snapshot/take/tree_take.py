@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import errno
 import os
+import signal
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext, suppress
 from datetime import timedelta
@@ -137,7 +138,9 @@ class TreeTake:
         self._memory = TakenMemory()
         self._processes: list[ProcessJson] = []
         self._root_facts: describe.RootProcessInfo | None = None
-        self._files = TakenFiles(self._root_dir, goes_on=limits.pause is not None, carry_size=carry_size)
+        goes_on = limits.pause is not None
+        has_handler = not goes_on and procfs.catches(tree.root.pid, signal.SIGTERM)
+        self._files = TakenFiles(self._root_dir, goes_on=goes_on, carry_size=carry_size, has_handler=has_handler)
         self._tuning = TuningCapture()
 
         # What `open` sets up for the pause.

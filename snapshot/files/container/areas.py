@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 
 from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES
-from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ForeignLinkError, stat_path
 from cw_snapshot.snapshot.kernel.mounts import Mount, parse_mounts
 from cw_snapshot.snapshot.kernel.procfs import PROC
@@ -29,6 +29,13 @@ WRAPPED_POD_MOUNT = "/.cw-snapshot"
 warning about files that are left out, so all its disk-backed emptyDirs are stored. This does not extend to
 memory-backed emptyDirs, which is where credentials are kept.
 """
+
+
+def is_unchanged_job(root: Root) -> bool:
+    """Return whether a root folder is that of a task of the Slurm plugin, or of a wrapped pod."""
+    if not isinstance(root, ContainerRoot):
+        return False
+    return root.is_nodes or any(mount.point == WRAPPED_POD_MOUNT for mount in parse_mounts(root.mountinfo))
 
 
 def innermost(path: str, folders: Collection[str]) -> str:

@@ -70,11 +70,11 @@ def locations_of(environments: Iterable[Mapping[str, str]], root: Root) -> list[
         with suppress(OSError):  # the job can't use it either
             path = resolve(tmpdir, root)
             if path != "/" and not f"{path}/".startswith(KERNEL_FS_PREFIXES):
-                of_batch_job = _has_batch_job_id(path, variables)
+                of_batch_job = has_batch_job_id(path, variables)
                 locations.setdefault(path, TemporaryLocation(path, basename(tmpdir), of_batch_job))
     return list(locations.values())
 
 
-def _has_batch_job_id(path: str, variables: Mapping[str, str]) -> bool:
+def has_batch_job_id(path: str, variables: Mapping[str, str]) -> bool:
     job_ids = {variables.get(name, "").partition(".")[0] for name in _BATCH_IDS}
     return not job_ids.isdisjoint(_NUMBER_IN_PATH.findall(path))

@@ -31,10 +31,10 @@ from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 from cw_snapshot.snapshot.files.container import areas
 from cw_snapshot.snapshot.files.container.changes_format import SET_ID
 from cw_snapshot.snapshot.files.contents import FileContents
-from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.records import FileRecord, is_volatile, is_within
 from cw_snapshot.snapshot.files.take.file_capture import PauseSpentError
 from cw_snapshot.snapshot.files.take.large_files import copy_budget
-from cw_snapshot.snapshot.files.take.required_paths import TEMPORARY_KEY, RequiredPath, inspect_paths
+from cw_snapshot.snapshot.files.take.required_paths import TEMPORARY_KEY, PathKind, RequiredPath, inspect_paths
 from cw_snapshot.snapshot.files.temporary import left_files, listing, memory_search
 from cw_snapshot.snapshot.files.temporary.copies import TemporaryCopies
 from cw_snapshot.snapshot.files.temporary.findings import doubts, left_behind, maybe_stale
@@ -42,6 +42,7 @@ from cw_snapshot.snapshot.files.temporary.listing import ListedEntry, TemporaryL
 from cw_snapshot.snapshot.files.temporary.locations import environment_of, locations_of
 from cw_snapshot.snapshot.files.temporary.ownership import COMPILE_CACHE, TemporaryFileOwnership
 from cw_snapshot.snapshot.files.temporary.places import find_places
+from cw_snapshot.snapshot.files.temporary.scratch import ScratchSearch
 from cw_snapshot.snapshot.files.temporary.selection import (
     MOST_BYTES,
     fitting_the_pause,
@@ -86,11 +87,12 @@ class TemporaryFiles:
 
         # Where to look, and what has been found there.
         locations = self.access.call(partial(locations_of, [*map(environment_of, pids)], root))
-        if isinstance(root, ContainerRoot):  # a container's own files are all stored
-            container_areas = areas.of_container(root)
-            locations = [location for location in locations if not container_areas.is_stored(location.path)]
+        # A container's own files are all stored.
+        self._areas = areas.of_container(root) if isinstance(root, ContainerRoot) else None
+        locations = [location for location in locations if not self._is_containers(location.path)]
         self._ownership = TemporaryFileOwnership(locations, root, uid, began, shared)
         self.tmpdirs = self._ownership.tmpdirs
+        """The job's TMPDIRs, and after :meth:`add_scratch` its scratch files and folders."""
         self._copies = TemporaryCopies(root)
         self._listing = TemporaryListing()
         self._listing_done: Future[None] | None = None
@@ -108,6 +110,18 @@ class TemporaryFiles:
         self.findings: list[Finding] = []
 
     # -- before the pause ---------------------------------------------------------------
+
+    def add_scratch(self, pids: Collection[int], held: Collection[str]) -> None:
+        """Store the job's scratch too (:mod:`.scratch`). The parameters are as in :meth:`survey`."""
+
+        def is_covered(path: str) -> bool:
+            overlaps = (is_within(path, tmpdir) or is_within(tmpdir, path) for tmpdir in self.tmpdirs)
+            is_temporary = is_volatile(f"{path}/") or any(overlaps)
+            return is_temporary or path in self._shared or self._is_containers(path)
+
+        paths = ScratchSearch(self.access, self._uid, self._began, held, is_covered).run(pids)
+        self._ownership.own.update(paths)
+        self.tmpdirs = [*self.tmpdirs, *paths]
 
     def survey(self, pids: Collection[int], held: Collection[str]) -> None:
         """Find the running job's files, and predict what will be left behind. No file is read.
@@ -214,7 +228,10 @@ class TemporaryFiles:
 
         :param needed, files: what the job has open.
         """
-        places = [*self._places, *needed]
+        # The folder around scratch is not made again: it has other files, which the snapshot lacks.
+        around = {dirname(path) for path in self.tmpdirs if path not in self._ownership.tmpdirs}
+        around -= {place.path for place in needed}
+        places = [*(RequiredPath(path, PathKind.ABOVE, listed=True) for path in around), *self._places, *needed]
         return inspect_paths(
             places,
             self._root,
@@ -241,6 +258,9 @@ class TemporaryFiles:
         }
 
     # -- steps --------------------------------------------------------------------------
+
+    def _is_containers(self, path: str) -> bool:
+        return self._areas is not None and self._areas.is_stored(path)
 
     def _update_listing(self) -> None:
         """List the job's own entries and the candidates, with all below them, into `_listing`."""
