@@ -37,6 +37,7 @@ from cw_snapshot.coordinator.host.signals import InterruptedBySignalError
 from cw_snapshot.coordinator.operations import failures, incarnations
 from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
 from cw_snapshot.coordinator.operations.executor import Executor, RestorePlacement
+from cw_snapshot.coordinator.operations.on_nodes import late_nodes
 from cw_snapshot.coordinator.operations.on_nodes.agents import ConnectedAgents
 from cw_snapshot.coordinator.operations.on_nodes.inner_connections import without_inner_connections
 from cw_snapshot.coordinator.operations.on_nodes.restore_placement import place_on_nodes
@@ -536,6 +537,9 @@ class ClusterExecutor(Executor):
             # COMPLETE, then keeps its tree, so we kill all trees. Before that order, the nodes do so.
             kill_errors = self._kill_resumed_trees(job, placed) if outcome is BarrierOutcome.LOST else {}
             raise failures.restore_error(job, done, kill_errors) from done.raised
+
+    def await_late_nodes(self, job: str, error: CwError) -> bool:
+        return late_nodes.await_late_nodes(job, error, self.cluster.only(self.nodes))
 
     def _kill_resumed_trees(self, job: str, placed: RestorePlacement) -> dict[str, str]:
         """Kill the trees of a failed restore. Return why that has failed, for each node where it has."""

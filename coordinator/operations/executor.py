@@ -349,6 +349,10 @@ class Executor(ABC):
         :param snapshot: the id of the snapshot if it was committed; otherwise empty.
         """
 
+    def await_late_nodes(self, job: str, error: CwError) -> bool:
+        """After a failed restore, wait for the nodes that are only late. Return whether to try again."""
+        return False
+
     def set_up_mirror(self, job: str) -> list[str]:
         """Set up the mirror of a running job, if it has one. Return a note if that failed.
 

@@ -15,6 +15,7 @@ would make future takes of the restored job fail.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -50,6 +51,9 @@ from cw_snapshot.storage.write.refusing_broker import RefusingBroker
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.records.operation_types import OperationDetails
 
+_MOST_LATE_NODES = 2
+"""How often a restore begins again because a node was late."""
+
 
 class OriginalRunsError(CwError):
     """The processes from which snapshot {snapshot} was taken still run, under pid {pid}. A restored copy
@@ -78,6 +82,25 @@ def restore(
     :raises CwError: with exit code 3 before anything was made, for example because an earlier incarnation
         runs. After any other error but RestoreInDoubtError, no tree is left.
     """
+    attempt = partial(_attempt, request, executor, repository, progress, plan_only=plan_only)
+    for _ in range(0 if plan_only else _MOST_LATE_NODES):
+        try:
+            return attempt()
+        except CwError as error:
+            # The job is down, so a wait costs it less than a failure does.
+            if not executor.await_late_nodes(request.snapshot.job, error):
+                raise
+    return attempt()
+
+
+def _attempt(
+    request: RestoreRequest,
+    executor: Executor,
+    repository: Repository,
+    progress: ProgressSink,
+    *,
+    plan_only: bool,
+) -> RestoreReport:
     if request.files is FilePolicy.REDIRECT and request.redirect_to is None:
         raise UsageError(what="--files redirect needs a folder")
     executor.store.refuse_if_running(request.snapshot.job)

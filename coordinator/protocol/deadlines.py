@@ -40,6 +40,8 @@ GO = 10 * _SECOND
 """Time for a tree to resume."""
 LATE_AGENT = 15 * _SECOND
 """The longest that a recovery keeps asking a silent agent, if its tree still renews its lease."""
+LATE_RESTORE = 30 * _SECOND
+"""How long a restore waits for a node that is up, once that has missed the usual limit of 10 or 15 s."""
 NIC_USE = 30 * _SECOND
 """Time for an agent to ask all net plugins of its node, which may be stopped, whether they use a NIC."""
 NIC_MARKS = 2 * _SECOND

@@ -80,6 +80,9 @@ _OF_THE_POLICY = {
     "lease-lost-and-armed-again": story(
         Setup(lease=8), _DEATH, at(0, "restart_daemon", "n3", lasts=40), at(32, "look"), seconds=100
     ),
+    "spare-is-half-a-minute-late-in-the-restore": story(
+        _PLAIN, _DEATH, before("recover", "fetch", at(0, "stall_daemon", "n3", lasts=30)), seconds=50
+    ),
     "runner-dies-in-recovery": story(
         _PLAIN, _DEATH, before("recover", "fetch", at(0, "restart_daemon", "head1"))
     ),
@@ -240,6 +243,14 @@ _OF_TAKES = {
         types(5, "take job --name a/b"),
         types(6, "restore latest:job --nodes n3,n4"),
         seconds=8,
+    ),
+    "node-is-half-a-minute-late-for-a-restore": story(
+        _BY_HAND,
+        _DEATH,
+        at(1, "run_out_of_memory", "n1"),
+        at(6, "stall_daemon", "n3", lasts=30),
+        types(6, "restore latest:job --nodes n1,n3 --assume-dead n2"),
+        seconds=50,
     ),
     "take-is-interrupted": story(
         _BY_HAND,
