@@ -27,6 +27,7 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, with_allocation_labels
 from cw_snapshot.coordinator.node.jobs import start_checks
 from cw_snapshot.coordinator.node.jobs.containers import container_of, target_of
+from cw_snapshot.coordinator.node.launch_plan import LaunchOptions, plan_launch
 from cw_snapshot.coordinator.node.local_socket import peer_of
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.jobs.ids import shorten_id
@@ -50,7 +51,6 @@ from cw_snapshot.coordinator.recovery.resume.other_runs import NewRun
 from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES, parse
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
-from cw_snapshot.snapshot.gpu.environment import for_snapshots
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.runtimes.slurm_tasks import step_of
 from cw_snapshot.storage.format.commit import Commit
@@ -216,11 +216,8 @@ class StandbyClient:
         JSON objects that a job's record stores.
         """
         gpu = self.request.gpu
-        environment = self.environment
-        gpu_variables = for_snapshots(self.job, self.request.tree, environment) if gpu else {}
-        findings = start_checks.in_container(
-            self.peer.pid, self.settings, environment | gpu_variables, gpu=gpu
-        )
+        plan = plan_launch(LaunchOptions(self.job, self.request.tree, gpu), self.environment)
+        findings = start_checks.in_container(self.peer.pid, self.settings, plan, gpu=gpu)
         return to_record(self.job, findings, strict=False)
 
     def own_tree(self) -> JobView | None:

@@ -16,7 +16,7 @@ from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.node.gpu.stored_verdicts import THIS_NODE, holding_here
 from cw_snapshot.coordinator.node.jobs.set_aside import put_back_in_container
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
-from cw_snapshot.coordinator.node.same_step.injection import with_hooks, zone_variables
+from cw_snapshot.coordinator.node.launch_plan import LaunchOptions, apply_plan, plan_launch
 from cw_snapshot.coordinator.policy.jobs.starts import mirror_policy, same_step_policy
 from cw_snapshot.coordinator.protocol.messages.mirror import AUTO_BUDGET, with_mirror
 from cw_snapshot.coordinator.protocol.messages.same_step import with_same_step
@@ -27,11 +27,8 @@ from cw_snapshot.coordinator.records.jobs.local import new_record
 from cw_snapshot.coordinator.records.jobs.standbys import Standby, container_log
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES
-from cw_snapshot.coordinator.standby.service import clock_library_for, libraries_for
+from cw_snapshot.coordinator.standby.service import mounted_files
 from cw_snapshot.errors import CwError, UsageError
-from cw_snapshot.snapshot import wall_clock
-from cw_snapshot.snapshot.gpu.environment import with_libraries
-from cw_snapshot.snapshot.kernel import rseq
 from cw_snapshot.snapshot.process.launch import LaunchedTree, host_pid
 
 
@@ -176,22 +173,15 @@ def _variables(
     :param early: whether to set NCCL_RUNTIME_CONNECT=0 for a GPU job. True only if the agents of all trees
         can set it, because ranks that differ in it hang.
     """
-    variables = caller.environment | rseq.job_variables(caller.environment)
-    labels = with_mirror(with_same_step(caller.request.labels | gpu, on=hook), mirror)
-    variables = with_hooks(variables, labels, caller.request.folder)
+    request = caller.request
+    labels = with_mirror(with_same_step(request.labels | gpu, on=hook), mirror)
+    zone = ""
     if mirror:
         from cw_snapshot.coordinator.standby import peers
 
-        variables |= zone_variables(labels, peers.zone_of_node(caller))
-    if caller.request.hide_gap:
-        variables[wall_clock.VARIABLE] = caller.request.hide_gap
-    if variables.get(wall_clock.VARIABLE):
-        library = clock_library_for(caller.peer.pid, caller.request.folder, caller.settings)
-        variables = wall_clock.with_library(variables, library)
-    if not caller.request.gpu:
-        return variables
-    for name, text in choice.job_variables(caller.job, caller.request.tree, variables, labels).items():
-        if name == "NCCL_RUNTIME_CONNECT" and not early:
-            continue
-        variables[name] = text
-    return with_libraries(variables, libraries_for(caller.peer.pid, caller.request.folder, caller.settings))
+        zone = peers.zone_of_node(caller)
+    options = LaunchOptions(
+        caller.job, request.tree, request.gpu, labels, request.hide_gap, zone=zone, connects_early=early
+    )
+    plan = plan_launch(options, caller.environment)
+    return apply_plan(plan, labels, mounted_files(caller.peer.pid, request.folder, caller.settings))

@@ -13,6 +13,7 @@ from cw_snapshot.coordinator.config.open_repository import repository_url
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.cache.agent_cache import AgentCache
 from cw_snapshot.coordinator.node import local_socket
+from cw_snapshot.coordinator.node.launch_plan import MountedFiles
 from cw_snapshot.coordinator.node.quotas.connections import SocketLimits
 from cw_snapshot.coordinator.node.quotas.slots import SlotLimit
 from cw_snapshot.coordinator.node.same_step.injection import publish_hook
@@ -56,6 +57,13 @@ def serve_standbys(folder: Path, settings: Settings, node: str | None) -> None:
     install_standby(folder)
     publish_hook(folder)
     LibraryBuilds.publish(make_private_dir(builds_registry(settings.state_dir)), folder, native_dir())
+
+
+def mounted_files(pid: int, folder: Path, settings: Settings) -> MountedFiles:
+    """Return where the container of this standby sees our files, given where it has mounted our folder."""
+    return MountedFiles(
+        folder, lambda: libraries_for(pid, folder, settings), lambda: clock_library_for(pid, folder, settings)
+    )
 
 
 def libraries_for(pid: int, folder: Path, settings: Settings) -> Path:

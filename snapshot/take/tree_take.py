@@ -140,7 +140,9 @@ class TreeTake:
         self._root_facts: describe.RootProcessInfo | None = None
         goes_on = limits.pause is not None
         has_handler = not goes_on and procfs.catches(tree.root.pid, signal.SIGTERM)
-        self._files = TakenFiles(self._root_dir, goes_on=goes_on, carry_size=carry_size, has_handler=has_handler)
+        self._files = TakenFiles(
+            self._root_dir, goes_on=goes_on, carry_size=carry_size, has_handler=has_handler
+        )
         self._tuning = TuningCapture()
 
         # What `open` sets up for the pause.

@@ -14,11 +14,12 @@ import msgspec
 import pytest
 
 from cw_snapshot.coordinator.dataplane.manifests import metadata_of_tree
+from cw_snapshot.coordinator.policy.slurm.publishing import plugin_text
 from cw_snapshot.coordinator.records.commands import digest_of_variables
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
-from cw_snapshot.coordinator.records.slurm.fleet_rules import RULES_FILE, plugin_text
+from cw_snapshot.coordinator.records.slurm.fleet_rules import RULES_FILE
 from cw_snapshot.coordinator.records.store.directory import DirectoryStore
 from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
 from cw_snapshot.coordinator.recovery.resume.attempts import resume

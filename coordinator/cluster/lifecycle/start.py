@@ -17,7 +17,6 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.resource_limits import callers_limits
 from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, with_allocation_labels
 from cw_snapshot.coordinator.host.trusted_paths import warn_once
-from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.node.jobs.secret_variables import with_net_key, without_store_keys
 from cw_snapshot.coordinator.protocol.messages.mirror import with_mirror
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
@@ -25,9 +24,7 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobS
 from cw_snapshot.coordinator.records.jobs.local import now_text
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.errors import CwError, UsageError
-from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.files.later.mentions import path_variables
-from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES
 from cw_snapshot.snapshot.process.attributes import inherited
 
 if TYPE_CHECKING:
@@ -229,15 +226,14 @@ def _start_requests(
     environment: Mapping[str, str],
 ) -> dict[str, wire.StartRequest]:
     """Return the request for each node. `networks` has what :func:`job_addresses` says of each."""
-    from cw_snapshot.coordinator.node.same_step.injection import zone_variables
-
     _, first_node_addresses = networks[record.nodes[0]]
     master = first_node_addresses[0]
     requests = {}
     for tree, node in enumerate(record.nodes):
         interface, _ = networks[node]
-        requests[node] = _start_request(request, record, tree, master, interface, environment)
-        requests[node].environment.update(zone_variables(record.labels, zones.get(node, "")))
+        requests[node] = _start_request(
+            request, record, tree, master, interface, environment, zones.get(node, "")
+        )
     return requests
 
 
@@ -248,23 +244,21 @@ def _start_request(
     master: str,
     interface: str,
     environment: Mapping[str, str],
+    zone: str = "",
 ) -> wire.StartRequest:
     from cw_snapshot.coordinator.node.jobs.start import job_environment
+    from cw_snapshot.coordinator.node.launch_plan import plan_launch
 
     variables = job_environment(
         environment, nnodes=len(record.nodes), node_rank=rank, address=master, port=_DEFAULT_PORT
     )
     for variable in _INTERFACE_VARIABLES:
         variables.setdefault(variable, interface)
-    if request.gpu:
-        variables |= choice.job_variables(request.job, rank, variables, request.labels)
-        variables[WANTS_LIBRARIES] = "1"
-    if request.hide_gap:
-        variables[wall_clock.VARIABLE] = request.hide_gap
+    options = replace(request.launch_options(rank), zone=zone)
     return wire.StartRequest(
         job=request.job,
         command=request.command,
-        environment=variables,
+        environment=plan_launch(options, variables),
         folder=str(request.folder.absolute()),
         user=request.user or "",
         labels=request.labels,

@@ -1,4 +1,4 @@
-"""Build a new job's environment variables, and start its processes on this node."""
+"""Give a new job its rendezvous variables, and start its processes on this node."""
 
 from __future__ import annotations
 
@@ -17,21 +17,17 @@ from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.host.dropped_errors import log_dropped
 from cw_snapshot.coordinator.host.resource_limits import callers_limits
 from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, step_daemon, with_allocation_labels
-from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.node.jobs import set_aside, start_checks
 from cw_snapshot.coordinator.node.jobs.secret_variables import without_store_keys
 from cw_snapshot.coordinator.node.jobs.stdin import NO_INPUT, JobInput
-from cw_snapshot.coordinator.node.same_step.injection import with_hooks
+from cw_snapshot.coordinator.node.launch_plan import LaunchOptions, apply_plan, plan_launch
 from cw_snapshot.coordinator.records.directory import job_lock
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, new_record
 from cw_snapshot.coordinator.records.jobs.start_findings import to_record
 from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.errors import UsageError
-from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.files.later.mentions import path_variables
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, with_libraries
-from cw_snapshot.snapshot.kernel import rseq
 from cw_snapshot.snapshot.native import program
 from cw_snapshot.snapshot.process.attributes.inherited import InheritedSettings
 from cw_snapshot.snapshot.process.launch import JobUser, find_user, kill_tree, launch_job
@@ -82,6 +78,9 @@ class StartRequest:
     """The resource limits, priorities and the like that the job gets instead of inheriting the agent's."""
     needs_mirror: bool = False
     """The user has asked for the mirror, and not only a policy. So a node without one refuses the start."""
+
+    def launch_options(self, tree: int = 0) -> LaunchOptions:
+        return LaunchOptions(self.job, tree, self.gpu, self.labels, self.hide_gap)
 
 
 def is_torchrun(command: Sequence[str]) -> bool:
@@ -152,8 +151,7 @@ def start_job(store: JobStore, request: StartRequest, environment: Mapping[str, 
     variables = job_environment(
         environment, nnodes=1, node_rank=0, address="127.0.0.1", port=free_port(store.folder(request.job))
     )
-    if request.gpu:
-        variables |= choice.job_variables(request.job, 0, variables, request.labels)
+    variables = plan_launch(request.launch_options(), variables)
     findings = [*request.findings, *start_checks.on_node(variables, gpu=request.gpu)]
     recorded_findings = to_record(request.job, findings, strict=request.strict)
     return start_tree(store, request, variables, TreePosition(), recorded_findings)
@@ -180,7 +178,7 @@ def start_tree(
 ) -> JobRecord:
     """Start a job's tree on this node.
 
-    :param environment: the job's environment. The variables of its user, such as HOME, are added here.
+    :param environment: the job's launch plan. The variables of its user, such as HOME, are added here.
     :param findings: what the checks before the start have found, to keep in the tree's record. A job on
         several nodes keeps them in the coordinator's record instead.
     :raises JobRunsError: a job of that id runs here.
@@ -195,12 +193,7 @@ def start_tree(
         ranks = [str(request.nproc_per_node), str(place.node_rank), str(place.nnodes)]
         command = [program("cw-ranks"), *ranks, "--", *command]
 
-    if request.gpu or WANTS_LIBRARIES in environment:
-        environment = with_libraries(environment)
-    if request.hide_gap:
-        environment = {**environment, wall_clock.VARIABLE: request.hide_gap}
-    environment = wall_clock.with_library(environment)
-    environment = with_hooks(environment, request.labels)
+    environment = apply_plan(environment, request.labels)
 
     user = None if request.user is None else find_user(request.user)
     caller = caller_context.current  # set if the agent runs this for an ordinary user
@@ -219,7 +212,7 @@ def start_tree(
         with callers_limits():
             launched = launch_job(
                 command,
-                environment=_user_environment(environment, user) | rseq.job_variables(environment),
+                environment=_user_environment(environment, user),
                 folder=folder,
                 log=log,
                 status=status,

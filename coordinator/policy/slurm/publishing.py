@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from itertools import product
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
 from cw_snapshot.coordinator.cluster.slurm_steps import ANSWER_TIME
+from cw_snapshot.coordinator.node.launch_plan import shared_variables
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import JobRules, rules_of
 from cw_snapshot.coordinator.protocol.messages.slurm import SLURM_RULES, SlurmRulesQuestion
@@ -14,7 +16,6 @@ from cw_snapshot.coordinator.records.slurm.fleet_rules import (
     FleetDocument,
     FleetRule,
     SaveOptions,
-    plugin_text,
 )
 from cw_snapshot.errors import CwError
 
@@ -67,6 +68,26 @@ def _patterns(selector_field: str | list[str] | None) -> list[str]:
     if selector_field is None:
         return ["*"]
     return [selector_field] if isinstance(selector_field, str) else selector_field
+
+
+def plugin_text(fleet: FleetDocument) -> str:
+    """Return the text of the file that native/slurm/spank.c reads.
+
+    A line is `PARTITION ACCOUNT USER WAIT_SECONDS [NAME=VALUE...]`, or `PARTITION ACCOUNT USER -` for jobs
+    that are not to be protected.
+    """
+    if fleet.obstacle:
+        return ""
+    lines = []
+    for rule in fleet.rules:
+        environment = shared_variables(gpu=rule.gpu)
+        variables = [f"{name}={value}" for name, value in environment.items()]
+        options = [str(rule.wait_seconds), *variables] if rule.mode == "protect" else ["-"]
+        lines += [
+            " ".join([*names, *options]) + "\n"
+            for names in product(rule.partitions, rule.accounts, rule.users)
+        ]
+    return "".join(lines)
 
 
 def send_rules(fleet: FleetDocument, cluster: Cluster) -> list[str]:

@@ -5,11 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
-from itertools import product
 from pathlib import Path
 from typing import Literal
-
-from cw_snapshot.snapshot.gpu.environment import FRAMEWORK_SWITCHES, NEEDED
 
 RULES_FILE = "slurm-rules"
 """The name of the file, in each node's state directory, from which our Slurm plugin reads the rules."""
@@ -66,23 +63,3 @@ def rule_for(rules: Sequence[FleetRule], partition: str, account: str, user: str
         if all(_matches_any(name, patterns) for name, patterns in criteria):
             return None if rule.mode == "ignore" else rule
     return None
-
-
-def plugin_text(fleet: FleetDocument) -> str:
-    """Return the text of the file that native/slurm/spank.c reads.
-
-    A line is `PARTITION ACCOUNT USER WAIT_SECONDS [NAME=VALUE...]`, or `PARTITION ACCOUNT USER -` for jobs
-    that are not to be protected.
-    """
-    if fleet.obstacle:
-        return ""
-    lines = []
-    for rule in fleet.rules:
-        environment = NEEDED | FRAMEWORK_SWITCHES if rule.gpu else {}
-        variables = [f"{name}={value}" for name, value in environment.items()]
-        options = [str(rule.wait_seconds), *variables] if rule.mode == "protect" else ["-"]
-        lines += [
-            " ".join([*names, *options]) + "\n"
-            for names in product(rule.partitions, rule.accounts, rule.users)
-        ]
-    return "".join(lines)

@@ -29,7 +29,7 @@ from pathlib import Path
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node import local_socket
-from cw_snapshot.coordinator.node.gpu import choice
+from cw_snapshot.coordinator.node.launch_plan import LaunchOptions, apply_plan, plan_launch
 from cw_snapshot.coordinator.node.quotas.question_server import QuestionServer
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.records.directory import make_private_dir
@@ -42,16 +42,13 @@ from cw_snapshot.coordinator.standby.driver.decisions import PodStart, rest_seco
 from cw_snapshot.coordinator.standby.driver.entry_point import entry_point_of
 from cw_snapshot.coordinator.standby.driver.run_control import AskingPod, PodRunControl, PodStartOrder
 from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES, stop_signal_of
-from cw_snapshot.coordinator.standby.service import clock_library_for, install_standby, libraries_for
+from cw_snapshot.coordinator.standby.service import install_standby, mounted_files
 from cw_snapshot.coordinator.standby.unchanged.handlers import pod_has_handler
 from cw_snapshot.coordinator.standby.unchanged.stop_signal import PodSignal, question_seconds
 from cw_snapshot.errors import CwError, UsageError
-from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.files.container.areas import WRAPPED_POD_MOUNT
 from cw_snapshot.snapshot.files.library_builds import BUILDS, CURRENT, LibraryBuilds
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
-from cw_snapshot.snapshot.gpu.environment import with_libraries
-from cw_snapshot.snapshot.kernel import rseq
 from cw_snapshot.snapshot.native import native_dir
 from cw_snapshot.snapshot.runtimes import lookup
 
@@ -202,16 +199,10 @@ class PodDriver:
         self, record: PodRunRecord, rank: int, pid: int, environment: Mapping[str, str], *, has_jax: bool
     ) -> dict[str, str]:
         """Return the job's environment with what takes need. It is the same whichever agents are away."""
-        folder = Path(WRAPPED_POD_MOUNT)
-        variables = {**environment, **rseq.job_variables(environment)}
-        if has_jax and record.run.size > 1:
-            variables.setdefault(wall_clock.VARIABLE, "jaxlib")
-        if variables.get(wall_clock.VARIABLE):
-            variables = wall_clock.with_library(variables, clock_library_for(pid, folder, self.settings))
-        if not record.run.gpus:
-            return variables
-        variables |= choice.job_variables(record.job, rank, variables, {})
-        return with_libraries(variables, libraries_for(pid, folder, self.settings))
+        has_jax_peers = has_jax and record.run.size > 1
+        options = LaunchOptions(record.job, rank, record.run.gpus, has_jax_peers=has_jax_peers)
+        mounted = mounted_files(pid, Path(WRAPPED_POD_MOUNT), self.settings)
+        return apply_plan(plan_launch(options, environment), options.labels, mounted)
 
 
 def _unprotected_start(pod: AskingPod) -> PodStart:

@@ -34,7 +34,12 @@ from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.records import FileRecord, is_volatile, is_within
 from cw_snapshot.snapshot.files.take.file_capture import PauseSpentError
 from cw_snapshot.snapshot.files.take.large_files import copy_budget
-from cw_snapshot.snapshot.files.take.required_paths import TEMPORARY_KEY, PathKind, RequiredPath, inspect_paths
+from cw_snapshot.snapshot.files.take.required_paths import (
+    TEMPORARY_KEY,
+    PathKind,
+    RequiredPath,
+    inspect_paths,
+)
 from cw_snapshot.snapshot.files.temporary import left_files, listing, memory_search
 from cw_snapshot.snapshot.files.temporary.copies import TemporaryCopies
 from cw_snapshot.snapshot.files.temporary.findings import doubts, left_behind, maybe_stale
@@ -231,7 +236,11 @@ class TemporaryFiles:
         # The folder around scratch is not made again: it has other files, which the snapshot lacks.
         around = {dirname(path) for path in self.tmpdirs if path not in self._ownership.tmpdirs}
         around -= {place.path for place in needed}
-        places = [*(RequiredPath(path, PathKind.ABOVE, listed=True) for path in around), *self._places, *needed]
+        places = [
+            *(RequiredPath(path, PathKind.ABOVE, listed=True) for path in around),
+            *self._places,
+            *needed,
+        ]
         return inspect_paths(
             places,
             self._root,

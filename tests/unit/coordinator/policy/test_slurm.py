@@ -16,11 +16,10 @@ from cw_snapshot.coordinator.admin.setup import slurm_plugin
 from cw_snapshot.coordinator.host import trusted_paths
 from cw_snapshot.coordinator.policy.config.parser import PolicyFileError, parse_policy
 from cw_snapshot.coordinator.policy.config.rules import RunningJob, assign_rules
-from cw_snapshot.coordinator.policy.slurm.publishing import fleet_of
+from cw_snapshot.coordinator.policy.slurm.publishing import fleet_of, plugin_text
 from cw_snapshot.coordinator.policy.slurm.view import by_slurms_facts
 from cw_snapshot.coordinator.records.commands import digest_of_variables, digests_of
 from cw_snapshot.coordinator.records.slurm import local_tasks
-from cw_snapshot.coordinator.records.slurm.fleet_rules import plugin_text
 from cw_snapshot.coordinator.records.slurm.job_record import ProtectedStep, RequeueCause, SlurmJobRecord
 from cw_snapshot.coordinator.recovery.resume.other_runs import NewRun
 from cw_snapshot.coordinator.schedulers import slurm_queue

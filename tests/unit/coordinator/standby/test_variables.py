@@ -8,7 +8,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from cw_snapshot.coordinator.records.jobs.standbys import Standby, TargetContainer
-from cw_snapshot.coordinator.standby import first_start, on_begin, resume_or_start
+from cw_snapshot.coordinator.standby import first_start, on_begin, resume_or_start, service
 from cw_snapshot.coordinator.standby.gathering import GatheredStandbys
 from cw_snapshot.coordinator.standby.waiting import stay
 from cw_snapshot.errors import UsageError
@@ -25,7 +25,7 @@ def test_nccl_connects_early_in_all_trees_or_in_none(second, monkeypatch):
     caller.request.stay = caller.request.run = caller.request.spare = caller.request.hide_gap = False
     for name in ("findings_of", "ClusterJob", "_leased_start", "gpu_choice"):
         monkeypatch.setattr(resume_or_start, name, MagicMock())
-    monkeypatch.setattr(first_start, "libraries_for", lambda *_: None)
+    monkeypatch.setattr(service, "libraries_for", lambda *_: None)
     monkeypatch.setattr(resume_or_start, "_resume", lambda *_: MagicMock(snapshot="", failed=False))
     caller.records.cluster.find.return_value = None
     monkeypatch.setattr(resume_or_start, "send_decision", lambda _caller, _others, told: word.update(told))

@@ -96,7 +96,10 @@ def test_the_folder_around_scratch_does_not_come_back(job, monkeypatch):
     places = job.save(held=["out/small/open"]).with_places([], [])
     shutil.rmtree(job.home / "out")
     decisions = missing_paths.decide_all(places, ROOT, os.getuid())
-    assert [decision.act.value for decision in decisions if "/out" in decision.record.path] == ["refuse", "create"]
+    assert [decision.act.value for decision in decisions if "/out" in decision.record.path] == [
+        "refuse",
+        "create",
+    ]
 
 
 def test_deleted_scratch_comes_back_and_the_rest_stays(job):
