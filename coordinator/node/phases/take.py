@@ -455,7 +455,7 @@ class TakeParticipant(Participant):
         elif durable:
             self._kill_saved_tree(tree_take)
         else:
-            _log.info("the tree runs on despite --stop: its snapshot is not durable, or not restorable")
+            _log.info("the tree runs on despite --stop: it is to get a signal, or has no usable snapshot")
             tree_take.abort()
         self._close_storage()
 

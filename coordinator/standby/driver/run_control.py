@@ -115,8 +115,7 @@ class PodRunControl:
         pod_object = self._read(pod_path(pod.namespace, pod.name))
         record = self.documents.find(pod.namespace, pod.run)
         generation = None
-        # Nothing would resume a job that its user deletes.
-        if record and not is_over(record.run, self._read):
+        if record and self._may_be_resumed(record, pod_object):
             labels = self._node_labels(pod_object) if stop_signal.may_lose_node(signal, pod_object) else {}
             notice = stop_signal.notice_of(signal, pod_object, labels)
             takes = None if record.generation.eviction else self.documents.takes_of(record.job)
@@ -134,6 +133,16 @@ class PodRunControl:
             size=record.run.size if record else 1,
             seconds_after_signal=stop_signal.seconds_after_signal(signal, pod_object, save),
         )
+
+    def _may_be_resumed(self, record: PodRunRecord, stopped_pod: Any) -> bool:
+        read = cache(self._read)
+        if is_over(record.run, read):  # as when its user deletes it
+            return False
+        if record.generation.eviction or stopped_pod is None:
+            return True
+        # Our exit status after a save would fail the owner, which a handler's 0 completes.
+        no_retry = member_of(stopped_pod, read).no_retry
+        return not (no_retry and no_retry.is_happening)
 
     def _node_labels(self, pod_object: Any) -> dict[str, str]:
         with dropping(KubernetesApiError):  # the chart of release c2abaf65 does not allow this

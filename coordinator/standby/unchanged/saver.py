@@ -90,7 +90,9 @@ class PodRunSaver:
             caller.connection.shutdown(socket.SHUT_WR)  # rank 0's pod delivers its signal at once
         trees = caller.request.trees
         others_ask_within = question_seconds(trees) if trees > 1 else 0
-        runtime.sleep(min(others_ask_within + _ANSWER_SECONDS, _SIGNAL_SECONDS))
+        # At its limit each pod delivers the signal unasked, and a longer pause would be the handler's time.
+        until_limit = max(0.0, self._state.notice.holds_until - runtime.time())
+        runtime.sleep(min(others_ask_within + _ANSWER_SECONDS, _SIGNAL_SECONDS, until_limit))
 
     def save(self) -> None:
         """Save the run if that fits into its notice. Call this in the main thread."""

@@ -6,10 +6,11 @@ of the Job controller (kubernetes.io/docs/concepts/workloads/controllers/job), J
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import true_conditions
 
 _KUEUE_LABEL = "kueue.x-k8s.io/queue-name"
 _EVICTED_STATUS = 143
@@ -24,6 +25,8 @@ class NoRetry:
     evidence: str
     is_used_up: bool = False
     """The owner has allowed retries. The pods that run now may be the last of them, and must resume."""
+    is_happening: bool = False
+    """The pod is being evicted, and its Job has yet to count it: as a failure, unless it exits with 0."""
 
     @property
     def reason(self) -> UnprotectedReason:
@@ -43,12 +46,14 @@ def why_left_alone(no_retry: NoRetry | None, owner: Any) -> UnprotectedReason | 
 
 
 def of_job(job: Any, pod: Any) -> NoRetry | None:
-    return _job_failure(job, pod)[0]
+    no_retry, _ = _job_failure(job, pod)
+    return no_retry and replace(no_retry, is_happening=_awaits_exit(job, pod))
 
 
 def of_job_set(job_set: Any, job: Any, pod: Any) -> NoRetry | None:
     """A JobSet may make all its Jobs again when `job`, the pod's own, has failed."""
-    no_retry, failure_reason = _job_failure(job, pod)
+    no_retry = of_job(job, pod)
+    _, failure_reason = _job_failure(job, pod)
     policy = job_set["spec"].get("failurePolicy")
     if no_retry is None or policy is None:
         return no_retry
@@ -65,13 +70,13 @@ def of_job_set(job_set: Any, job: Any, pod: Any) -> NoRetry | None:
     if action.endswith("IgnoreMaxRestarts"):
         return None
     if action == "FailJobSet":
-        return NoRetry("a rule of its failurePolicy fails the JobSet", no_retry.is_used_up)
+        return replace(no_retry, evidence="a rule of its failurePolicy fails the JobSet")
     restarts = job_set.get("status", {}).get("restartsCountTowardsMax", 0)
     no_restart = _beyond("maxRestarts", policy.get("maxRestarts", 0), restarts)
     if no_restart is None:
         return None
     evidence = f"{no_retry.evidence}, and {no_restart.evidence}"
-    return NoRetry(evidence, no_retry.is_used_up or no_restart.is_used_up)
+    return replace(no_retry, evidence=evidence, is_used_up=no_retry.is_used_up or no_restart.is_used_up)
 
 
 def of_pytorch_job(job: Any) -> NoRetry | None:
@@ -96,6 +101,14 @@ def _job_failure(job: Any, pod: Any) -> tuple[NoRetry | None, str]:
         return _beyond("backoffLimitPerIndex", spec["backoffLimitPerIndex"], failures), "FailedIndexes"
     limit = spec.get("backoffLimit", _DEFAULT_BACKOFF_LIMIT)
     return _beyond("backoffLimit", limit, job.get("status", {}).get("failed", 0)), "BackoffLimitExceeded"
+
+
+def _awaits_exit(job: Any, pod: Any) -> bool:
+    """By default, a Job counts a pod as soon as it is deleted, and that may have used up the retries."""
+    is_counted = (
+        "deletionTimestamp" in pod["metadata"] and job["spec"].get("podReplacementPolicy") != "Failed"
+    )
+    return "DisruptionTarget" in true_conditions(pod) and not is_counted
 
 
 def _matches_eviction(rule: Any) -> bool:

@@ -61,25 +61,30 @@ def pods_plan(seed: int) -> PodsPlan:
     twins = twin_plan(seed)
     chance = random.Random(f"pods {seed}")  # noqa: S311
     grace = max(episode.grace for episode in twins.episodes)
-    episodes, notices = zip(*(_with_notice(chance, episode, grace) for episode in twins.episodes), strict=True)
+    episodes, notices = zip(
+        *(_with_notice(chance, episode, grace) for episode in twins.episodes), strict=True
+    )
     # Kubernetes accepts a podFailurePolicy only with `Never` and `Failed`.
     ignores_disruptions = chance.random() < 0.3
+    # If only one pod were evicted, the other would complete its index, and the twin would never end.
+    exits_with_0 = any(kind.handler is Handler.EXITS_0 for kind in twins.jobs)
+    evicts_all = chance.random() < 0.4 or exits_with_0
+    # "Protected" promises one retry, and pods that are evicted together need one each.
+    few_retries = twins.jobs[0].ranks if evicts_all else 1
     spec = JobSpec(
         grace=max(episode.grace for episode in episodes),
-        backoff_limit=chance.choice((0, 1, 6, 6, 6, 6)),
+        backoff_limit=chance.choice((0, few_retries, 6, 6, 6, 6)),
         restart_policy="Never" if ignores_disruptions or chance.random() < 0.7 else "OnFailure",
         replacement_policy="Failed"
         if ignores_disruptions or chance.random() < 0.3
         else "TerminatingOrFailed",
         ignores_disruptions=ignores_disruptions,
     )
-    # If only one pod were evicted, the other would complete its index, and the twin would never end.
-    exits_with_0 = any(kind.handler is Handler.EXITS_0 for kind in twins.jobs)
     return PodsPlan(
         replace(twins, episodes=episodes),
         spec,
         notices,
-        evicts_all=chance.random() < 0.4 or exits_with_0,
+        evicts_all=evicts_all,
         save_seconds=chance.choice((30, 300, 300)),
         fenced_after=chance.choice((10, 10, 60)),
         spare_nodes=chance.choice((0, 1)) if len(twins.jobs) == 1 else 0,

@@ -163,6 +163,25 @@ def test_an_exit_is_hidden_only_if_the_run_returns(run, agent, has_handler, end,
     assert run.control.returns(run.asking["a"]) == returns
 
 
+@pytest.mark.parametrize(
+    ("failed", "replacement", "is_disrupted", "holds"),
+    [
+        (0, "Failed", True, True),
+        (1, "Failed", True, False),
+        (1, "TerminatingOrFailed", True, True),  # this very pod has used the last retry
+        (1, "Failed", False, True),  # a suspension counts no failure
+    ],
+)
+def test_an_eviction_that_ends_the_owner_is_left_alone(run, failed, replacement, is_disrupted, holds):
+    run.begin(has_snapshot=True)
+    run.job["spec"] |= {"backoffLimit": 1, "podReplacementPolicy": replacement}
+    run.job["status"] = {"failed": failed}
+    run.pods["b"]["status"]["conditions"] = [{"type": "DisruptionTarget", "status": str(is_disrupted)}]
+    evict(run.pods["b"], run.now)
+    assert (run.stop("b", has_handler=True).save is not None) == holds
+    assert run.control.returns(run.asking["b"]) == holds
+
+
 def test_the_saver_signals_a_run_only_once_its_old_wrappers_are_gone(run, agent, monkeypatch):
     orders = []
 
