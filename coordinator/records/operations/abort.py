@@ -279,21 +279,27 @@ def _is_running_take_or_migration(record: OperationRecord, job: str) -> bool:
     return record.get("job") == job and record["kind"] in ("take", "migrate") and status_of(record) == RUNNING
 
 
-def abort_takes_and_migrations(state_dir: Path, job: str, patience: timedelta) -> list[str]:
-    """Abort a job's running takes and migrations, and return their ids. After `patience` their cleanup is
-    interrupted too, and seconds later they are killed.
-    """
-    aborted_names = []
+def _running_here(state_dir: Path, job: str) -> Iterator[tuple[Path, OperationRecord]]:
+    """Yield the folder and record of each take or migration of a job whose command runs on this machine."""
     for folder in operations_by_age(state_dir):
         if is_node_part(folder.name):
             continue
         record = read_record(folder)
         if _is_running_take_or_migration(record, job):
-            aborted_names.append(folder.name)
-            with dropping(OperationDiedError, ProcessLookupError), _open_command(folder) as pidfd:
-                steps = recovery_signals(record["command"]["pid"], patience.total_seconds())
-                if pidfd is not None:
-                    _signal_until_exit(pidfd, steps)
+            yield folder, record
+
+
+def abort_takes_and_migrations(state_dir: Path, job: str, patience: timedelta) -> list[str]:
+    """Abort a job's running takes and migrations, and return their ids. After `patience` their cleanup is
+    interrupted too, and seconds later they are killed.
+    """
+    aborted_names = []
+    for folder, record in _running_here(state_dir, job):
+        aborted_names.append(folder.name)
+        with dropping(OperationDiedError, ProcessLookupError), _open_command(folder) as pidfd:
+            steps = recovery_signals(record["command"]["pid"], patience.total_seconds())
+            if pidfd is not None:
+                _signal_until_exit(pidfd, steps)
     return aborted_names
 
 
@@ -336,7 +342,12 @@ def _wait_for_exit(folder: Path, pidfd: int) -> None:
 
 
 def request_abort_of(settings: Settings, job: str, kinds: Collection[str]) -> None:
-    """Ask a job's running `take` or `migrate` to abort, through the cluster's store, and don't wait."""
+    """Ask a job's running `take` or `migrate` to abort, and don't wait."""
+    # The take of a job on this machine alone, such as a single pod, is not in the cluster's store.
+    for folder, record in _running_here(settings.state_dir, job) if "take" in kinds else ():
+        with dropping(OperationDiedError, ProcessLookupError), _open_command(folder) as pidfd:
+            if pidfd is not None and record["kind"] == "take":
+                signal.pidfd_send_signal(pidfd, signal.SIGTERM)
     shared = SharedOperations.of(settings)
     if shared:
         for name, record in shared.all().items():

@@ -13,7 +13,11 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.records.operation_records import OperationNotFoundError, summary
 from cw_snapshot.coordinator.records.operations import lookup, publisher, shared
-from cw_snapshot.coordinator.records.operations.abort import abort_remote_takes_and_migrations, wait
+from cw_snapshot.coordinator.records.operations.abort import (
+    abort_remote_takes_and_migrations,
+    request_abort_of,
+    wait,
+)
 from cw_snapshot.coordinator.records.operations.recording import operation
 from cw_snapshot.coordinator.records.operations.shared import SharedOperations, shorten
 from cw_snapshot.coordinator.records.store.directory import DirectoryStore
@@ -72,6 +76,17 @@ def test_a_recovery_kills_a_take_that_does_not_end(run, elsewhere, etcd, state):
         assert [o["id"] for o in listed(run, "died", "llama")] == [name]
     done = run("wait", name, "--json")
     assert (done.code, done.json["code"]) == (4, "operation-silent")
+
+
+def test_a_save_aborts_a_take_that_is_not_in_the_store(tmp_path):
+    """As the regular take of a single pod is not."""
+    settings = Settings(tmp_path)
+    with running(tmp_path, "llama") as (name, command), running(tmp_path, "other") as (_, bystander):
+        request_abort_of(settings, "other", ["migrate"])
+        request_abort_of(settings, "llama", ["migrate", "take"])
+        assert command.wait(30) != 0
+        assert wait(lookup.locate(settings, name))["outcome"] == "take-aborted"
+        assert bystander.poll() is None
 
 
 class Watched(DirectoryStore):

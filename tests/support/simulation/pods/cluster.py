@@ -24,12 +24,16 @@ _POLICY = {"selector": {"scheduler": "kubernetes", "labels": {"kubernetes.run": 
 
 
 class PodCluster(TwinCluster):
-    """Its head only runs commands. To start the head's daemon is to start the runners of all nodes."""
+    """Its head only runs commands. To start the head's daemon is to start the nodes' runners.
+
+    A node gets its runner with its first pod, since idle ones would cost a tenth of a seed's time.
+    """
 
     def __init__(self, nodes: int, take_every: int, save_seconds: int, folder: Path) -> None:
         super().__init__(nodes, take_every, _POLICY, folder)
         self._save_seconds = save_seconds
         self._wants_runners = False
+        self._used_nodes: set[Machine] = set()
 
     def set_up(self) -> None:
         super().set_up()
@@ -57,15 +61,22 @@ class PodCluster(TwinCluster):
 
     def start_daemon(self, machine: Machine) -> None:
         self._wants_runners |= machine in self.heads
-        for node in self.nodes if machine in self.heads else [machine]:
-            if node.up and self._wants_runners and not self.daemon(node, "runner"):
-                words = ["cw-snapshot", "policy", "run", str(self._folder / "policy.yaml")]
-                self._start(node, "runner", _run_command, argv=words)
+        self._start_runners()
         if machine in self.nodes and machine.up and not self.daemon(machine):
             super().start_daemon(machine)
             scheduler.start_thread(self._serve_standbys, self.daemon(machine))
         if machine in self.nodes and machine.up and not self.daemon(machine, "driver"):
             self._start(machine, "driver", self._run_driver)
+
+    def note_pod(self, machine: Machine) -> None:
+        self._used_nodes.add(machine)
+        self._start_runners()
+
+    def _start_runners(self) -> None:
+        for node in self.nodes if self._wants_runners else ():
+            if node.up and node in self._used_nodes and not self.daemon(node, "runner"):
+                words = ["cw-snapshot", "policy", "run", str(self._folder / "policy.yaml")]
+                self._start(node, "runner", _run_command, argv=words)
 
     def take_runners(self) -> list[Process]:
         """Return the runners, which from now on are not started again with their nodes."""

@@ -67,6 +67,7 @@ class PodScenario(TwinScenario):
         self._planes[copy] = plane
 
     def _start_standby(self, copy: JobCopy, pod: Pod) -> Process:
+        self._cluster.note_pod(pod.machine)
         return PodStandby(pod, copy, self._proc, partial(_start_command, copy, pod)).process
 
     def _tick_scheduler(self) -> None:
