@@ -23,3 +23,9 @@ def test_the_promises_hold_in_containers(first: int) -> None:
 @pytest.mark.parametrize("seeds", ["0-249", "250-499", "500-749", "750-999", "containers:0-249"])
 def test_the_promises_hold_through_relays(seeds: str) -> None:
     assert len(require_success(f"relayed-{seeds}")) == BATCH
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("first", range(0, 2000, BATCH))
+def test_no_slurm_job_fares_worse_than_its_twin(first: int) -> None:
+    assert len(require_success(f"slurm:{first}-{first + BATCH - 1}")) == BATCH

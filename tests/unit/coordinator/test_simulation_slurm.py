@@ -1,0 +1,20 @@
+"""No unchanged Slurm job fares worse than its twin, and "protected" is true (docs/internals/simulation.md)."""
+
+import pytest
+
+from tests.support.simulation.seeds import simulator
+from tests.support.tiers.selection import in_merge_tier
+
+FAILED_ONCE: dict[int, str] = {}
+"""Each seed that has failed, and what it has shown."""
+
+
+@pytest.fixture(scope="module")
+def run():
+    with simulator() as run_seed:
+        yield run_seed
+
+
+@pytest.mark.parametrize("seed", [*range(4), *in_merge_tier(sorted({*range(4, 100), *FAILED_ONCE}))])
+def test_seeds(run, seed: int) -> None:
+    assert run(f"slurm:{seed}")["faults"]
