@@ -7,6 +7,7 @@ The price that P15 allows is spelled out here and nowhere else.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import zip_longest
 
 from tests.support.simulation.twins.job import (
     RESULT,
@@ -24,6 +25,7 @@ _AT_ONCE = 4.0
 """The seconds in which a node finds out that a save can't fit."""
 _LATE_TAKE = 60.0
 """A snapshot is fresh for the policy's interval, two takes, and this."""
+_TAKE_AWAY_A_SAVE = (Trouble.SLOW_STORE, Trouble.FULL_STORE, Trouble.TAKES_FAIL, Trouble.AGENT_DIES)
 _TAKE_AWAY_A_RESUME = (Trouble.RESTORES_FAIL, Trouble.CHANGED_ARGUMENTS)
 
 
@@ -37,8 +39,8 @@ def differences(ours: JobCopy, twin: JobCopy) -> list[str]:
     for own, twins in zip(ours.interruptions, twin.interruptions, strict=False):
         lines += _signal(own, twins)
         lines += _work(own, twins)
-    for interruption in ours.interruptions:
-        lines += _promise(interruption)
+    for own, twins in zip_longest(ours.interruptions, twin.interruptions[: len(ours.interruptions)]):
+        lines += _promise(own, twins)
     lines += _unprovoked_ends(ours)
     if RESULT in ours.files and RESULT in twin.files:
         lines += _output_and_files(ours, twin)
@@ -213,7 +215,7 @@ def _lasting_files(copy: JobCopy) -> dict[str, str]:
     return {name: file.content for name, file in copy.files.items() if name == RESULT or file.content == last}
 
 
-def _promise(interruption: Interruption) -> Iterator[str]:
+def _promise(interruption: Interruption, twins: Interruption | None) -> Iterator[str]:
     attempt = interruption.attempt
     copy = attempt.copy
     if not interruption.was_protected:
@@ -227,10 +229,26 @@ def _promise(interruption: Interruption) -> Iterator[str]:
     # The job's own checkpoint may win, if it is no older than the snapshot.
     if _next_attempt(interruption) and _goes_on_from(interruption) >= snapshot.step:
         return
-    if not _has_had_a_later_fault(interruption, snapshot):
+    if not (
+        _has_had_a_later_fault(interruption, snapshot) or _has_missed_its_only_chance(interruption, twins)
+    ):
         yield f"P16 resume: {attempt} was called protected, and has not resumed"
     elif not interruption.explanation:
         yield f"P16 silent: {attempt} was called protected and has not resumed, and the status gives no cause"
+
+
+def _is_saved(interruption: Interruption) -> bool:
+    attempt = interruption.attempt
+    return any(interruption.at < snapshot.at < attempt.ended_at for snapshot in attempt.copy.snapshots)
+
+
+def _has_missed_its_only_chance(own: Interruption, twins: Interruption | None) -> bool:
+    """Return whether a fault has cost the save of a job that its scheduler does not start again by itself."""
+    episode = own.episode
+    # Otherwise a regular take has met the fault, and the status had to know of it.
+    is_new = episode.lead <= own.attempt.copy.plan.take_every
+    is_restarted = twins is not None and _next_attempt(twins) is not None
+    return episode.trouble in _TAKE_AWAY_A_SAVE and is_new and not (is_restarted or _is_saved(own))
 
 
 def _has_had_a_later_fault(interruption: Interruption, snapshot: TrueSnapshot) -> bool:
@@ -248,7 +266,4 @@ def _has_had_a_later_fault(interruption: Interruption, snapshot: TrueSnapshot) -
     every = copy.kind.checkpoint_every
     has_regular_one = every and interruption.attempt.memory.step // every * every > snapshot.step
     has_last_one = interruption.attempt.has_handled_signal and copy.kind.checkpoints_at_sigterm
-    is_saved = any(
-        later.at > interruption.at for later in copy.snapshots if later.at < interruption.attempt.ended_at
-    )
-    return bool(has_regular_one or has_last_one) and not is_saved
+    return bool(has_regular_one or has_last_one) and not _is_saved(interruption)
