@@ -226,11 +226,10 @@ class Controller:
                 self.requeue(job)
 
     def requeue(self, job: SlurmJob) -> None:
-        """Requeue a job that runs or has ended. Slurm forgets its preemption at once."""
+        """Requeue a job that runs or has ended."""
         if "PENDING" in (job.state, job.next_state):
             return
         job.restarts += 1
-        job.preempted = 0.0
         job.submitted = scheduler.now
         self._deallocate(job, "PENDING")
 
@@ -242,6 +241,7 @@ class Controller:
         was_running = job.state == "RUNNING"
         job.state = "COMPLETING"
         job.next_state = next_state
+        job.ends = scheduler.now
         self._note(job, f"is COMPLETING, and then {next_state}")
         if was_running:
             for task in [task for step in job.steps.values() for task in step.tasks]:
@@ -259,6 +259,7 @@ class Controller:
         job.steps = {}
         self._note(job, f"is {job.state}")
         if job.state == "PENDING":
+            job.preempted = 0.0
             self._later(job.queued, job, partial(self._schedule, job))
         own_jobs = [other for other in self.jobs.values() if other.copy is job.copy]
         have_ended = all(other.has_ended for other in own_jobs)

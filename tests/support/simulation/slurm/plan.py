@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from tests.support.simulation.twins.plan import PLAIN_HANDLERS, Handler, Trouble, TwinPlan, twin_plan
 
@@ -34,10 +34,8 @@ class SlurmPlan:
 def slurm_plan(seed: int) -> SlurmPlan:
     twins = twin_plan(seed, (*PLAIN_HANDLERS, Handler.REQUEUES, Handler.SUBMITS))
     chance = random.Random(f"slurm {seed}")  # noqa: S311
-    # A job that submits its successor and is also requeued would run twice without us.
-    submits = any(kind.handler is Handler.SUBMITS for kind in twins.jobs)
     site = SlurmSite(
-        requeues=chance.random() < 0.7 and not submits,
+        requeues=chance.random() < 0.7,
         preempts_early_exits=chance.random() < 0.5,
         kill_wait=chance.choice((2, 5, 30)),
         lateness=round(chance.uniform(0, 2), 2),
@@ -48,4 +46,14 @@ def slurm_plan(seed: int) -> SlurmPlan:
     # Slurm keeps a script as it was submitted, so only a step's arguments can change.
     changes_arguments = any(episode.trouble is Trouble.CHANGED_ARGUMENTS for episode in twins.episodes)
     needs_srun = changes_arguments or any(kind.ranks > 1 for kind in twins.jobs)
-    return SlurmPlan(twins, site, uses_srun=chance.random() < 0.75 or needs_srun)
+    plan = SlurmPlan(twins, site, uses_srun=chance.random() < 0.75 or needs_srun)
+    return replace(plan, site=replace(site, requeues=False)) if _runs_twice_without_us(plan) else plan
+
+
+def _runs_twice_without_us(plan: SlurmPlan) -> bool:
+    """Return whether Slurm would requeue a job that has submitted its successor. No owner keeps that up."""
+    seconds = [kind.handler_seconds for kind in plan.twins.jobs if kind.handler is Handler.SUBMITS]
+    if not (seconds and plan.site.requeues):
+        return False
+    exits_in_time = max(seconds) + 1 < min(episode.grace for episode in plan.twins.episodes)
+    return plan.site.preempts_early_exits or not (plan.uses_srun and exits_in_time)

@@ -295,6 +295,8 @@ class JobCopy:
     output: list[str] = field(default_factory=list)
     attempts: list[Attempt] = field(default_factory=list)
     snapshots: list[TrueSnapshot] = field(default_factory=list)
+    ids: set[str] = field(default_factory=set)
+    """Those under which the product has committed its snapshots."""
     interruptions: list[Interruption] = field(default_factory=list)
     overlaps: list[str] = field(default_factory=list)
     final_state: str = ""

@@ -226,6 +226,9 @@ def _promise(interruption: Interruption, twins: Interruption | None) -> Iterator
         return
     if _was_resumed(interruption) or attempt.memory.step >= copy.plan.length:
         return
+    # The job has replaced itself. To resume it as well would make it run twice (P10).
+    if attempt.has_handled_signal and copy.kind.handler is Handler.SUBMITS:
+        return
     # The job's own checkpoint may win, if it is no older than the snapshot.
     if _next_attempt(interruption) and _goes_on_from(interruption) >= snapshot.step:
         return
@@ -258,9 +261,6 @@ def _has_had_a_later_fault(interruption: Interruption, snapshot: TrueSnapshot) -
     # A script that passes its newest checkpoint changes the arguments by itself.
     anew = _next_attempt(interruption)
     if anew and anew.memory.command != interruption.attempt.memory.command:
-        return True
-    # The successor that a job has submitted replaces it, or it would run twice (P10).
-    if interruption.attempt.has_handled_signal and copy.kind.handler is Handler.SUBMITS:
         return True
     # Nothing tells us whether a job loads the checkpoint that it has written after its snapshot.
     every = copy.kind.checkpoint_every

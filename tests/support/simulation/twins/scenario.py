@@ -13,7 +13,7 @@ from cw_snapshot.storage.catalog.repository import Repository
 from tests.support.simulation.cluster import document_of
 from tests.support.simulation.repository import backend
 from tests.support.simulation.scenario import _wait_for
-from tests.support.simulation.scheduler import Machine, Process, ViolationError, scheduler
+from tests.support.simulation.scheduler import EPOCH, Machine, Process, ViolationError, scheduler
 from tests.support.simulation.store import store
 from tests.support.simulation.twins import trees
 from tests.support.simulation.twins.cluster import TwinCluster
@@ -213,7 +213,13 @@ class TwinScenario(ABC):
         copy = interruption.attempt.copy
         deadline = scheduler.now + _EXPLAINS_WITHIN
         while not interruption.explanation and scheduler.now < deadline:
-            job = self._listed_job(self._status(), copy)
-            interruption.explanation = job["started_anew"] if job else ""
+            status = self._status()
+            causes = [
+                f"{setback['outcome']} ({setback['cause']})"
+                for setback in status.get("setbacks", ())
+                if setback["job"] in copy.ids and setback["at"] >= EPOCH + interruption.at
+            ]
+            job = self._listed_job(status, copy)
+            interruption.explanation = (job and job["started_anew"]) or ", ".join(causes)
             scheduler.sleep(0 if interruption.explanation else _EXPLAINS_WITHIN / 3)
         scheduler.note(f"{copy.name} has not resumed: {interruption.explanation or 'no cause'}", "status")

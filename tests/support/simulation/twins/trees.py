@@ -188,6 +188,7 @@ def note_commits(opened: Repository) -> None:
         ref = SnapshotRef(*name.split("/")[-2:])
         first_tree = decode_commit(data, ref, opened.cipher).nodes[0]
         dump = _dumps[backend.manifest(first_tree.digest)["dump"]]
+        dump.copy.ids.add(ref.job)
         dump.copy.snapshots.append(TrueSnapshot(dump.memory.step, dump.at, scheduler.now - dump.at))
         scheduler.note(
             f"{ref.snapshot} of {dump.copy.name} is committed, at step {dump.memory.step}", "repository"
