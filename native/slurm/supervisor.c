@@ -9,6 +9,7 @@
 #include "task.h"
 
 #include <fcntl.h>
+#include <math.h>
 #include <poll.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -31,7 +32,7 @@ enum { PROTOCOL = 1, MESSAGE = 4096, PIDFD_OPEN = 434 };
 #define BETWEEN_QUESTIONS 0.5
 #define UNTIL_RECEIPT 2.0
 #define UNTIL_ANSWER 15.0
-#define AGENTS_RESTART 10.0 /* a SIGTERM that it has told us to hold stays held so long without it */
+#define AGENTS_RESTART 10.0 /* what it has told us to hold stays held so long without it */
 #define AFTER_AGENTS_LIMIT 5.0 /* so that a working agent decides, and records that */
 
 /* The first two bytes of the memfd in which the agent reads about us (records/slurm/local_tasks.py). */
@@ -53,6 +54,7 @@ static int has_agent; /* it has answered about the first of them */
 static int holds_exit, exit_status;
 static sigset_t sent_to_group; /* these signals will come from the front too */
 static double began, give_up, hold_until;
+static double term_limit = INFINITY; /* the SIGTERM is delivered then, whatever has become of the agent */
 static struct {
 	int agent; /* the connection, while a question is open */
 	double due; /* of its answer, or else of the next question */
@@ -287,8 +289,12 @@ static void on_answer(char *answer)
 	question.due = now() + BETWEEN_QUESTIONS;
 	if (holds_term || holds_exit) {
 		has_agent |= *word != '\0';
+		if (answer && !strcmp(word, "pass")) /* the task is saved, so its exit must not end the job */
+			hold_until = now() + atof(answer);
 		if (!strcmp(word, "hold")) {
-			hold_until = now() + AGENTS_RESTART;
+			term_limit = answer ? now() + atof(answer) : term_limit;
+			if (hold_until < now() + AGENTS_RESTART)
+				hold_until = now() + AGENTS_RESTART;
 			set_state(holds_exit ? EXITED : state);
 		} else if (*word || now() > hold_until) {
 			holds_exit ? cw_end_with(exit_status) : release_term();
@@ -316,10 +322,19 @@ static int has_question(void)
 	return holds_term || holds_exit || state == WAITING;
 }
 
+static double next_event(void)
+{
+	return holds_term && term_limit < question.due ? term_limit : question.due;
+}
+
 static void keep_asking(int has_answer)
 {
 	char answer[MESSAGE] = "";
 
+	if (holds_term && !has_answer && now() >= term_limit) {
+		release_term();
+		return;
+	}
 	if (!has_answer && now() < question.due)
 		return;
 	if (question.agent < 0) {
@@ -357,7 +372,7 @@ void cw_supervise(const struct task *given, int front, int signals)
 	for (;;) {
 		struct pollfd ready[SOURCES] = { { signals, POLLIN, 0 }, { front, POLLIN, 0 }, { tether[0], POLLIN, 0 },
 						 { init, POLLIN, 0 }, { question.agent, POLLIN, 0 } };
-		double left = question.due - now();
+		double left = next_event() - now();
 
 		poll(ready, SOURCES, !has_question() ? -1 : left > 0 ? (int)(left * 1000) + 1 : 0);
 		/* One at a time, in this order. The kernel signals the youngest of a group first. */

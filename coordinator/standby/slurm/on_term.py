@@ -35,24 +35,34 @@ _jobs = SingleFlightCache[SqueueJob | None]()
 _states = SingleFlightCache[SaveState | None]()
 
 
-def must_hold(caller: CallingTask) -> bool:
+def answer(caller: CallingTask) -> str:
+    """Return `hold [SECONDS]` or `pass [SECONDS]`.
+
+    The seconds bind the wrapper even if this agent dies or hangs. It holds the signal at most so long, or it
+    withholds the exit of a saved task so long. Wrappers of release c2abaf65 get only the word.
+    """
     # Ask Slurm directly: waiting for the policy runner's next poll would delay every `scancel`.
     job = _jobs.get(caller.daemon, partial(slurm_queue.single_job, caller.step.job), caller.poll_seconds)
     if job is None or not job.preempted:
-        return False
+        return "pass"
     # Slurm need not be asked at each repeated question: cw-task delivers a second SIGTERM without asking us.
     _jobs.keep(caller.daemon, BEGINS_WITHIN)
     # Rank 0 has its own answer, since it also starts the saver.
     key = (caller.daemon, caller.facts.rank == 0)
     state = _states.get(key, partial(_state_of_save, caller, job), caller.poll_seconds)
-    if state and holds_signal(state, runtime.time()):
-        return True
-    ended = state.at_time(runtime.time()) if state else None
+    now = runtime.time()
+
+    def until(word: str, moment: float) -> str:
+        return f"{word} {max(0.0, moment - now):.2f}" if caller.facts.withholds_exit else word
+
+    if state and holds_signal(state, now):
+        return until("hold", state.notice.holds_until)
+    ended = state.at_time(now) if state else None
     why = f"its save is {ended.stage} {ended.cause}".rstrip() if ended else "it can't be saved"
     _log.info(
         "Slurm step %s is preempted, and task %d gets its SIGTERM: %s", caller.step, caller.facts.rank, why
     )
-    return False
+    return until("pass", state.notice.deadline) if state and state.is_saved else "pass"
 
 
 def may_be_saved(job: SqueueJob, record: SlurmJobRecord | None, step: str) -> bool:

@@ -78,7 +78,7 @@ def _answer(settings: Settings, connection: socket.socket) -> None:
     if kind == "begin":
         connection.send(on_begin.answer(caller, number).encode(errors="replace")[:_ANSWER_BYTES])
     elif kind == "term":
-        connection.send(b"hold" if on_term.must_hold(caller) else b"pass")
+        connection.send(on_term.answer(caller).encode())
     elif kind == "exit":
         connection.send(b"hold" if on_exit.must_withhold(caller, number) else b"pass")
     else:

@@ -5,6 +5,7 @@ Left out are all signals but Slurm's SIGTERM, and the variables for GPUs.
 
 from __future__ import annotations
 
+import math
 import signal
 from collections import deque
 from collections.abc import Callable
@@ -73,6 +74,7 @@ class Wrapper:
         self._began = scheduler.now
         self._give_up = scheduler.now + wait + _AFTER_AGENTS_LIMIT
         self._hold_until = self._due = 0.0
+        self._term_limit = math.inf
         self._agent: PacketSocket | None = None
         parents[self.process.pid] = self.daemon
         parents[self.reaper.pid] = self.process
@@ -236,8 +238,11 @@ class Wrapper:
         self._due = now + _BETWEEN_QUESTIONS
         if self._holds_term or self._holds_exit:
             self._has_agent |= bool(word)
+            if word == "pass" and rest:
+                self._hold_until = now + float(rest)
             if word == "hold":
-                self._hold_until = now + _AGENTS_RESTART
+                self._term_limit = now + float(rest) if rest else self._term_limit
+                self._hold_until = max(self._hold_until, now + _AGENTS_RESTART)
                 self._set_state(_EXITED if self._holds_exit else self._state)
             elif word or now > self._hold_until:
                 self._end_with(self._exit_status) if self._holds_exit else self._release_term()
@@ -260,7 +265,13 @@ class Wrapper:
     def _has_question(self) -> bool:
         return self._holds_term or self._holds_exit or self._state == _WAITING
 
+    def _next_event(self) -> float:
+        return min(self._due, self._term_limit) if self._holds_term else self._due
+
     def _keep_asking(self) -> None:
+        if self._holds_term and not _is_readable(self._agent) and scheduler.now >= self._term_limit:
+            self._release_term()
+            return
         if self._agent is None:
             if self._holds_exit:
                 self._agent = self._ask("exit", _wait_status(self._exit_status))
@@ -294,12 +305,12 @@ class Wrapper:
                 self._read_tether()
             elif self._init and not self._init.alive:
                 self._init = None
-            elif self._has_question() and (_is_readable(self._agent) or scheduler.now >= self._due):
+            elif self._has_question() and (_is_readable(self._agent) or scheduler.now >= self._next_event()):
                 self._keep_asking()
             else:
                 for socket in filter(None, (self._tether, self._agent)):
                     socket._waiters[:] = [self._thread]
-                scheduler.block(self._due - scheduler.now if self._has_question() else None)
+                scheduler.block(self._next_event() - scheduler.now if self._has_question() else None)
             if self._has_lost_init():
                 self._read_tether()
                 if self._has_lost_init():

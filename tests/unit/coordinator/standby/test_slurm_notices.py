@@ -17,7 +17,6 @@ from cw_snapshot.coordinator.schedulers import slurm_preemption
 from cw_snapshot.coordinator.standby.slurm import on_exit, on_term, saver_start
 from cw_snapshot.coordinator.standby.slurm.on_ended import record_end
 from cw_snapshot.coordinator.standby.slurm.on_exit import must_withhold
-from cw_snapshot.coordinator.standby.slurm.on_term import must_hold
 from tests.support.slurm_records import STEP_ID, RecordedJob
 
 RULE = FleetRule("fleet", "protect", ["*"], ["*"], ["*"], False, 60, SaveOptions(600))
@@ -34,6 +33,10 @@ def site(tmp_path, monkeypatch):
     monkeypatch.setattr(saver_start, "start_saver", lambda _, __, step: made.savers.append(step["step"]))
     monkeypatch.setattr(slurm_preemption, "terms_of", lambda _: slurm_preemption.PreemptionTerms(100, True))
     return made
+
+
+def must_hold(task) -> bool:
+    return {"hold": True, "pass": False}[on_term.answer(task)]
 
 
 def edit_save(site, edit):
@@ -81,6 +84,21 @@ def test_the_signal_is_held_only_so_long_although_the_saver_hangs(site, has_hand
     assert must_hold(site.task())
     site.now = held_until + 1
     assert not must_hold(site.task())
+
+
+def test_a_wrapper_learns_its_limits_in_case_the_agent_dies(site):
+    def answer() -> str:
+        task = site.task()
+        return on_term.answer(replace(task, facts=replace(task.facts, withholds_exit=True)))
+
+    site.has_handler = True
+    begin_save(site)
+    site.now = 1010
+    assert answer() == "hold 35.00"
+    edit_save(site, lambda state: state.given_up(OutcomeCause.LATE))
+    assert answer() == "pass"
+    edit_save(site, partial(SaveState.durable, is_stopped=False))
+    assert answer() == "pass 90.00"
 
 
 def test_one_rank_with_a_handler_shortens_the_wait_of_all(site):
