@@ -195,6 +195,7 @@ class TaskPlanner:
             obstacles = plan.obstacles.get(name, [])
             has_changed = stats.schedule != schedule or stats.obstacles != obstacles
             if name in newly_protected or has_changed:
+                stats.former_schedule = {} if schedule else stats.schedule
                 stats.schedule = schedule
                 stats.obstacles = obstacles
                 self.save(name, now)

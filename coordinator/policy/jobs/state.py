@@ -7,7 +7,7 @@ from __future__ import annotations
 import json
 import math
 import sys
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from pathlib import Path
 from statistics import median
@@ -106,6 +106,8 @@ class JobStats:
     drilled_at: float = 0.0
     """When a drill of one of the job's snapshots last succeeded, in seconds since 1970; 0 if none has."""
     schedule: ScheduleSummary = field(default_factory=ScheduleSummary)
+    former_schedule: ScheduleSummary = field(default_factory=ScheduleSummary)
+    """The one that it had last, while it has none because it is down."""
     obstacles: list[Obstacle] = field(default_factory=list)
     """Why a job of this kind is not healed, although its policy asks for that."""
 
@@ -148,6 +150,10 @@ class JobStats:
             due_after = max(due_after, self.schedule.get("start_after", 0.0))
         due_after += self.schedule.get("jitter", 0.0)
         return fresh_until(self.safe_at, due_after, self.measured().durable)
+
+    def had_missed_take(self, ended_at: float) -> bool:
+        """Return whether the job's newest snapshot was no longer fresh when the job went down."""
+        return ended_at > replace(self, schedule=self.schedule or self.former_schedule).fresh_until()
 
     def take_status(self, job: str, *, is_restored: bool = False) -> TakeStatus:
         """Return the facts for the verdict on the job.

@@ -123,7 +123,7 @@ class StepRestorer:
             old_job = self._jobs.cluster.find(saved.id)
             if old_job:
                 ended_by = min(ended_by, self._jobs.cluster.ended_by(old_job) or math.inf)
-        last_end = replace(saved.last_end, missed_take=ended_by > stats.fresh_until())
+        last_end = replace(saved.last_end, missed_take=stats.had_missed_take(ended_by))
         own_requeue = OutcomeCause.TIME_LIMIT if self._record.continues else OutcomeCause.REQUESTED
         occasion = str(self._record.attempt)
         return Interruption(
