@@ -25,6 +25,7 @@ from cw_snapshot.coordinator.records.slurm.job_record import ProtectedStep, Slur
 from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.standby.slurm.caller import CallingTask, SingleFlightCache
 from cw_snapshot.coordinator.standby.slurm.saver_start import keep_saver
+from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 
 _log = logging.getLogger(__name__)
 _OVERTIME_SECONDS = 60
@@ -33,6 +34,9 @@ _verdicts = SingleFlightCache[bool]()
 
 
 def must_withhold(caller: CallingTask, wait_status: int) -> bool:
+    # Slurm signals a batch script only when it ends the job. No second SIGTERM would end the wait.
+    if caller.step.step == BATCH and caller.facts.state == "terminating":
+        return False
     exit_code = os.waitstatus_to_exitcode(wait_status)
     has_failed = caller.facts.state != "terminating" and is_own_exit(exit_code)
     key = (caller.daemon, caller.facts.rank == 0, has_failed)

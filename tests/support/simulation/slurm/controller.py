@@ -14,6 +14,8 @@ from tests.support.simulation.twins.job import Attempt, JobCopy, Rank
 
 BATCH = "batch"
 _TIME_LIMIT = 86400.0
+_LEAVES_WITHIN = 4.0
+"""The seconds for which wrappers may keep the nodes of a job that Slurm has ended, and whose ranks are gone."""
 _SCRIPT_SECONDS = 0.3
 """From a script's start to that of its step, and from that step's end to its own."""
 
@@ -253,6 +255,13 @@ class Controller:
         tasks = [task for step in job.steps.values() for task in step.tasks]
         if job.state != "COMPLETING" or any(task.process.alive for task in tasks):
             return
+        idle_since = max(
+            [job.ends, *(rank.ended_at for attempt in job.copy.attempts for rank in attempt.ranks)]
+        )
+        if scheduler.now > idle_since + _LEAVES_WITHIN:
+            scheduler.fail(
+                f"P15 nodes: {job.copy.name} has kept its nodes {scheduler.now - idle_since:.0f} s too long"
+            )
         job.state = job.next_state
         job.next_state = ""
         job.nodes = []

@@ -97,6 +97,7 @@ class Rank:
         self.paused = True
         self.released = status is None
         self.cause: Cause | None = None
+        self.ended_at = 0.0
         self.process = scheduler.new_process(machine, "tree")
         self.launched = LaunchedTree(self.process.pid, self.process.starttime, 2)
         self._status = status
@@ -156,6 +157,7 @@ class Rank:
     def _ended(self) -> None:
         self.cause = self.cause or (Cause.SIGNAL if self.machine.up else Cause.NODE)
         scheduler.note(f"{self} has ended with {self.process.status}: {self.cause.value}", "job")
+        self.ended_at = scheduler.now
         self.attempt.ended_at = self.attempt.ended_at or scheduler.now
         number = max(0, -self.process.status)
         if self._status and self.cause not in (Cause.NODE, Cause.CONTAINER, Cause.UNDO):

@@ -131,6 +131,15 @@ def test_a_handler_that_exits_with_0_completes_nothing(site, by_itself):
     assert site.record.saves["0"].sessions == [41]
 
 
+def test_a_batch_script_that_slurm_has_ended_does_not_keep_its_node(site):
+    begin_save(site)
+    site.change(lambda record: setattr(record.steps[0], "step", "batch"))
+    site.change(lambda record: setattr(record, "saves", {"batch": record.saves["0"]}))
+    for state, is_withheld in (("started", True), ("terminating", False)):
+        task = site.task(state=state)
+        assert must_withhold(replace(task, step=task.step._replace(step="batch")), 0) == is_withheld
+
+
 def test_a_step_that_finishes_while_its_signal_is_held_lets_its_script_go_on(site):
     site.has_handler = True
     begin_save(site)
