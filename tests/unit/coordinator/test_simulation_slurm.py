@@ -5,7 +5,12 @@ import pytest
 from tests.support.simulation.seeds import simulator
 from tests.support.tiers.selection import in_merge_tier
 
-FAILED_ONCE: dict[int, str] = {}
+FAILED_ONCE = {
+    127: "a SIGTERM stayed held for 10 s after the agent's death, beyond the grace time",
+    149: "after a node's death, a stale snapshot won over a newer checkpoint",
+    326: "a batch script that had handled its SIGTERM kept its node until KillWait was over",
+    695: "a saved job's handler completed it, since the agent was away for 10 s",
+}
 """Each seed that has failed, and what it has shown."""
 
 

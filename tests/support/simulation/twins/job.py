@@ -61,6 +61,8 @@ class TrueSnapshot:
     """When it was dumped."""
     seconds: float
     """From then until its commit."""
+    is_regular: bool
+    """Whether the policy's schedule has asked for it. A job that has no signal yet is taken as ever."""
 
 
 @dataclass

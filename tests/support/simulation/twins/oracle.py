@@ -242,7 +242,8 @@ def _promise(interruption: Interruption, twins: Interruption | None) -> Iterator
 
 def _is_saved(interruption: Interruption) -> bool:
     attempt = interruption.attempt
-    return any(interruption.at < snapshot.at < attempt.ended_at for snapshot in attempt.copy.snapshots)
+    saves = (snapshot for snapshot in attempt.copy.snapshots if not snapshot.is_regular)
+    return any(interruption.at < save.at < attempt.ended_at for save in saves)
 
 
 def _has_missed_its_only_chance(own: Interruption, twins: Interruption | None) -> bool:

@@ -189,7 +189,10 @@ def note_commits(opened: Repository) -> None:
         first_tree = decode_commit(data, ref, opened.cipher).nodes[0]
         dump = _dumps[backend.manifest(first_tree.digest)["dump"]]
         dump.copy.ids.add(ref.job)
-        dump.copy.snapshots.append(TrueSnapshot(dump.memory.step, dump.at, scheduler.now - dump.at))
+        is_regular = scheduler.process.role == "take" and "--stop" not in scheduler.process.argv
+        dump.copy.snapshots.append(
+            TrueSnapshot(dump.memory.step, dump.at, scheduler.now - dump.at, is_regular)
+        )
         scheduler.note(
             f"{ref.snapshot} of {dump.copy.name} is committed, at step {dump.memory.step}", "repository"
         )
