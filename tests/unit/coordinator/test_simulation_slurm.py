@@ -1,4 +1,4 @@
-"""No unchanged Slurm job fares worse than its twin, and "protected" is true (docs/internals/simulation.md)."""
+"""No Slurm job fares worse than its twin, and "protected" is true (docs/internals/simulation.md)."""
 
 import pytest
 

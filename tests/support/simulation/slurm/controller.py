@@ -15,7 +15,7 @@ from tests.support.simulation.twins.job import Attempt, JobCopy, Rank
 BATCH = "batch"
 _TIME_LIMIT = 86400.0
 _LEAVES_WITHIN = 4.0
-"""The seconds for which wrappers may keep the nodes of a job that Slurm has ended, and whose ranks are gone."""
+"""The seconds for which wrappers may keep the nodes once Slurm has ended a job, and its ranks are gone."""
 _SCRIPT_SECONDS = 0.3
 """From a script's start to that of its step, and from that step's end to its own."""
 

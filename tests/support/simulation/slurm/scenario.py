@@ -76,7 +76,8 @@ class SlurmScenario(TwinScenario):
         if attempt.copy.kind.handler is Handler.REQUEUES:
             job.controller.requeue(job)
         else:
-            job.controller.submit_successor(job, attempt.ranks[0].process.pid)
+            first = next(rank for rank in attempt.ranks if rank.number == 0)
+            job.controller.submit_successor(job, first.process.pid)
 
     def _ask_if_protected(self, interruption: Interruption) -> None:
         self._with_us.grace = interruption.episode.grace
