@@ -27,9 +27,10 @@ from cw_snapshot.coordinator.protocol.lifecycle.outcomes import JobOutcome, Outc
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.outcome_log import CountedOutcome, count_outcome
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
-from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, SlurmJobRecord
+from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, SlurmJobRecord, StepSave
 from cw_snapshot.coordinator.records.slurm.saves import change_save
 from cw_snapshot.coordinator.schedulers import slurm_preemption, slurm_queue
+from cw_snapshot.coordinator.schedulers.slurm_preemption import SubmittedJob
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
@@ -94,6 +95,8 @@ class JobRequeuer:
         self._requeued_at = 0.0
         self._sessions: list[int] = []
         """Those of the batch script."""
+        self._saves: list[StepSave] = []
+        """As last seen. The record loses them when the next attempt begins."""
 
     @property
     def has_requeued(self) -> bool:
@@ -108,9 +111,11 @@ class JobRequeuer:
         if self.has_requeued:
             return self._yield_to_script(job)
         record = self._documents.find(self._job.number, self._job.uid)
+        if record and record.attempt == self._job.attempt:
+            self._saves = list(record.saves.values())
         is_same_attempt = job and job.runs and job.attempt == self._job.attempt
         if not (job and record and is_same_attempt) or record.save == "failed":
-            return True  # Slurm, the job's handler or another saver was faster
+            return self._follow_slurm(job)  # Slurm, the job's handler or another saver was faster
 
         record = self._end_overdue_saves(record)
         if any(save.state.is_open for save in record.saves.values()):
@@ -120,12 +125,30 @@ class JobRequeuer:
             return False
         if decision is AfterSaves.LEAVE:
             self._leave(record, "not saved; it gets Slurm's signals")
-            return True
+            return self._follow_slurm(job)
 
         is_replaced = self._yield_to_handler(job, record)
         if not is_replaced:
             self._requeue(job, record)
-        return is_replaced
+        return is_replaced and self._follow_slurm(job)
+
+    def _follow_slurm(self, job: SqueueJob | None) -> bool:
+        """Return whether nothing is left to do for a job that we have not requeued.
+
+        A held signal or a withheld exit may keep a job until its grace time is over. Slurm then requeues it,
+        although its handler has submitted a successor, and without us would have ended it in time.
+        """
+        deadlines = [
+            save.state.notice.deadline for save in self._saves if save.is_restarted and save.sessions
+        ]
+        if job is None or not deadlines:
+            return True
+        if job.attempt == self._job.attempt:
+            return not (job.runs or job.state == "COMPLETING")
+        if runtime.time() < min(deadlines):  # we have had no part in this requeue
+            return True
+        self._requeued_at = runtime.time()
+        return self._yield_to_script(job)
 
     def _yield_to_handler(self, job: SqueueJob, record: SlurmJobRecord) -> bool:
         """Return whether the job has submitted a successor since its notice, and leave it to Slurm if so. The
@@ -135,13 +158,10 @@ class JobRequeuer:
         self._sessions = [
             number for survey in scripts for task in survey.tasks for number in task.get("sessions", ())
         ]
-        saves = record.saves.values()
-        sessions = [*self._sessions, *(number for save in saves for number in save.sessions)]
-        since = min((save.state.notice.at for save in saves), default=runtime.time())
-        successors = slurm_preemption.submitted_by(job, sessions, since)
+        successors = self._submitted_jobs()
         # A stopped step's tasks would wait until Slurm requeues the job itself, so it must be cancelled.
         # That needs more evidence: a job may also submit an evaluation.
-        is_stopped = any(save.state.stage is SaveStage.STOPPED for save in saves)
+        is_stopped = any(save.state.stage is SaveStage.STOPPED for save in record.saves.values())
         successors = [successor for successor in successors if successor.is_same_script or not is_stopped]
         if not successors:
             return False
@@ -150,6 +170,13 @@ class JobRequeuer:
         if is_stopped:
             slurm_preemption.cancel(job)
         return True
+
+    def _submitted_jobs(self) -> list[SubmittedJob]:
+        sessions = [*self._sessions, *(number for save in self._saves for number in save.sessions)]
+        since = min(
+            (save.state.notice.at for save in self._saves), default=self._requeued_at or runtime.time()
+        )
+        return slurm_preemption.submitted_by(self._job, sessions, since)
 
     def _end_overdue_saves(self, record: SlurmJobRecord) -> SlurmJobRecord:
         now = runtime.time()
@@ -232,12 +259,12 @@ class JobRequeuer:
         self._log(f"Slurm job {job.name}: {'saved and requeued' if is_saved else 'not saved, but requeued'}")
 
     def _yield_to_script(self, job: SqueueJob | None) -> bool:
-        """Cancel the requeued job if its batch script has submitted itself again at the requeue's SIGTERM.
-        Return False while the script may still do so.
+        """Cancel the requeued job if it has submitted its script again, as at the requeue's SIGTERM. Return
+        False while it may still do so.
         """
         if job and job.state == "COMPLETING":
             return False
-        submitted = slurm_preemption.submitted_by(self._job, self._sessions, self._requeued_at) if job else []
+        submitted = self._submitted_jobs() if job else []
         successors = [successor for successor in submitted if successor.is_same_script]
         if successors:
             slurm_preemption.cancel(self._job)

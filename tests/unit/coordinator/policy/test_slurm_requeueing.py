@@ -109,6 +109,19 @@ def test_a_script_that_submits_itself_at_the_requeue_replaces_the_job(site, is_s
     assert len(site.cancelled) == is_same_script
 
 
+@pytest.mark.parametrize(("requeued_at", "is_cancelled"), [(1101, True), (1050, False)])
+def test_a_job_that_we_have_kept_until_slurm_requeues_it_does_not_run_twice(site, requeued_at, is_cancelled):
+    site.has_snapshot = False
+    assert advance(site, SaveStage.UNSAVED) == "left"
+    site.change(lambda record: setattr(record.saves["0"], "sessions", [40]))
+    assert not site.requeuer.advance()
+    site.now = requeued_at
+    site.submitted = [SubmittedJob("8", is_same_script=True)]
+    site.job = replace(site.job, attempt=1, state="PENDING")
+    assert site.requeuer.advance()
+    assert len(site.cancelled) == is_cancelled
+
+
 def test_a_stopped_job_is_not_given_up_for_an_evaluation_that_it_has_submitted(site):
     site.submitted = [SubmittedJob("8", is_same_script=False)]
     assert advance(site, SaveStage.STOPPED) == "requeued"
