@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.kubernetes import images
 from tests.support.kubernetes.cluster import NODES, until
-from tests.support.kubernetes.deployment import name_of
+from tests.support.kubernetes.deployment import name_of, on_node
 from tests.support.kubernetes.disruptions import dead
 from tests.support.kubernetes.twin_steps import TwinSteps
 
@@ -58,7 +58,8 @@ def counted(site):
 
 
 def test_a_handler_cleans_up_and_exits_with_0_after_the_save(site, labelled) -> None:
-    ours, twin = twins(labelled, "team", "rm scratch", podReplacementPolicy="Failed")
+    removes = r'python3 -c "import os; os.unlink(\"scratch\")"'  # the image has no rm
+    ours, twin = twins(labelled, "team", removes, podReplacementPolicy="Failed")
     for job in (ours, twin):
         job.delete_pod()
         assert (job.team.data / "signalled").exists()
@@ -70,7 +71,7 @@ def test_a_handler_cleans_up_and_exits_with_0_after_the_save(site, labelled) -> 
 
 
 def test_after_a_failed_save_the_jobs_own_checkpoint_wins(site, labelled) -> None:
-    ours, twin = twins(labelled, "impatient", "true")
+    ours, twin = twins(labelled, "impatient", "exit 1")
     ours.team.wait_for_codes("")
     ours.steps.wait_for(5)
     with site.repository_away():
@@ -85,10 +86,11 @@ def test_after_a_failed_save_the_jobs_own_checkpoint_wins(site, labelled) -> Non
 def test_a_resumed_job_that_deletes_a_checkpoint_twice_costs_no_retry(site, labelled) -> None:
     node, *others = NODES
     site.cluster.kubectl("cordon", *others)
-    ours, twin = twins(labelled, "impatient", "")
+    ours, twin = twins(labelled, "team", "")
     site.cluster.kubectl("uncordon", *others)
-    ours.team.wait_for_codes("")
-    ours.steps.wait_for(61)
+    ours.steps.wait_for(41)
+    on_node(site.cluster, node, "take", f"{ours.team.name}.{ours.team.records()[0]['run']['name']}")
+    ours.steps.wait_for(21)  # it deletes a checkpoint that its snapshot knows
     for job in (ours, twin):
         (job.team.data / "strict").touch()
     with dead(ours.team, node) as prove:
