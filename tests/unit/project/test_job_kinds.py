@@ -5,13 +5,24 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from tests.support.routes.table import Route, with_table
+
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs/reference/job-kinds.md").read_text()
 TESTS = dict(re.findall(r"^\| (\d+) \| `(\S+)` \|$", PAGE, re.MULTILINE))
 
 
+def test_the_table_of_routes_is_the_tested_one() -> None:
+    assert with_table(PAGE) == PAGE, "run `python -m tests.support.routes`"
+
+
+def test_each_route_is_tried() -> None:
+    tests = "".join(path.read_text() for path in ROOT.glob("tests/**/test_routes.py"))
+    assert set(re.findall(r"route = Route\.(\w+)", tests)) == set(Route.__members__)
+
+
 def test_each_yes_names_a_test() -> None:
-    cells = re.findall(r"\| (yes[^|]*)", PAGE)
+    cells = re.findall(r"\| (yes[^|]*)", PAGE.partition("## By what it runs in")[2])
     assert cells
     assert [cell for cell in cells if not re.search(r"\[\d+\]", cell)] == []
     assert set(re.findall(r"\[(\d+)\]", PAGE)) == set(TESTS)

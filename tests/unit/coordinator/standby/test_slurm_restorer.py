@@ -5,6 +5,7 @@ The records, the repository and `resume_job` are real. Only the tasks and the re
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -13,6 +14,7 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from cw_snapshot.coordinator.cluster.agents import NodeUnreachableError
+from cw_snapshot.coordinator.cluster.caches.recoverable import RecoverySnapshot, RecoverySources
 from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.operations.failures import RestoreAbortedError, RestoreInDoubtError
@@ -22,11 +24,14 @@ from cw_snapshot.coordinator.protocol.lifecycle.start import LastEnd
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, error_document
 from cw_snapshot.coordinator.records.recovery_history import read_recoveries
 from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, StepStartDecision
+from cw_snapshot.coordinator.recovery.resume import cached
 from cw_snapshot.coordinator.standby.slurm import restorer
 from cw_snapshot.snapshot.files.later.own_checkpoints import OwnCheckpointIsNewerError
 from cw_snapshot.storage.backends.directory import DirectoryBackend
 from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
 from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import RepositoryNotFoundError
+from cw_snapshot.storage.format.commit import SnapshotRef
 from tests.support.slurm_records import STEP_ID, RecordedJob
 
 TAKEN = 900
@@ -150,3 +155,14 @@ def test_a_step_whose_trees_may_run_never_starts_from_the_top(step, monkeypatch)
     monkeypatch.setattr(restorer.StepRestorer, "_keep_whole_or_kill", Mock(side_effect=SILENT))
     assert step.resume(SAVED).outcome == "failed"
     assert step.outcomes() == [("harmed", "not-resumed-in-time")]
+
+
+def test_the_caches_stand_in_for_a_repository_that_is_away(step, monkeypatch):
+    commit = step.repository.read_commit(SnapshotRef(STEP_ID, step.newest))
+    caches = Mock(read_commit=lambda _: commit, is_cached=lambda _: True)
+    offered = RecoverySources([RecoverySnapshot(commit, "durable")], [], caches)
+    monkeypatch.setattr(cached, "Cluster", MagicMock())
+    monkeypatch.setattr(cached, "recovery_sources", lambda *_, **__: nullcontext(offered))
+    monkeypatch.setattr(restorer, "open_repository", Mock(side_effect=RepositoryNotFoundError(store="repo")))
+    step.settings = replace(step.settings, cache_size=1 << 30)
+    assert step.resume(SAVED).outcome == "resumed"
