@@ -73,7 +73,7 @@ def in_order_with_cached(durable: Sequence[Commit], cached_commits: Sequence[Com
     ]
 
 
-def _are_caches_in_use(settings: Settings) -> bool:
+def are_caches_in_use(settings: Settings) -> bool:
     return bool(settings.cache_size) or (settings.state_dir / _IN_USE).exists()
 
 
@@ -95,7 +95,7 @@ class CachedSnapshots:
         self._pinned: list[PinnedSnapshot] = []
         self.notes: list[str] = []
         """Messages for the user about caches that could not be asked."""
-        if settings.cluster and _are_caches_in_use(settings):
+        if settings.cluster and are_caches_in_use(settings):
             from cw_snapshot.coordinator.cluster.agents import Cluster
             from cw_snapshot.coordinator.cluster.caches import inventory as cache_inventory
 

@@ -118,12 +118,14 @@ def resume_or_run_command(
 
     This one line makes a job survive being requeued, on the same machine or another one with the same files.
     A snapshot that can't be restored is marked as bad, and the next older snapshot is tried. While the
-    repository does not answer, nothing is started: queue the job again later.
+    repository does not answer, only a snapshot in the nodes' caches is restored, and nothing is started:
+    queue the job again later.
 
     \b
     cw-snapshot resume-or-run --job-id llama -- torchrun --nproc-per-node 8 train.py
     """
     with heavy_imports():
+        from cw_snapshot.coordinator.cluster.caches.snapshots import are_caches_in_use
         from cw_snapshot.coordinator.recovery.resume.job import ResumeOrder, resume_job
         from cw_snapshot.coordinator.recovery.resume.other_runs import NewRun
         from cw_snapshot.coordinator.recovery.resume.sources import AllSnapshots
@@ -135,7 +137,8 @@ def resume_or_run_command(
     notice = notice_of(on_signal, grace)
     handle = job_on(request.job, nodes, context.job_environment())
     job = SupervisedJob(handle, request, cache(context.repository), was_requeued(os.environ))
-    if nodes is None:  # no cache can stand in for the repository, so refuse before anything is stopped
+    asks_caches = nodes is not None and are_caches_in_use(context.settings)
+    if not asks_caches:  # nothing can stand in for the repository, so refuse before anything is stopped
         job.repository()
     job.refuse_if_running()
     owner = of_user(request.user) if request.user else None
@@ -159,7 +162,7 @@ def resume_or_run_command(
         owner,
         note,
         run.is_other_runs,
-        asks_caches=bool(nodes),
+        asks_caches=asks_caches,
         strict=strict,
     )
     resumption = resume_job(ResumeOrder(request.job, source, *files), restore, context.settings)

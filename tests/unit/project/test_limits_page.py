@@ -36,7 +36,7 @@ from cw_snapshot.snapshot.files.job_log.disk_reserve import RESERVE
 from cw_snapshot.snapshot.files.later import entries, moves
 from cw_snapshot.snapshot.files.libraries import small_inputs
 from cw_snapshot.snapshot.files.take import own_inputs
-from cw_snapshot.snapshot.files.temporary import listing, ownership
+from cw_snapshot.snapshot.files.temporary import listing, ownership, scratch
 from cw_snapshot.snapshot.files.temporary import selection as temporary
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.storage.format.commit import MAX_COMMIT_SIZE, MAX_IDENTITY_LENGTH
@@ -156,6 +156,7 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "inputs that the job has made, and checkpoints that it reads": [own_inputs.TAKE_BYTES],
         "temporary files and folders of a tree": [listing.MOST_ENTRIES, temporary.MOST_BYTES],
         "of those, copied in the pause": [temporary.IN_PAUSE_FILES, temporary.IN_PAUSE_BYTES],
+        "a saved job's closed scratch files and folders": [scratch.MOST_ENTRIES, scratch.MOST_BYTES],
         "names that a take lists in each of /tmp, /dev/shm and `TMPDIR`": [
             ownership.MOST_NAMES,
             ownership.MOST_NAMES_IN_PAUSE,
