@@ -96,6 +96,7 @@ ROUTES: dict[str, TopicRoute] = {
     checkup.CHECKUP: TopicRoute("node.monitoring.checkup:checkup"),
     checkup.LOGS: TopicRoute("node.monitoring.log_excerpts:answer"),
     checkup.MACHINE: TopicRoute("node.monitoring.machine_checkup:answer"),
+    checkup.NODE_KIND: TopicRoute("node.monitoring.node_kind:answer"),
     checkup.PORTS: TopicRoute("node.monitoring.checkup:ports"),
     checkup.REPOSITORY: TopicRoute("node.monitoring.checkup:repository", for_users=True),
     topics.HEALTH: TopicRoute("node.monitoring.health:readings"),

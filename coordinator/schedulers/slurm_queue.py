@@ -33,6 +33,12 @@ _FIELDS = (
     "StartTime",
     "EndTime",
     "PreemptTime",
+    "SubmitTime",
+    "AllocNodes",
+    "AllocSID",
+    "ExcNodes",
+    "ReqNodes",
+    "Comment",
     "tres-alloc",
     "tres-per-node",
     "NumNodes",
@@ -73,6 +79,16 @@ class SqueueJob:
     ends: int
     preempted: int
     gpus: int
+    queued: int = 0
+    """When it was submitted, or last requeued."""
+    origin: str = ""
+    """The host and the session from which it was submitted. Unlike any of its times, that outlasts a requeue,
+    and so tells it from most other jobs that have had its number.
+    """
+    excluded: str = ""
+    required: str = ""
+    """These two are hostlists, as of `--exclude` and `--nodelist`."""
+    comment: str = ""
 
     @property
     def runs(self) -> bool:
@@ -138,6 +154,11 @@ def parse_job(row: Sequence[str]) -> SqueueJob:
         ends=_number(field["EndTime"]),
         preempted=_number(field["PreemptTime"]),
         gpus=int(allocated[1]) if allocated else gpus_per_node * _number(field["NumNodes"]),
+        queued=_number(field["SubmitTime"]),
+        origin=f"{field['JobArrayID']} {field['AllocNodes']}:{field['AllocSID']}",
+        excluded=field["ExcNodes"],
+        required=field["ReqNodes"],
+        comment=field["Comment"],
     )
 
 
@@ -177,6 +198,12 @@ def running_steps(*numbers: int) -> dict[int, dict[str, str]]:
     return steps
 
 
+def unended_jobs() -> list[SqueueJob]:
+    """Return all jobs that run or wait. That costs the controller much more than `jobs_not_ended`."""
+    jobs = map(parse_job, rows(_FIELDS, "--states=all"))
+    return [job for job in jobs if job.state not in _ENDED]
+
+
 def jobs_not_ended() -> set[int]:
     """Return the numbers of all jobs that run or wait. That costs the controller more than `active_jobs`."""
     return {
@@ -208,6 +235,12 @@ def cause_of_requeue(record: SlurmJobRecord) -> RequeueCause:
 def requeue(job: SqueueJob) -> None:
     # `incomplete`, or a job that was cancelled meanwhile would run again.
     slurm_client.run(f"requeue job {job.name}", "scontrol", "requeue", "incomplete", job.name)
+
+
+def exclude_nodes(job: SqueueJob, hostlist: str) -> None:
+    """Replace the `ExcNodeList` of a job that waits. Slurm refuses that for one that runs."""
+    words = ("scontrol", "update", f"JobId={job.name}", f"ExcNodeList={hostlist}")
+    slurm_client.run(f"change the excluded nodes of job {job.name}", *words)
 
 
 def configuration() -> dict[str, str]:

@@ -71,6 +71,8 @@ _SINCE = {
 """For each checkpoint feature that we need of NVIDIA's driver, the first CUDA version and driver release that
 have it.
 """
+OTHER_GPUS_SINCE = _SINCE[DriverFeature.OTHER_GPUS][1]
+"""The first release of the driver that restores a process onto other GPUs than it had."""
 _SINCE_ON_ARM = (13020, 595)
 """The same for any checkpoint on arm64. Older drivers lock a process there, and then refuse its checkpoint
 (NVIDIA/cuda-checkpoint#51).

@@ -67,7 +67,9 @@ def test_wrappers_get_the_answers_of_the_release(folder: Path) -> None:
     for place, events in files.read(folder, "answers").items():
         for event, then in events.items():
             now, where = today[place][event], f"state {place}, {event}"
-            assert now["said"] == then["said"], where
+            # The line for a job's owner has gained a sentence. The wrapper only prints it.
+            said = [line.partition(". To go back to ")[0] for line in now["said"]]
+            assert said == then["said"], where
             assert now["changes"].items() >= then["changes"].items(), where
 
 

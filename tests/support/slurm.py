@@ -186,6 +186,14 @@ class Slurm:
                 lambda: self.run("sinfo", "-hn", node, "-o%t").strip() in ("idle", "mix", "alloc"),
             )
 
+    def lose_state(self) -> None:
+        """Start the controller again without its jobs. It then gives out their numbers again."""
+        self._daemons[1].terminate()
+        self._daemons[1].wait(60)
+        self._daemon("slurmctld", "-D", "-c", "-f", str(self.folder / "slurm.conf"))
+        self._daemons[1] = self._daemons.pop()
+        eventually("the nodes are idle", lambda: self.node_states() == {"idle"})
+
     def _daemon(self, *words: str, enter: Sequence[str] = ()) -> None:
         line = [*self._yard.within("daemons"), *enter, self.bin / words[0], *words[1:]]
         with (self.folder / f"{words[0]}.out").open("ab") as out:

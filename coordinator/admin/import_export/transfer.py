@@ -23,6 +23,7 @@ from cw_snapshot.coordinator.admin.import_export.job_decision import (
     JobTransferDecision,
     rebuilt_mark,
 )
+from cw_snapshot.coordinator.admin.import_export.unchanged_jobs import doubt_records
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.policy.jobs.documents import HEALING, SCHEDULES
@@ -127,6 +128,9 @@ class _Transfer:
             )
         # The policy's state for the repository as a whole is stored like a job's, under this name.
         yield from self._transfer_policy_state(REPOSITORY)
+
+        if self._importing and not self._plan_only:
+            doubt_records(self._settings)
 
         yield from self._transfer_drains()
         yield from _isolated("probes", ALWAYS_ON, self._transfer_probes)

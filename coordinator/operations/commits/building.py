@@ -9,6 +9,7 @@ from cw_snapshot.coordinator.dataplane.dedup.groups import GROUP_SIZE
 from cw_snapshot.coordinator.dataplane.outlines import encode_outlines
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.phases.take_errors import CommitTooLargeError, restore_obstacles
+from cw_snapshot.coordinator.operations.commits.record_copy import add_record_copy
 from cw_snapshot.coordinator.operations.executor import Executor
 from cw_snapshot.coordinator.operations.reports import TakeReport
 from cw_snapshot.coordinator.operations.requests import TakeRequest
@@ -70,6 +71,7 @@ def build_commit(
         summary["samples"] = samples
     if executor.in_cluster and stops_job(request, report):
         summary["stops_job"] = True
+    add_record_copy(summary, request, executor.settings)
     _move_outlines(trees, summary)
     refs = list(map(_manifest_of, trees))
     return Commit(

@@ -15,9 +15,9 @@ job between requeues. After each poll of Slurm's queue, `StepAdopter.look`:
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import datetime
 from functools import partial
 from itertools import count
 
@@ -38,7 +38,13 @@ from cw_snapshot.coordinator.records.jobs.local import now_text
 from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetRule
-from cw_snapshot.coordinator.records.slurm.job_record import ProtectedStep, SlurmJobRecord, step_digests
+from cw_snapshot.coordinator.records.slurm.job_record import (
+    ProtectedStep,
+    SlurmJobRecord,
+    id_prefix,
+    step_digests,
+)
+from cw_snapshot.coordinator.records.slurm.starts_anew import count_starts_anew
 from cw_snapshot.coordinator.records.unprotected import CANNOT_READ, CANNOT_RESTORE, UnprotectedReason
 from cw_snapshot.coordinator.schedulers.host_lists import compress
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
@@ -58,7 +64,6 @@ _TRANSIENT_REASONS = (
     CANNOT_RESTORE,
 )
 """The reasons against protecting a step that may go away, so that its nodes are asked again."""
-_LONGEST_CLUSTER_NAME = 20
 _JOBS_AT_ONCE = 16
 
 
@@ -111,7 +116,7 @@ class StepAdopter:
             questions[f"{selected.job.number}.{BATCH}"] = (selected.job.uid, [selected.job.batch_host])
         surveys = survey_steps(cluster, questions)
         self._asked_at |= dict.fromkeys(surveys, now)
-        prefix = "slurm-" + re.sub(r"[^a-zA-Z0-9-]", "_", cluster_name)[:_LONGEST_CLUSTER_NAME]
+        prefix = id_prefix(cluster_name)
 
         def review_job(selected: SelectedJob, steps: Mapping[str, str]) -> None:
             script_reason = surveys[f"{selected.job.number}.{BATCH}"].reason
@@ -120,7 +125,7 @@ class StepAdopter:
                 if script_reason and script_reason.code == "piped-output":
                     surveys[name].reason = surveys[name].reason or script_reason
                 with isolate_job_errors(f"{name} of Slurm", self._log):
-                    self._review(selected, step, surveys[name], cluster, f"{prefix}-{name}")
+                    self._review(selected, step, surveys[name], cluster, prefix + name)
 
         with runtime.thread_pool(_JOBS_AT_ONCE) as pool:
             for selected, steps in jobs_to_review:
@@ -163,7 +168,10 @@ class StepAdopter:
             return
         if step != BATCH and survey.tasks:
             self._abandon_script(selected)
-        if any(task["state"] != "started" for task in survey.tasks):  # the restorer records it
+        # The restorer records a step that it resumes. But the cluster's store may have lost that.
+        known_id = survey.tasks[0].get("job", "") if survey.tasks else ""
+        states = ("started", "restored") if known_id else ("started",)
+        if any(task["state"] not in states for task in survey.tasks):
             return
         faults = {node: self.node_faults[node] for node in survey.nodes if node in self.node_faults}
         reason = _why_unprotected(selected, step, survey) or fault_among(faults)
@@ -172,7 +180,7 @@ class StepAdopter:
                 selected.record, lambda stored: stored.reasons.update({step: reason})
             )
         elif survey.is_complete:
-            self._adopt(selected, step, survey, cluster, self._unused_id(selected.record, name))
+            self._adopt(selected, step, survey, cluster, known_id or self._unused_id(selected.record, name))
 
     def _abandon_script(self, selected: SelectedJob) -> None:
         """Stop protecting the batch script. One that starts steps must run from its top after a requeue."""
@@ -189,12 +197,21 @@ class StepAdopter:
         used = {step.id for step in record.steps}
         for number in count(record.attempt):
             job_id = f"{name}-{number}" if number else name
+            # Slurm uses numbers again. Our record of a job that has ended may go before its snapshots do.
+            if job_id in used or job_id in self._tracker.ended_ids:
+                continue
             existing = self._jobs.find(job_id)
-            # An unrecorded job that should still run was left by a runner that has died in `_adopt`.
-            is_free = existing is None or (existing.should_run and existing.owner == of_uid(record.uid))
-            if is_free and job_id not in used:
+            if existing is None or _is_half_adopted(existing, record):
                 break
         return job_id
+
+    def _first_start(self, record: SlurmJobRecord, job_id: str) -> float:
+        """Return a time before the first snapshot of a step that is adopted again, so that those count."""
+        job = self._jobs.find(job_id)
+        times = [record.started, *(step.adopted for step in record.steps if step.id == job_id)]
+        if job and job.first_started:
+            times.append(datetime.fromisoformat(job.first_started).timestamp())
+        return min(times)
 
     def _adopt(
         self, selected: SelectedJob, step: str, survey: StepSurvey, cluster: Cluster, job_id: str
@@ -222,7 +239,7 @@ class StepAdopter:
             attempt=selected.job.attempt,
             size=first_task["size"],
             digests=digests,
-            adopted=runtime.time(),
+            adopted=self._first_start(selected.record, job_id) if "job" in first_task else runtime.time(),
             folder=first_task["folder"],
             layout=survey.layout if gpu else "",
             variables=first_task["variables"],
@@ -239,14 +256,23 @@ class StepAdopter:
             should_run=True,
             folder=first_task["folder"],
         )
-        with self._jobs.lock(job_id):
-            self._jobs.save(record)
+        if first_task["state"] == "started":  # `cluster import` rebuilds the record of a restored job
+            with self._jobs.lock(job_id):
+                self._jobs.save(record)
 
         def add(stored: SlurmJobRecord) -> None:
-            stored.add_step(protected_step)
+            if stored.running_step(step) is None:  # it may have been restored since the record was read
+                stored.add_step(protected_step)
             stored.continues = first_task["choice"] == "continue"
 
         selected.record = self._documents.change(selected.record, add)
+        count_starts_anew(self._documents.store, selected.record)
+
+
+def _is_half_adopted(job: ClusterJob, record: SlurmJobRecord) -> bool:
+    """Return whether a job of ours that no step names was left by a runner that has died in `_adopt`."""
+    is_of_this_attempt = datetime.fromisoformat(job.started).timestamp() >= record.started
+    return bool(job.should_run) and job.owner == of_uid(record.uid) and is_of_this_attempt
 
 
 def _why_unprotected(selected: SelectedJob, step: str, survey: StepSurvey) -> UnprotectedReason | None:

@@ -19,6 +19,7 @@ from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.job_record import ProtectedStep, RequeueCause, SlurmJobRecord
+from cw_snapshot.coordinator.records.slurm.starts_anew import attempt_asked_for
 from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
@@ -35,6 +36,8 @@ class AttemptTracker:
         self._log = log
         self._listed_at = -math.inf
         self._owners_of_unknown: set[int] = set()
+        self.ended_ids: set[str] = set()
+        """The ids of ended jobs' steps, which may still have snapshots and statistics."""
 
     def note_queue(self, jobs: Iterable[SqueueJob], records: Mapping[int, SlurmJobRecord]) -> None:
         """Note which users run a job of which no step is recorded. Call this first in each look."""
@@ -55,17 +58,16 @@ class AttemptTracker:
         :param record: must have been read before Slurm listed `steps`. Only then is a recorded step that is
             missing from them known to have ended.
         """
-        if record and _is_of_another_job(record, job):
+        if record and is_of_another_job(record, job):
             self._end(record)
             record = None
         if record is None:
             record = SlurmJobRecord(job.number, job.uid, job.attempt, job.started, job.hostlist, job.labels)
+            record.origin = job.origin
+            record.excluded = job.excluded
             self._documents.create(record)
         if record.attempt < job.attempt:
-            cause = slurm_queue.cause_of_requeue(record)
-            return self._documents.change(
-                record, lambda stored: stored.begin_attempt(job.attempt, job.started, job.hostlist, cause)
-            )
+            return enter_attempt(self._documents, record, job)
         # A preempted step may have died of its SIGTERM, and must resume from its last snapshot.
         ended_steps = [
             step for step in record.running if step.step not in (*steps, BATCH) and not job.preempted
@@ -74,6 +76,8 @@ class AttemptTracker:
 
         def update(stored: SlurmJobRecord) -> None:
             stored.labels = job.labels
+            stored.origin = job.origin
+            stored.is_doubtful = False
             stored.has_begun |= bool(steps)
             stored.reasons = {step: why for step, why in stored.reasons.items() if step in (*steps, BATCH)}
             for step in ended_steps:
@@ -132,14 +136,28 @@ class AttemptTracker:
 
     def _end(self, record: SlurmJobRecord) -> None:
         self.stop(record.steps)
+        self.ended_ids.update(step.id for step in record.steps)
         self._documents.end(record, runtime.time())
 
 
-def _is_of_another_job(record: SlurmJobRecord, job: SqueueJob) -> bool:
+def enter_attempt(documents: SlurmDocuments, record: SlurmJobRecord, job: SqueueJob) -> SlurmJobRecord:
+    """Record that a requeued job runs again. The runner or the script's agent sees that first."""
+    cause = slurm_queue.cause_of_requeue(record)
+
+    def begin(stored: SlurmJobRecord) -> None:
+        stored.begin_attempt(job.attempt, job.started, job.hostlist, cause)
+        stored.go_back(attempt_asked_for(job.comment))
+
+    return documents.change(record, begin)
+
+
+def is_of_another_job(record: SlurmJobRecord, job: SqueueJob) -> bool:
     """Return whether the record belongs to an earlier job with the same number.
 
     Slurm uses a number again after MaxJobId, or when it has lost its state.
     """
-    if record.uid != job.uid or job.attempt < record.attempt:
+    if record.uid != job.uid or record.origin not in ("", job.origin):
         return True
-    return job.attempt == record.attempt and job.started != record.started
+    if job.attempt < record.attempt:
+        return True
+    return job.holds_nodes and job.attempt == record.attempt and job.started != record.started

@@ -1,4 +1,4 @@
-"""The leading runner's four loops for Slurm jobs that know nothing of cw-snapshot.
+"""The leading runner's loops for Slurm jobs that know nothing of cw-snapshot.
 
 - `_look` polls the queue, with two requests however many jobs there are. It updates our records of Slurm's
   jobs (`attempts.py`), and adopts each new step as a job of ours (`adoption.py`). It supervises the save of a
@@ -7,6 +7,8 @@
   `_look` does nothing until this loop has computed them.
 - `_review` looks again at the adopted steps (`reviews.py`), and asks on which terms Slurm preempts them.
 - `_expire` deletes the snapshots of jobs that have ended long ago.
+- `_check_store` rebuilds the records that the cluster's store has lost (`rebuilding.py`).
+- `_steer` keeps saved jobs off the nodes that can't restore them (`steering.py`).
 """
 
 from __future__ import annotations
@@ -30,7 +32,9 @@ from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
 from cw_snapshot.coordinator.policy.slurm import expiry, publishing, saving
 from cw_snapshot.coordinator.policy.slurm.adoption import SelectedJob, StepAdopter
 from cw_snapshot.coordinator.policy.slurm.attempts import JOBS_IN_A_LOOK, AttemptTracker
+from cw_snapshot.coordinator.policy.slurm.rebuilding import RecordRebuilder, may_be_behind
 from cw_snapshot.coordinator.policy.slurm.reviews import StepReviewer
+from cw_snapshot.coordinator.policy.slurm.steering import SlurmSteerer
 from cw_snapshot.coordinator.policy.slurm.terms import NoticeTermsReader
 from cw_snapshot.coordinator.policy.slurm.view import JobSnapshotStatus, SlurmFacts, by_slurms_facts, view_of
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor, TaskExecutor
@@ -39,9 +43,10 @@ from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, rule_for
-from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
+from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord, id_prefix
 from cw_snapshot.coordinator.records.slurm.saves import SaveReport, take_reports
 from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.records.store_check import RENEW_SECONDS, StoreChecker
 from cw_snapshot.coordinator.records.unprotected import read_node_faults
 from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
@@ -54,6 +59,8 @@ _IDLE_LOOK_SECONDS = 60.0
 _RENEW_SECONDS = 300.0
 """How often Slurm's configuration is read and the rules are sent again. A node may have been reinstalled."""
 _EXPIRY_SECONDS = 3600.0
+_CHECK_SECONDS = 120.0
+"""For how long requeued jobs are left alone while their records are being rebuilt."""
 _REPORTS_AT_ONCE = 8
 """How many ended saves get their hooks, webhook and retention at a time. No job waits for those."""
 
@@ -72,6 +79,10 @@ class SlurmWatcher:
         self._logged: set[str] = set()
         self._tracker = AttemptTracker(self._documents, self._jobs, self._problems.append)
         self._adopter = StepAdopter(self._documents, self._jobs, self._tracker, self._problems.append)
+        self._checker = StoreChecker(self._documents.store)
+        self._steerer = SlurmSteerer(self._documents, log)
+        self._checked_at = runtime.monotonic()
+        """When the records were last known to be complete, or else when this runner began to lead."""
 
         # The plugin's rules.
         self._fleet: FleetDocument | None = None
@@ -85,6 +96,8 @@ class SlurmWatcher:
         self.queue: dict[str, SqueueJob] = {}
         self._records: dict[int, SlurmJobRecord] = {}
         self._selected: list[SelectedJob] = []
+        self._queued: list[SlurmJobRecord] = []
+        """The records of the jobs that have given up their nodes."""
 
         self._reviewer = StepReviewer(self._documents, self._jobs, log)
         self._terms_reader = NoticeTermsReader()
@@ -125,6 +138,14 @@ class SlurmWatcher:
                     lambda: asyncio.to_thread(self._expire),
                     _EXPIRY_SECONDS,
                 ),
+                self._repeat(
+                    "the records can't be compared with the repository",
+                    lambda: asyncio.to_thread(self._check_store),
+                    RENEW_SECONDS,
+                ),
+                self._repeat(
+                    "saved jobs can't be steered", lambda: asyncio.to_thread(self._steer), _LOOK_SECONDS
+                ),
             )
         finally:
             # Their jobs are about to be killed, and no other runner will find their reports.
@@ -158,6 +179,7 @@ class SlurmWatcher:
         def follow_election() -> bool:
             if not self._election.leads:
                 self._mark_rules_stale()  # publish them as soon as this runner leads again
+                self._checked_at = runtime.monotonic()
             return self._election.leads
 
         await repeat(failure, work, seconds, follow_election, self._log)
@@ -210,6 +232,21 @@ class SlurmWatcher:
 
         for snapshot in expiry.expire(self._documents, open_audited, runtime.time()):
             self._log(f"deleted {snapshot}: its Slurm job has ended {KEPT.days} days ago")
+
+    def _check_store(self) -> None:
+        def rebuild() -> None:
+            prefix = id_prefix(slurm_queue.configuration().get("ClusterName", ""))
+            rebuilder = RecordRebuilder(self._documents, open_repository(self._settings), prefix, self._log)
+            self._tracker.ended_ids = rebuilder.rebuild_all(self._cluster().nodes)
+
+        if any(policy.is_for_slurms_plugin for policy in self._policy.policies):
+            self._checker.renew(rebuild)
+            self._checked_at = runtime.monotonic()
+
+    def _steer(self) -> None:
+        queued = self._queued
+        self._queued = []  # the next look has newer records
+        self._steerer.steer(self._settings, queued)
 
     async def _look(self, on_change: Callable[[], None]) -> None:
         """Poll the queue, and start the saves that are due."""
@@ -278,6 +315,7 @@ class SlurmWatcher:
         self.queue = {job.name: job for job in queue.values()}
         self._records = records | {selected_job.job.number: selected_job.record for selected_job in selected}
         self._selected = selected
+        self._queued = [records[number] for number in records.keys() - queue.keys()]
         self._looked_at = runtime.monotonic()
         return selected
 
@@ -291,12 +329,18 @@ class SlurmWatcher:
         """Return the running jobs that a rule selects, with their records brought up to date."""
         selected = []
         new_job_count = 0
+        awaits_check = (
+            not self._checker.is_checked and runtime.monotonic() - self._checked_at < _CHECK_SECONDS
+        )
         for job in queue.values():
             if not job.runs:
                 continue
             rule = rule_for(fleet.rules, job.partition, job.account, job.user)
             # `by_slurms_facts` returns a reason against protecting the job, such as that it is interactive.
             if rule is None or by_slurms_facts(job, fleet):
+                continue
+            # A new attempt would give up the saved work that the rebuilding of the records is about to find.
+            if awaits_check and not job.preempted and may_be_behind(records.get(job.number), job):
                 continue
             if job.number not in records and not job.preempted:
                 new_job_count += 1

@@ -47,6 +47,8 @@ class OutcomeCause(StrEnum):
     """Its handler has submitted a successor."""
     RESTORE_FAILED = "restore-failed"
     NOT_RESUMED_IN_TIME = "not-resumed-in-time"
+    RECORD_LOST = "record-lost"
+    """The cluster store was emptied or restored, and the snapshot alone does not show that it is current."""
     FAILED_REPEATING_WORK = "failed-repeating-work"
 
 

@@ -6,6 +6,7 @@ from typing import TypedDict
 
 from cw_snapshot.coordinator.protocol.messages.records import FindingJson
 from cw_snapshot.coordinator.protocol.messages.topics import Topic
+from cw_snapshot.snapshot.tree_metadata import GpuDeviceJson, PlatformJson
 
 
 class CheckupQuestion(TypedDict):
@@ -70,6 +71,21 @@ class MachineChecksAnswer(TypedDict):
     """The findings of `doctor`'s checks of the machine."""
 
 
+class NodeKindQuestion(TypedDict):
+    pass
+
+
+class NodeKind(TypedDict):
+    """What decides whether a node can restore a snapshot from another."""
+
+    platform: PlatformJson
+    ignored_flags: list[str]
+    """The node's setting `ignore_cpu_flags`."""
+    gpus: list[GpuDeviceJson]
+    """Empty if it has none, or if the driver does not answer."""
+    driver: str
+
+
 class LogsQuestion(TypedDict):
     naming: list[str]
     """The ids of an operation and its job."""
@@ -86,6 +102,7 @@ class LogsAnswer(TypedDict):
 
 LOGS = Topic[LogsQuestion, LogsAnswer]("logs")
 CHECKUP = Topic[CheckupQuestion, CheckupAnswer]("checkup")
+NODE_KIND = Topic[NodeKindQuestion, NodeKind]("node-kind")
 MACHINE = Topic[MachineChecksQuestion, MachineChecksAnswer]("machine")
 PORTS = Topic[PortsQuestion, PortsAnswer]("ports")
 REPOSITORY = Topic[RepositoryQuestion, RepositoryAnswer]("repository")

@@ -39,6 +39,8 @@ class WrappedTask(TypedDict):
     withholds_exit: NotRequired[bool]
     sessions: NotRequired[list[int]]
     """The session ids of its processes; only for a batch script."""
+    job: NotRequired[str]
+    """The id under which the node has recorded it as a tree; only for rank 0."""
 
 
 class StepOnNode(TypedDict):

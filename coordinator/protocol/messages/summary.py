@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, TypedDict, cast
+from typing import TYPE_CHECKING, Any, TypedDict, cast
 
 from cw_snapshot.coordinator.protocol.messages.records import (
     ContainerJson,
@@ -51,6 +51,15 @@ class TakeSummary(TypedDict, total=False):
     collapse: CollapseReportJson | None
 
 
+class RecordCopy(TypedDict):
+    """An unchanged job's record in the cluster's store, as it was at a take."""
+
+    record: dict[str, Any]
+    """A `SlurmJobRecord` or a `PodRunRecord`."""
+    is_save: bool
+    """Whether the job was to lose its nodes after the take, as at a preemption."""
+
+
 class CommitSummary(OwnedSummary[JobRecordJson, JobFields], total=False):
     """What a snapshot's commit says about the job and its take. The base class adds the job's record (`job`
     on one machine, `cluster_job` in a cluster) and a container's `owner`. Read the whole record of a job in a
@@ -63,6 +72,7 @@ class CommitSummary(OwnedSummary[JobRecordJson, JobFields], total=False):
     """The runtime and image of each tree's container, in the order of the trees; only for a job in
     containers.
     """
+    record_copy: RecordCopy
     # In a cluster:
     interfaces: dict[str, dict[str, list[str]]]
     """Each node's addresses by interface, without the management interfaces (those named mgmt*)."""

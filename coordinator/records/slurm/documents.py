@@ -25,6 +25,14 @@ def restore_hold(number: int, step: str) -> str:
     return f"slurm/restores/{number}.{step}"
 
 
+def _ended_key(record: SlurmJobRecord) -> str:
+    return f"{_ENDED}/{record.number}-{record.started:.0f}.json"
+
+
+def _is_later(stored: SlurmJobRecord, ended: SlurmJobRecord) -> bool:
+    return stored.started > ended.started
+
+
 class SlurmDocuments:
     """The rules for the whole fleet, and the records of running and ended jobs, by Slurm's job number.
 
@@ -50,6 +58,19 @@ class SlurmDocuments:
 
     def create(self, record: SlurmJobRecord) -> None:
         self.store.put(f"{_JOBS}/{record.number}.json", msgspec.to_builtins(record), None)
+
+    def rewrite(
+        self, number: int, edit: Callable[[SlurmJobRecord | None], SlurmJobRecord | None]
+    ) -> SlurmJobRecord | None:
+        """Replace whatever record a number has by what `edit` makes of it, and return that."""
+        key = f"{_JOBS}/{number}.json"
+
+        def edit_document(document: Document | None) -> Document | None:
+            record = edit(parse_as(key, document, SlurmJobRecord) if document else None)
+            return dict(msgspec.to_builtins(record)) if record else None
+
+        document = self.store.update(key, edit_document)
+        return parse_as(key, document, SlurmJobRecord) if document else None
 
     def change(self, record: SlurmJobRecord, edit: Callable[[SlurmJobRecord], object]) -> SlurmJobRecord:
         """Edit the stored record in place, and return it. It is not edited if it belongs to another user or
@@ -80,9 +101,17 @@ class SlurmDocuments:
     def end(self, record: SlurmJobRecord, now: float) -> None:
         """Delete an ended job's record. If it has steps, keep a copy until their snapshots have expired."""
         if record.steps:
-            document = msgspec.to_builtins(record) | {"ended": now}
-            self.store.update(f"{_ENDED}/{record.number}-{record.started:.0f}.json", lambda _: document)
-        self.delete(f"{_JOBS}/{record.number}.json")
+            self.keep_until_expiry(record, now)
+        # A new job with the same number may have its record by now.
+        self.rewrite(record.number, lambda stored: stored if stored and _is_later(stored, record) else None)
+
+    def keep_until_expiry(self, record: SlurmJobRecord, now: float) -> None:
+        document = msgspec.to_builtins(record) | {"ended": now}
+        self.store.update(_ended_key(record), lambda _: document)
+
+    def has_ended(self, record: SlurmJobRecord) -> bool:
+        """Return whether the job is known to have ended for good after this record's attempt."""
+        return self.store.get(_ended_key(record)) is not None
 
     def ended(self) -> dict[str, SlurmJobRecord]:
         """Return the records of ended jobs by their keys."""

@@ -20,12 +20,14 @@ and number of tasks.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Literal
 
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveState
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.protocol.lifecycle.start import LastEnd
 from cw_snapshot.coordinator.records.commands import CommandDigests, digests_of
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
@@ -33,6 +35,19 @@ from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 
 CLOCK_SKEW = 60
 """By how many seconds the time of a snapshot may differ from those in a record."""
+_LONGEST_CLUSTER_NAME = 20
+_STEP_ID = re.compile(r"slurm-[^.]*-([0-9]{1,10})\.(?:batch|[0-9]+)(?:-[0-9]+)?")
+
+
+def id_prefix(cluster_name: str) -> str:
+    """Return how the ids of a cluster's steps begin. `JOB.STEP` follows, and `-N` if that id is used."""
+    return f"slurm-{re.sub('[^a-zA-Z0-9-]', '_', cluster_name)[:_LONGEST_CLUSTER_NAME]}-"
+
+
+def number_in_id(job: str, prefix: str = "") -> int:
+    """Return the Slurm job's number in a step's id; 0 for any other id, or one without this `id_prefix`."""
+    match = _STEP_ID.fullmatch(job)
+    return int(match[1]) if match and prefix in ("", job[: match.start(1)]) else 0
 
 
 def step_digests(step: str, folder: str, command: Sequence[str], nodes: Collection[str]) -> CommandDigests:
@@ -88,6 +103,12 @@ class ProtectedStep:
     """When that was; 0 if it is unknown, as after a node's death."""
     would_have_restarted: bool = False
     """Whether Slurm would have started the job again then, without us."""
+    has_handled_signal: bool = False
+    """Whether it has caught its SIGTERM then, and so may have written a checkpoint."""
+    given_up_in: int = 0
+    """The attempt in which it was abandoned for a start from the top; 0 if it was not."""
+    anew_cause: str = ""
+    """The `OutcomeCause` of that start."""
 
 
 @dataclass(slots=True)
@@ -123,6 +144,19 @@ class StepStartDecision:
 
 
 @dataclass(slots=True)
+class NodeSteering:
+    """Keeps a saved job off the nodes that can't restore it (`policy/slurm/steering.py`)."""
+
+    until: float = 0
+    saved_in: int = -1
+    """The attempt in which the work was done for which the job waits until then."""
+    added: str = ""
+    """The hostlist that we have added to the job's `ExcNodeList`."""
+    applied_after: int = -1
+    """The last attempt after which the runner has brought that list up to date."""
+
+
+@dataclass(slots=True)
 class SlurmJobRecord:
     """The steps of all attempts of one Slurm job, and the decisions about its last attempt."""
 
@@ -138,6 +172,11 @@ class SlurmJobRecord:
     continues: bool = False
     """Whether the owner wants the job to go on past its time limit (`--snapshot=continue`)."""
     steps: list[ProtectedStep] = field(default_factory=list)
+    origin: str = ""
+    """As `SqueueJob.origin`; empty in a record of release c2abaf65."""
+    excluded: str | None = None
+    """The `ExcNodeList` with which the job was first seen; None in a record of release c2abaf65."""
+    steering: NodeSteering = field(default_factory=NodeSteering)
     # The following fields are about the last attempt. The keys of the dictionaries are step numbers.
     cause: RequeueCause = RequeueCause.UNKNOWN
     save: Literal["", "saving", "saved", "failed"] = ""
@@ -154,6 +193,8 @@ class SlurmJobRecord:
     """Why the saved steps were abandoned when this attempt began; empty if none were."""
     has_begun: bool = True
     """Whether the script is known to have started. After a failed prolog, Slurm requeues it before that."""
+    is_doubtful: bool = False
+    """Whether the record is from a backup or a snapshot, so that it may lack what has happened since."""
     is_over: bool = False
     """Whether the attempt has ended, and cw-snapshot's job records of its steps say so."""
     ended: float = 0
@@ -211,12 +252,20 @@ class SlurmJobRecord:
         self.why_anew = ""
         # An attempt in which nothing has run, as after a failed prolog, does not cost the saved steps.
         has_run = self.has_begun or self.reasons or self.running
-        if self.own_failure == "starts-anew":
-            self._abandon_all("it has failed before it had regained the work that it had lost")
-        elif has_run and not self.cause.resumes:
-            self._abandon_all("the job was requeued without a preemption or a node's failure")
-
+        is_unexplained = has_run and not self.cause.resumes
+        # The job may have started from the top in an attempt of which we know nothing.
+        has_missed_attempt = attempt > self.attempt + 1
         self.attempt = attempt
+        if self.own_failure == "starts-anew":
+            why = "it has failed before it had regained the work that it had lost"
+            self._abandon_all(why, OutcomeCause.FAILED_REPEATING_WORK)
+        elif self.is_doubtful and (is_unexplained or has_missed_attempt):
+            why = "the cluster store has lost what became of the job after its snapshot"
+            self._abandon_all(why, OutcomeCause.RECORD_LOST)
+        elif is_unexplained:
+            why = "the job was requeued without a preemption or a node's failure"
+            self._abandon_all(why, OutcomeCause.OWN_END)
+
         self.started = started
         self.nodes = nodes
         self.cause = RequeueCause.UNKNOWN
@@ -227,19 +276,53 @@ class SlurmJobRecord:
         self.reasons = {}
         self.starts = {}
         self.has_begun = False
+        self.is_doubtful = False
         self.is_over = False
 
-    def _abandon_all(self, why: str) -> None:
+    def _abandon_all(self, why: str, cause: OutcomeCause) -> None:
         for step in self.unfinished:
-            step.state = "abandoned"
+            self._give_up(step, cause)
             self.why_anew = why
+
+    def _give_up(self, step: ProtectedStep, cause: str) -> None:
+        step.state = "abandoned"
+        step.given_up_in = self.attempt
+        step.anew_cause = str(cause)
+
+    @property
+    def given_up(self) -> list[ProtectedStep]:
+        """The saved steps in place of which this attempt starts from the top."""
+        return [step for step in self.steps if step.anew_cause and step.given_up_in == self.attempt]
+
+    def go_back(self, attempt: int) -> None:
+        """Make the steps resumable again that an earlier attempt has given up, as their owner has asked.
+
+        Call it right after :meth:`begin_attempt`. The same request later does nothing, so the owner need not
+        withdraw it.
+        """
+        if not 0 < attempt < self.attempt:
+            return
+        wanted = {step.step: step for step in self.steps if step.given_up_in == attempt}
+        for replaced in (*self.unfinished, *self.given_up):
+            if replaced.step in wanted:
+                self._give_up(replaced, "")
+        for step in wanted.values():
+            step.state = "unfinished"
+            step.given_up_in = 0
+            step.anew_cause = ""
+            # Neither a newer checkpoint nor a failure is to lead to the start from the top again.
+            step.last_end = LastEnd(is_saved=True)
+            step.end_cause = RequeueCause.SAVED
+            step.would_have_restarted = False
+            self.why_anew = ""
 
     def _note_end(self, step: ProtectedStep) -> None:
         """Keep what the next attempt must know of how a step has ended."""
         save = self.saves.get(step.step)
         # Release c2abaf65 has recorded one word for all steps.
         is_saved = save.state.is_saved if save else self.save == "saved"
-        had_signal = self.cause is RequeueCause.PREEMPTION or step.step in self.signalled
+        step.has_handled_signal = step.step in self.signalled
+        had_signal = self.cause is RequeueCause.PREEMPTION or step.has_handled_signal or self.is_doubtful
         step.last_end = LastEnd(is_saved, had_signal)
         step.end_cause = self.cause
         step.ended_at = save.state.notice.at if save else 0
@@ -293,13 +376,15 @@ class SlurmJobRecord:
         is_repeated = bool(finished) or any(step.step != saved.step for step in steps_with_same_command)
         return is_repeated and saved.variables != variables
 
-    def start_anew(self, number: str, why: str) -> None:
+    def start_anew(self, number: str, why: str, cause: OutcomeCause = OutcomeCause.RESTORE_FAILED) -> None:
         """Decide that a step starts from the beginning, unless it is being restored or has a decision."""
         start = self.starts.setdefault(number, StepStartDecision("waiting"))
         if start.outcome == "waiting":
             start.outcome = "anew"
             start.why = why
-            self.end_step(start.id, "abandoned")
+            for step in self.unfinished:
+                if step.id == start.id:
+                    self._give_up(step, cause)
 
     def note_resumed(self, number: str) -> None:
         start = self.starts[number]
@@ -310,11 +395,17 @@ class SlurmJobRecord:
                 step.step = number
 
     def add_step(self, new: ProtectedStep) -> None:
-        """Record a step that has started from the top. It replaces a saved one with its number."""
+        """Record a running step. It replaces a saved one with its number."""
+        # The step is known already if the cluster's store has missed its restore.
+        if any(step.id == new.id for step in self.given_up):
+            self.why_anew = ""
+        self.steps = [step for step in self.steps if step.id != new.id]
         claimed_ids = {start.id for number, start in self.starts.items() if number != new.step}
         for step in self.resumable:
             if step.step == new.step and step.id not in claimed_ids:
-                step.state = "abandoned"
+                # Without a decision, its tasks have given up waiting for their agent.
+                is_decided = new.step in self.starts and self.starts[new.step].outcome == "anew"
+                self._give_up(step, OutcomeCause.CHANGED if is_decided else OutcomeCause.NOT_RESUMED_IN_TIME)
         self.steps.append(new)
         self.reasons.pop(new.step, None)
 

@@ -19,9 +19,15 @@ from cw_snapshot._system.launcher import INHERIT, NULL, HelperProcess, python_mo
 from cw_snapshot.coordinator.config import node_lists
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.policy.slurm.attempts import enter_attempt, is_of_another_job
+from cw_snapshot.coordinator.policy.slurm.rebuilding import may_be_behind, rebuild_record
+from cw_snapshot.coordinator.policy.slurm.steering import requeues_for_other_nodes
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.slurm.documents import restore_hold
 from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord, step_digests
+from cw_snapshot.coordinator.records.slurm.starts_anew import count_starts_anew, way_back
+from cw_snapshot.coordinator.records.store_check import last_check
 from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.standby.slurm.caller import CallingTask, SingleFlightCache
 from cw_snapshot.coordinator.standby.slurm.tasks import wrapped_task
@@ -36,6 +42,8 @@ _RESTORER = "cw_snapshot.coordinator.standby.slurm.restorer"
 _OLD_TIME = (
     "resumed with the date or time in its first command, so it still writes to the paths of that start"
 )
+_REBUILD_SECONDS = 60
+"""How long a script waits for the repository, if only that can tell whether the job has saved work."""
 _answers = SingleFlightCache[str]()
 _restoring: set[int] = set()
 """The steps for which a restorer of this agent runs, each as the pid of its slurmstepd."""
@@ -57,27 +65,42 @@ def answer(caller: CallingTask, waited: int) -> str:
 
 def _decide(caller: CallingTask, seconds_left: int) -> str:
     record = caller.job_record()
+    has_decision = record and record.attempt == caller.facts.restarts and BATCH in record.starts
+    if caller.step.step == BATCH and not has_decision:
+        return _begin_script(caller, record, seconds_left)
+    return _follow_start(caller, record, seconds_left) if record else "start -"
+
+
+def _begin_script(caller: CallingTask, record: SlurmJobRecord | None, seconds_left: int) -> str:
+    """Enter the requeue into the job's record, and tell the batch script which steps may resume."""
+    documents = caller.documents
+    is_complete = last_check(documents.store).is_recent(runtime.time())
+    if record is None and is_complete:
+        return "start -"
+    job = slurm_queue.single_job(caller.step.job)
+    if job is None or not job.holds_nodes:  # it has been requeued again, and Slurm is about to end the task
+        return "wait"
+    if record and is_of_another_job(record, job):
+        record = None
+    if may_be_behind(record, job) and not is_complete:
+        try:
+            record = rebuild_record(caller.settings, documents, job) or record
+        except (CwError, TimeoutError) as error:
+            _log.info("Slurm job %s may have snapshots that its record lacks: %s", job.name, error)
+            if caller.facts.wait_seconds - seconds_left < min(_REBUILD_SECONDS, caller.facts.wait_seconds):
+                return "wait"
     if record is None:
         return "start -"
-    if caller.step.step == BATCH:
-        record = _in_this_attempt(caller, record)
-        record = caller.documents.change_if_needed(record, lambda stored: setattr(stored, "has_begun", True))
-        numbers = record.waiting_numbers
-        if BATCH not in numbers and BATCH not in record.starts:
-            steps = f",{','.join(numbers)}," if numbers else "-"
-            return _start(caller, record, steps, record.why_anew)
-    return _follow_start(caller, record, seconds_left)
 
-
-def _in_this_attempt(caller: CallingTask, record: SlurmJobRecord) -> SlurmJobRecord:
-    """Return the job's record, after entering the requeue if it does not show that yet."""
-    job = slurm_queue.single_job(record.number) if record.attempt != caller.facts.restarts else None
-    if job is None or job.attempt <= record.attempt:
-        return record
-    cause = slurm_queue.cause_of_requeue(record)
-    return caller.documents.change(
-        record, lambda stored: stored.begin_attempt(job.attempt, job.started, job.hostlist, cause)
-    )
+    if record.attempt < job.attempt:
+        record = enter_attempt(documents, record, job)
+    if requeues_for_other_nodes(caller.settings, documents, record, job):
+        return "wait"
+    record = documents.change_if_needed(record, lambda stored: setattr(stored, "has_begun", True))
+    numbers = record.waiting_numbers
+    if BATCH in numbers or BATCH in record.starts:
+        return _follow_start(caller, record, seconds_left)
+    return _start(caller, record, f",{','.join(numbers)}," if numbers else "-", record.why_anew)
 
 
 def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int) -> str:
@@ -96,7 +119,8 @@ def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int
     has_restorer = documents.store.holder(restore_hold(record.number, step)) is not None
     if seconds_left < 0 and not has_restorer:
         why = "the agent on the node of its first task does not work"
-        record = documents.change(record, lambda stored: stored.start_anew(step, why))
+        cause = OutcomeCause.NOT_RESUMED_IN_TIME
+        record = documents.change(record, lambda stored: stored.start_anew(step, why, cause))
 
     start = record.starts.get(step)
     if start and start.outcome == "resumed":
@@ -120,7 +144,9 @@ def _start(caller: CallingTask, record: SlurmJobRecord, steps: str, why: str) ->
     why = "".join(filter(str.isprintable, " ".join(why.split())))  # it may have names of files
     _log.info("Slurm step %s starts from the top: %s", caller.step, why)
     _put_back(caller, record)
-    return f"start {steps} starting from the top, because {why}; snapshots are kept"
+    if caller.facts.rank == 0:
+        count_starts_anew(caller.documents.store, record)
+    return f"start {steps} starting from the top, because {why}; snapshots are kept{way_back(record)}"
 
 
 def _put_back(caller: CallingTask, record: SlurmJobRecord) -> None:

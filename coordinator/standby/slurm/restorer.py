@@ -139,7 +139,9 @@ class StepRestorer:
             interruption.count(self._settings, self._saved.id, JobOutcome.HARMED, anew.cause, why)
         else:  # on_begin.py counts this
             self._change_outcome("restoring", "waiting")
-            self._documents.change(self._record, lambda stored: stored.start_anew(self._step, why))
+            self._documents.change(
+                self._record, lambda stored: stored.start_anew(self._step, why, anew.cause)
+            )
 
     def _try(self, facts: RestartFacts, interruption: Interruption) -> RestartFacts | None:
         """Try once to resume the step. Return None on success, and otherwise what is known now."""

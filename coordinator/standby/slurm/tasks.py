@@ -32,7 +32,7 @@ from cw_snapshot.coordinator.records.jobs.local import new_record, tree_store
 from cw_snapshot.coordinator.records.jobs.standbys import container_log, process_key
 from cw_snapshot.coordinator.records.slurm import local_tasks
 from cw_snapshot.coordinator.standby.slurm import obstacles
-from cw_snapshot.coordinator.standby.slurm.handlers import has_handler, sessions_of
+from cw_snapshot.coordinator.standby.slurm.handlers import has_handler, sessions_of, trees_of_task
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
 from cw_snapshot.snapshot.kernel import orphans, procfs
 from cw_snapshot.snapshot.process.launch import LaunchedTree
@@ -103,6 +103,9 @@ def _describe(daemon: int, uid: int, settings: Settings, *, is_batch: bool) -> S
         task["has_handler"] = has_handler(settings, task["rank"], task["pid"], task["starttime"])
         if is_batch:
             task["sessions"] = sessions_of(settings, task["rank"], task["pid"], task["starttime"])
+        if task["rank"] == 0:
+            for view in trees_of_task(settings, 0, task["pid"], task["starttime"]):
+                task["job"] = view.record.id
         tasks.append(task)
         # Check only the first task: those of a node are alike, and each check costs time.
         is_running = task["state"] == "started" and not task["is_saved"]

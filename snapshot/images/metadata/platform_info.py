@@ -176,19 +176,21 @@ def _check_container(recorded: PlatformJson) -> Iterator[Finding]:
         )
 
 
-def _check_processor(recorded: PlatformJson, ignored: Collection[str]) -> Iterator[Finding]:
+def _check_processor(
+    recorded: PlatformJson, here: PlatformJson, ignored: Collection[str]
+) -> Iterator[Finding]:
     def refusal(code: str, what: str, evidence: str = "") -> Finding:
         return Finding(code, Severity.REFUSAL, what, evidence, "restore on a node of the same kind")
 
-    if recorded["machine"] != platform.machine():
+    if recorded["machine"] != here["machine"]:
         yield refusal(
-            "machine", f"the snapshot was taken on {recorded['machine']}, this is {platform.machine()}"
+            "machine", f"the snapshot was taken on {recorded['machine']}, this is {here['machine']}"
         )
         return
-    if page_size(recorded) != str(procfs.PAGE_SIZE):
-        evidence = f"{page_size(recorded)} bytes at the take, {procfs.PAGE_SIZE} here"
+    if page_size(recorded) != page_size(here):
+        evidence = f"{page_size(recorded)} bytes at the take, {page_size(here)} here"
         yield refusal("page-size", "this kernel's page size differs from the snapshot's", evidence)
-    absent_flags = set(recorded["instructions"]) - cpu_instructions() - HARMLESS_FLAGS.keys()
+    absent_flags = set(recorded["instructions"]) - set(here["instructions"]) - HARMLESS_FLAGS.keys()
     accepted = sorted(absent_flags.intersection(ignored))
     if accepted:
         what = (
@@ -206,12 +208,12 @@ def _check_processor(recorded: PlatformJson, ignored: Collection[str]) -> Iterat
             "docs/reference/platforms.md says how to start jobs for nodes with different CPUs"
         )
         yield Finding("cpu-features", Severity.REFUSAL, what, " ".join(missing), fix)
-    elif recorded.get("sve_bits", "0") not in ("0", str(architecture.sve_bits())):
-        evidence = f"{recorded['sve_bits']} bits at the take, {architecture.sve_bits()} here"
+    elif recorded.get("sve_bits", "0") not in ("0", here.get("sve_bits")):
+        evidence = f"{recorded['sve_bits']} bits at the take, {here.get('sve_bits', 0)} here"
         yield refusal(
             "cpu-features", "this processor's SVE vectors have another length than at the take", evidence
         )
-    elif "paca" in cpu_instructions() - set(recorded["instructions"]):
+    elif "paca" in set(here["instructions"]) - set(recorded["instructions"]):
         what = (
             "this processor authenticates return addresses, "
             "and the return addresses on the job's stacks are unsigned"
@@ -227,17 +229,26 @@ def check_compatibility(
 
     :param ignored_flags: processor flags whose lack is only a warning.
     """
-    findings = [*_check_container(recorded), *_check_clocks(), *_check_processor(recorded, ignored_flags)]
+    differences = compare_machines(recorded, describe_machine(criu), ignored_flags)
+    return [*_check_container(recorded), *_check_clocks(), *differences]
+
+
+def compare_machines(
+    recorded: PlatformJson, here: PlatformJson, ignored_flags: Collection[str] = ()
+) -> list[Finding]:
+    """Return those findings of :func:`check_compatibility` that follow from a machine's description."""
+    findings = list(_check_processor(recorded, here, ignored_flags))
     snapshot_version = tuple(int(part) for part in recorded["criu"].split("."))
+    version_here = tuple(int(part) for part in here["criu"].split("."))
     # criu reads the images of older releases, but silently misreads those of newer ones: 4.1 finds no page in
     # the pagemaps of 4.2 (images/pagemap.proto, nr_pages) and forgets guards.
-    if snapshot_version[:2] > criu.version[:2]:
+    if snapshot_version[:2] > version_here[:2]:
         findings.append(
             Finding(
                 "criu-older",
                 Severity.REFUSAL,
                 "the snapshot was made by a newer criu, whose images this node's criu can't read",
-                f"made by criu {recorded['criu']}, this is {criu.version_text}",
+                f"made by criu {recorded['criu']}, this is {here['criu']}",
                 f"install criu {'.'.join(map(str, snapshot_version[:2]))} or newer",
             )
         )

@@ -33,6 +33,7 @@ from cw_snapshot.coordinator.standby.slurm import on_begin, on_term, restorer, s
 from cw_snapshot.coordinator.standby.slurm.caller import CallingTask
 from cw_snapshot.snapshot.runtimes.slurm_tasks import SlurmStepId
 from tests.release.schedulers import files
+from tests.support.slurm_records import RUNNING_JOB
 
 _daemons = itertools.count(1)
 """An agent repeats its answer to one slurmstepd for a moment, so each question comes from another."""
@@ -106,8 +107,9 @@ class SlurmNode:
 
     def squeue(self, _number: int) -> Any:
         now = int(runtime.time())
-        running = {"runs": True, "may_requeue": True, "hostlist": "n[1-2]", "attempt": self.attempt}
-        return SimpleNamespace(**running, started=now, ends=now + 120, preempted=now * self.preempted)
+        started = self.record["started"] if self.attempt == self.record["attempt"] else now
+        job = replace(RUNNING_JOB, number=self.record["number"], uid=self.record["uid"], attempt=self.attempt)
+        return replace(job, started=started, ends=now + 120, preempted=now * self.preempted)
 
 
 @contextmanager
