@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.records.kubernetes.documents import hosts_key
 from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.errors import CwError, ExitCode
@@ -61,7 +62,7 @@ class PodHosts:
         store = open_store(settings)
         if not isinstance(store, KubernetesStore):
             return None
-        stored = store.get(f"pods/{job}.json")
+        stored = store.get(hosts_key(job))
         if stored is None:
             return cls(store, job)
         nodes = stored.document.get("nodes", ())
@@ -75,4 +76,4 @@ class PodHosts:
         """
         names = sorted(set(nodes))
         document: PodHostsJson = {"nodes": names, "standby": standby}
-        self.store.put(f"pods/{self.job}.json", dict(document) if names else None, self.version)
+        self.store.put(hosts_key(self.job), dict(document) if names else None, self.version)

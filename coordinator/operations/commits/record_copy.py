@@ -16,10 +16,10 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import UNCHANGED_LABEL
 from cw_snapshot.coordinator.operations.requests import TakeRequest
 from cw_snapshot.coordinator.protocol.messages.records import JobFields
-from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary, job_of
-from cw_snapshot.coordinator.records.kubernetes.run_record import RUN_LABEL, PodRunRecord
+from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary, RecordCopy, job_of
+from cw_snapshot.coordinator.records.kubernetes.run_record import RUN_LABEL
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
-from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord, number_in_id
+from cw_snapshot.coordinator.records.slurm.job_record import number_in_id
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import namespace_of
 from cw_snapshot.errors import CwError
@@ -34,28 +34,33 @@ def add_record_copy(summary: CommitSummary, request: TakeRequest, settings: Sett
     job = job_of(summary)
     if not job.get("labels", {}).keys() & {UNCHANGED_LABEL, RUN_LABEL}:
         return
-    lookup = runtime.in_background(partial(_record_of, request.job, job, settings))
+    lookup = runtime.in_background(partial(_copy_for, request, job, settings))
     with dropping(CwError, TimeoutError):
-        record = lookup.result(_SECONDS_IN_PAUSE if request.stop else _SECONDS)
-        if record:
-            summary["record_copy"] = {"record": msgspec.to_builtins(record), "is_save": request.stop}
+        copy = lookup.result(_SECONDS_IN_PAUSE if request.stop else _SECONDS)
+        if copy:
+            summary["record_copy"] = copy
 
 
-def _record_of(job_id: str, job: JobFields, settings: Settings) -> SlurmJobRecord | PodRunRecord | None:
-    """Return the record that names this job. A user can give any job our labels, and must not get another
-    user's record by that.
+def _copy_for(request: TakeRequest, job: JobFields, settings: Settings) -> RecordCopy | None:
+    """Copy the record that names this job. A user can give any job our labels, and must not get another
+    job's record by that.
     """
     owner = job.get("owner", "")
     namespace = namespace_of(owner)
     if namespace:
         from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments  # slow to import
 
-        run = PodRunDocuments.of(settings).find(namespace, job["labels"].get(RUN_LABEL, ""))
-        return run if run and run.job == job_id else None
+        documents = PodRunDocuments.of(settings)
+        run = documents.find(namespace, job["labels"].get(RUN_LABEL, ""))
+        if run is None or run.job != request.job:
+            return None
+        return RecordCopy(
+            record=msgspec.to_builtins(run), is_save=request.stop, cluster=documents.cluster_id()
+        )
 
-    number = number_in_id(job_id)
     uid = owner.removeprefix("uid:")
-    if not (number and uid.isdecimal()):
+    slurm_documents = SlurmDocuments(open_store(settings))
+    record = slurm_documents.find(number_in_id(request.job), int(uid)) if uid.isdecimal() else None
+    if record is None or request.job not in {step.id for step in record.steps}:
         return None
-    record = SlurmDocuments(open_store(settings)).find(number, int(uid))
-    return record if record and job_id in {step.id for step in record.steps} else None
+    return RecordCopy(record=msgspec.to_builtins(record), is_save=request.stop, cluster="")

@@ -106,7 +106,8 @@ class SnapshotNeeds:
     trees: Sequence[TreeNeeds]
     """Of a sample of its nodes."""
     node_count: int
-    taken_at: float
+    saved_seconds: float
+    """From the job's first start until the snapshot."""
 
     def unfit(self, kinds: Mapping[str, NodeKind]) -> dict[str, str]:
         """Return the nodes that can restore none of the trees, each with the reason."""
@@ -129,8 +130,10 @@ def needs_of(repository: Repository, job: str, owner: str) -> SnapshotNeeds | No
         commit = repository.read_commit(ref)
         trees = list({tree.node: tree for tree in commit.nodes}.values())
         sample = trees[:: -(-len(trees) // _MOST_TREES_READ)]
-        needs = [TreeNeeds.of(metadata_of_tree(repository, tree.ref)) for tree in sample]
-        return SnapshotNeeds(needs, len(trees), commit.created.timestamp())
+        metadata = [metadata_of_tree(repository, tree.ref) for tree in sample]
+        taken_at = commit.created.timestamp()
+        saved_seconds = taken_at - metadata[0].get("began", taken_at)
+        return SnapshotNeeds(list(map(TreeNeeds.of, metadata)), len(trees), saved_seconds)
     return None
 
 

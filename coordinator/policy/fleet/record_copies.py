@@ -23,6 +23,7 @@ class CopiedRecord(Generic[_Record]):
     """The id of the job that was taken."""
     taken_at: float
     is_save: bool
+    cluster: str = ""
 
 
 def snapshots_by_job(
@@ -43,12 +44,6 @@ def newest_copy(commits: Collection[Commit], form: type[_Record]) -> CopiedRecor
         with dropping(StateDamagedError, LookupError, TypeError):
             if copy:
                 record = parse_as(commit.snapshot, copy["record"], form)
-                return CopiedRecord(record, commit.job, commit.created.timestamp(), copy["is_save"])
+                taken_at = commit.created.timestamp()
+                return CopiedRecord(record, commit.job, taken_at, copy["is_save"], copy["cluster"])
     return None
-
-
-def was_taken_on(commit: Commit, nodes: Collection[str]) -> bool:
-    """Return whether a snapshot is of the cluster with these nodes. Clusters may share a repository, and one
-    must not let the other's snapshots expire because it has never heard of their jobs.
-    """
-    return any(tree.node in nodes for tree in commit.nodes)

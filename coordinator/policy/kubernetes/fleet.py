@@ -24,6 +24,8 @@ from cw_snapshot.coordinator.policy.fleet.view import FleetJob, FleetView
 from cw_snapshot.coordinator.policy.jobs.state import PolicyJobState, PolicyTask
 from cw_snapshot.coordinator.policy.kubernetes.expiry import abandon_overtaken, expire_runs
 from cw_snapshot.coordinator.policy.kubernetes.listing import ListedRun, labelled_namespaces, read_kubernetes
+from cw_snapshot.coordinator.policy.kubernetes.rebuilding import rebuild_runs
+from cw_snapshot.coordinator.policy.kubernetes.steering import PodSteerer
 from cw_snapshot.coordinator.policy.kubernetes.view import PUBLISH_SECONDS, judged_runs
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
 from cw_snapshot.coordinator.records import audit
@@ -36,6 +38,7 @@ from cw_snapshot.coordinator.records.kubernetes.run_record import (
 )
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreDeniedError
 from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.records.store_check import RENEW_SECONDS, StoreChecker
 from cw_snapshot.coordinator.records.unprotected import (
     UnprotectedReason,
     publish_node_fault,
@@ -83,6 +86,8 @@ class KubernetesFleet:
         self._posted: dict[tuple[str, str], tuple[str, float]] = {}
         """By namespace and pod: the last verdict that was posted there, and when."""
         self._view: FleetView | None = None
+        self._checker = StoreChecker(self._documents.store)
+        self._steerer = PodSteerer(api, self._documents, log)
 
     async def run(self, _on_change: Callable[[], None]) -> None:
         """Work until cancelled."""
@@ -93,6 +98,8 @@ class KubernetesFleet:
             ("unwrapped pods can't be looked for", self._abandon, _ABANDON_SECONDS, self._leads),
             ("departed nodes can't be forgotten", self._forget_departed_nodes, _EXPIRY_SECONDS, self._leads),
             ("snapshots of ended runs can't expire", self._expire, _EXPIRY_SECONDS, self._leads),
+            ("the runs can't be compared with the repository", self._check_store, RENEW_SECONDS, self._leads),
+            ("saved runs can't be steered", self._steer, _LOOK_SECONDS, self._leads),
         ]
         await asyncio.gather(
             *(
@@ -183,6 +190,15 @@ class KubernetesFleet:
         if is_protection_on:
             for job in abandon_overtaken(self._documents, self._api, runtime.time()):
                 self._log(f"job {job} will not be resumed: {UNWRAPPED}")
+
+    def _check_store(self) -> None:
+        if labelled_namespaces(self._api):
+            self._checker.renew(partial(rebuild_runs, self.settings, self._api, self._documents, self._log))
+
+    def _steer(self) -> None:
+        is_protection_on = labelled_namespaces(self._api) is not None
+        if is_protection_on:
+            self._steerer.steer(self.settings)
 
     def _expire(self) -> None:
         is_protection_on = labelled_namespaces(self._api) is not None

@@ -22,7 +22,6 @@ from cw_snapshot.coordinator.policy.fleet.record_copies import (
     CopiedRecord,
     newest_copy,
     snapshots_by_job,
-    was_taken_on,
 )
 from cw_snapshot.coordinator.policy.slurm.attempts import is_of_another_job
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveState, StopNotice
@@ -196,7 +195,9 @@ class RecordRebuilder:
         newest = max(commits, key=lambda commit: commit.created)
         uid = owner_of_commit(newest).removeprefix("uid:")
         is_adopted = UNCHANGED_LABEL in job_of(summary_of(newest)).get("labels", {})
-        if not (is_adopted and uid.isdecimal() and was_taken_on(newest, nodes)):
+        # Two clusters with one name may share a repository.
+        is_of_this_cluster = any(tree.node in nodes for tree in newest.nodes)
+        if not (is_adopted and uid.isdecimal() and is_of_this_cluster):
             return False
         record = SlurmJobRecord(self._number_in(name), int(uid), started=newest.created.timestamp())
         record.steps = [ProtectedStep(name, "", 0, 0, CommandDigests("", ""), 0, state="abandoned")]

@@ -56,7 +56,7 @@ def with_deadline(record: SlurmJobRecord, job: SqueueJob, needs: Sequence[Snapsh
     saved_in = max(step.attempt for step in steps)
     if record.steering.saved_in == saved_in:
         return record.steering
-    saved_seconds = max(need.taken_at for need in needs) - min(step.adopted for step in steps)
+    saved_seconds = max(need.saved_seconds for need in needs)
     has_handled_signal = bool(record.signalled) or any(step.has_handled_signal for step in record.resumable)
     seconds = steering_seconds(saved_seconds, may_have_checkpoint=has_handled_signal)
     return replace(record.steering, until=job.queued + seconds, saved_in=saved_in)

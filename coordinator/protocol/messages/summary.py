@@ -58,6 +58,8 @@ class RecordCopy(TypedDict):
     """A `SlurmJobRecord` or a `PodRunRecord`."""
     is_save: bool
     """Whether the job was to lose its nodes after the take, as at a preemption."""
+    cluster: str
+    """For pods, as `PodRunDocuments.cluster_id`."""
 
 
 class CommitSummary(OwnedSummary[JobRecordJson, JobFields], total=False):

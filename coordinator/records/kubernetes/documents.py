@@ -31,6 +31,11 @@ def runs_namespace(agents_namespace: str) -> str:
     return f"{agents_namespace}-runs"
 
 
+def hosts_key(job: str) -> str:
+    """Return the key of a job's `PodHosts` in the cluster's store."""
+    return f"pods/{job}.json"
+
+
 class PodRunDocuments:
     """The records of runs, and the reports about their takes.
 
@@ -38,7 +43,7 @@ class PodRunDocuments:
     """
 
     def __init__(self, store: ClusterStore) -> None:
-        self._store = store
+        self.store = store
 
     @classmethod
     def of(cls, settings: Settings) -> PodRunDocuments:
@@ -48,11 +53,18 @@ class PodRunDocuments:
             store = KubernetesStore(store.api, runs_namespace(store.namespace.removesuffix("-store")))
         return cls(store)
 
+    def cluster_id(self) -> str:
+        """Return what tells this Kubernetes cluster from others that share its repository."""
+        if not isinstance(self.store, KubernetesStore):
+            return ""
+        path = "/api/v1/namespaces/kube-system"
+        return self.store.api.get(path, lambda namespace: str(namespace["metadata"]["uid"])) or ""
+
     def find(self, namespace: str, run: str) -> PodRunRecord | None:
-        return get_as(self._store, _key(namespace, run), PodRunRecord)
+        return get_as(self.store, _key(namespace, run), PodRunRecord)
 
     def runs(self) -> list[PodRunRecord]:
-        return list(list_as(self._store, "runs", PodRunRecord).values())
+        return list(list_as(self.store, "runs", PodRunRecord).values())
 
     def change(
         self, namespace: str, run: str, edit: Callable[[PodRunRecord | None], PodRunRecord | None]
@@ -73,11 +85,11 @@ class PodRunDocuments:
                 return document
             return dict(msgspec.to_builtins(record)) if record else None
 
-        document = self._store.update(key, edit_document)
+        document = self.store.update(key, edit_document)
         after = parse_as(key, document, PodRunRecord) if document else None
         if before and after:
             for counted in outcomes_between(before, after, runtime.time()):
-                outcome_log.count_outcome(self._store, counted)
+                outcome_log.count_outcome(self.store, counted)
         return after
 
     def change_generation(
@@ -113,20 +125,20 @@ class PodRunDocuments:
 
     def hand_over_outcomes(self, cluster_store: ClusterStore) -> None:
         """Move the counted outcomes to the cluster's store, which the drivers can't write."""
-        for key, stored in self._store.list(outcome_log.FOLDER).items():
+        for key, stored in self.store.list(outcome_log.FOLDER).items():
             with dropping(StateDamagedError):
                 counted = parse_as(key, stored.document, outcome_log.CountedOutcome)
                 outcome_log.count_outcome(cluster_store, counted)
-            self._store.update(key, lambda _: None)
+            self.store.update(key, lambda _: None)
 
     def takes_of(self, job: str) -> PodJobTakes | None:
-        return get_as(self._store, f"takes/{job}.json", PodJobTakes)
+        return get_as(self.store, f"takes/{job}.json", PodJobTakes)
 
     def takes(self) -> list[PodJobTakes]:
-        return list(list_as(self._store, "takes", PodJobTakes).values())
+        return list(list_as(self.store, "takes", PodJobTakes).values())
 
     def publish_takes(self, job: str, takes: PodJobTakes | None) -> None:
-        self._store.update(f"takes/{job}.json", lambda _: msgspec.to_builtins(takes))
+        self.store.update(f"takes/{job}.json", lambda _: msgspec.to_builtins(takes))
 
 
 def _key(namespace: str, run: str) -> str:

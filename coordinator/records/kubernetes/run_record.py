@@ -120,6 +120,8 @@ class RunGeneration:
     """Why the saved work of the generation before was given up."""
     anew_cause: str = ""
     """The `OutcomeCause` for which the generation before was not resumed."""
+    way_back: str = ""
+    """The value of the annotation by which the owner returns to that work (`way_back.py`)."""
     save: SaveState | None = None
     """The save at an eviction, which all ranks follow. A restore resets it."""
     old_wrappers: tuple[int, ...] | None = None
@@ -199,6 +201,8 @@ class PodRunRecord:
     generation: RunGeneration = RunGeneration()
     abandoned: dict[str, float] = field(default_factory=dict)
     """When each earlier generation that has snapshots was given up, by its job id."""
+    last_number: int = 0
+    """No generation has had a higher number. It matters only if the present one's is lower."""
     version: Literal[1] = 1
 
     @property
@@ -211,15 +215,24 @@ class PodRunRecord:
     def job(self) -> str:
         return shorten_id(f"{self.run.namespace}.{self.short_id}")
 
+    def with_generation(self, generation: RunGeneration, now: float) -> PodRunRecord:
+        """Return the record with another generation than the next. The present one's snapshots are kept."""
+        record = replace(
+            self, generation=generation, last_number=max(self.last_number, self.generation.number)
+        )
+        abandoned = self.abandoned | ({self.job: now} if self.generation.may_have_snapshot else {})
+        return replace(record, abandoned={job: at for job, at in abandoned.items() if job != record.job})
+
     def anew(self, now: float, why: str = "", cause: OutcomeCause = OutcomeCause.CHANGED) -> PodRunRecord:
         """Return the record of the next generation. Without `why`, the run has ended for good."""
         loses_work = self.generation.may_have_snapshot
         is_counted = why and (loses_work or cause is OutcomeCause.NO_SNAPSHOT)
         generation = RunGeneration(
-            self.generation.number + 1,
+            max(self.generation.number, self.last_number) + 1,
             since=now,
             why_anew=why[:LONGEST_TEXT] if loses_work else "",
             anew_cause=cause.value if is_counted else "",
+            way_back=f"{self.generation.number}-{int(now)}" if loses_work else "",
             old_wrappers=(),
         )
         abandoned = self.abandoned | ({self.job: now} if loses_work else {})

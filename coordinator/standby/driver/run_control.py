@@ -8,6 +8,7 @@ since it last started from the beginning, under one job id. `decisions.py` has t
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
@@ -22,6 +23,7 @@ from cw_snapshot.coordinator.policy.kubernetes.selection import record_by_policy
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveState
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
+from cw_snapshot.coordinator.records.kubernetes import way_back
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments, runs_namespace
 from cw_snapshot.coordinator.records.kubernetes.run_record import (
     PodCensus,
@@ -38,6 +40,7 @@ from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.runs import is_over
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import empty_dir_of_sidecar, labels_of
 from cw_snapshot.coordinator.standby.driver import decisions
 from cw_snapshot.coordinator.standby.driver.decisions import PodStart
+from cw_snapshot.coordinator.standby.driver.earlier_work import EarlierWork
 from cw_snapshot.coordinator.standby.unchanged import stop_signal
 from cw_snapshot.coordinator.standby.unchanged.stop_signal import PodSignal
 
@@ -70,6 +73,8 @@ class PodStartOrder:
     answer: PodStart
     record: PodRunRecord | None = None
     rank: int = 0
+    rest: float = 0
+    """Without a record, the seconds until the pod is to ask again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +112,7 @@ class PodRunControl:
                 # Uninstalling our Helm chart removes the records, although the run goes on.
                 return PodStartOrder(PodStart.PLAIN if self.is_uninstalled() else PodStart.OVER)
             return self._decide(pod, record, pod.rank, began)
-        order = self._join(pod)
+        order = self._join(pod, waited)
         return self._decide(pod, order.record, order.rank, began) if order.record else order
 
     def stop(self, pod: AskingPod, signal: PodSignal) -> PodSignalOrder:
@@ -192,7 +197,7 @@ class PodRunControl:
         """Read an object past the server's cache, in which an owner that was just made would look deleted."""
         return self.api.get(path, dict, cached=False)
 
-    def _join(self, pod: AskingPod) -> PodStartOrder:
+    def _join(self, pod: AskingPod, waited: float = math.inf) -> PodStartOrder:
         """Find a new container's run, and make the run's record if need be.
 
         If the result has a record, its answer is a placeholder, and `_decide` gives the real one.
@@ -206,6 +211,11 @@ class PodRunControl:
         run = member.run
         if member.reason or is_over(run, read):
             return PodStartOrder(PodStart.PLAIN)
+        namespace = partial(read, f"/api/v1/namespaces/{runs_namespace(self.namespace)}")
+        pods = partial(self._selected, pod_path(run.namespace), run)
+        earlier = EarlierWork(self.documents, run, read(run.owner_path), namespace, pods)
+        if earlier.must_wait(waited):
+            return PodStartOrder(PodStart.WAIT, rest=earlier.rest_seconds)
 
         def join_record(stored: PodRunRecord | None) -> PodRunRecord:
             if stored and stored.run.template == run.template:
@@ -219,7 +229,9 @@ class PodRunControl:
             ended = stored.anew(runtime.time(), "its size, image, command or variables were changed")
             return replace(new_record, generation=ended.generation, abandoned=ended.abandoned)
 
-        record = self.documents.change(run.namespace, run.name, join_record)
+        record = self.documents.change(
+            run.namespace, run.name, lambda stored: earlier.applied_to(join_record(stored), is_new=not stored)
+        )
         return PodStartOrder(PodStart.WAIT, record, member.rank)
 
     def _first_record(self, pod: AskingPod, run: PodRun, pod_object: Any) -> PodRunRecord:
@@ -256,7 +268,8 @@ class PodRunControl:
         if stored is None:
             return PodStartOrder(PodStart.WAIT)
         if is_anew and stored.generation.why_anew:
-            text = f"{stored.run.title} starts from the beginning: {stored.generation.why_anew}"
+            why = stored.generation.why_anew
+            text = f"{stored.run.title} starts from the beginning: {why}. {way_back.advice(stored)}"
             _log.warning("namespace %s: %s", pod.namespace, text)
             post_event(self.api, pod.namespace, pod.name, EventReason.STARTED_ANEW, text)
         return PodStartOrder(answer, stored, rank)

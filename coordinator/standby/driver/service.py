@@ -187,7 +187,7 @@ class PodDriver:
         if order.answer is PodStart.PLAIN or pod.must_be_first_process:
             return _unprotected_start(pod), []
         if record is None:
-            return order.answer, []
+            return f"{order.answer} {order.rest}" if order.rest else order.answer, []
         items = _options(record, order.rank)
         if order.answer is PodStart.RUN:
             environment = environment_of(pid)

@@ -65,7 +65,7 @@ spec:
           imagePullPolicy: {{ quote . }}
           {{- end }}
           # The kubelet's port number, which the firewalls of private clusters leave open for the API server.
-          args: [kubernetes-webhook, --port=10250, --save-seconds={{ include "save-seconds" . }}, /certificate]
+          args: [kubernetes-webhook, --port=10250, --save-seconds={{ include "save-seconds" . }}, --steering-dir=/steering, /certificate]
           ports: [{name: https, containerPort: 10250}]
           readinessProbe: {tcpSocket: {port: https}, periodSeconds: 2}
           # The API server calls a deleted pod until it has heard of the deletion.
@@ -76,8 +76,12 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
             seccompProfile: {type: RuntimeDefault}
-          volumeMounts: [{name: certificate, mountPath: /certificate, readOnly: true}]
-      volumes: [{name: certificate, secret: {secretName: webhook}}]
+          volumeMounts:
+            - {name: certificate, mountPath: /certificate, readOnly: true}
+            - {name: steering, mountPath: /steering, readOnly: true}
+      volumes:
+        - {name: certificate, secret: {secretName: webhook}}
+        - {name: steering, configMap: {name: steering, optional: true}}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -24,8 +24,14 @@ from cw_snapshot.cli.base.path_option import GivenPath
     metavar="N",
     help="Add this to each pod's grace period.",
 )
+@click.option(
+    "--steering-dir",
+    type=GivenPath(),
+    metavar="DIR",
+    help="Steer the pods of saved jobs by the ConfigMap that is mounted here.",
+)
 @click.argument("folder", type=GivenPath())
-def kubernetes_webhook_command(port: int, save_seconds: int, folder: Path) -> None:
+def kubernetes_webhook_command(port: int, save_seconds: int, steering_dir: Path | None, folder: Path) -> None:
     """Put new pods behind cw-standby, as an admission webhook with FOLDER/tls.crt and FOLDER/tls.key.
 
     The chart runs this command, until SIGTERM. It refuses no pod. --json has no effect.
@@ -39,4 +45,4 @@ def kubernetes_webhook_command(port: int, save_seconds: int, folder: Path) -> No
     family = socket.AF_INET6 if has_ipv6 else socket.AF_INET
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     with socket.create_server(("", port), family=family, dualstack_ipv6=has_ipv6) as listener:
-        serve_webhook(listener, folder, save_seconds)
+        serve_webhook(listener, folder, save_seconds, steering_dir)

@@ -45,7 +45,8 @@ class ApiServer:
             path = f"/apis/{one['apiVersion']}" if "/" in one["apiVersion"] else "/api/v1"
             if namespace := one["metadata"].get("namespace"):
                 path += f"/namespaces/{namespace}"
-            self.ask("POST", f"{path}/{one['kind'].lower()}s", one)
+            plural = f"{one['kind'].lower()}s".replace("policys", "policies")
+            self.ask("POST", f"{path}/{plural}", one)
 
     def new_store(self) -> dict[str, Any]:
         """Apply the shipped store.yaml under a new name; returns the `store` of a cluster file."""
@@ -87,7 +88,7 @@ class ApiServer:
 
 
 @contextmanager
-def api_server(folder: Path) -> Iterator[ApiServer]:
+def api_server(folder: Path, server_options: str = "") -> Iterator[ApiServer]:
     assert PROGRAMS.exists(), "run scripts/kubernetes, which installs Kubernetes"
     certificates.write_certificates("kubernetes", {"api": "127.0.0.1"}, folder)
     with (folder / "tokens.csv").open("w") as tokens:
@@ -119,7 +120,7 @@ def api_server(folder: Path) -> Iterator[ApiServer]:
             --secure-port {port} --endpoint-reconciler-type none --service-cluster-ip-range 10.93.0.0/24
             --tls-cert-file api.pem --tls-private-key-file api.key --service-account-key-file api.pem
             --service-account-signing-key-file api.key --service-account-issuer https://kubernetes.default.svc
-            --token-auth-file tokens.csv --authorization-mode RBAC --allow-privileged""",
+            --token-auth-file tokens.csv --authorization-mode RBAC --allow-privileged {server_options}""",
         )
         server = ApiServer(folder, port, process)
         until("the API server is ready", server.is_ready)

@@ -33,6 +33,7 @@ import grpc
 
 from cw_snapshot._system.build import Build
 from cw_snapshot.coordinator.host import runtime
+from tests.support import node_kinds
 from tests.support.simulation import network, threads
 from tests.support.simulation.scheduler import EPOCH, scheduler
 
@@ -217,6 +218,7 @@ def _stand_ins() -> dict[str, object]:
         "snapshot.migration.paused_tree:PausedTree": trees.PausedTree,
         "snapshot.migration.requirements:check_target": _no_findings,
         "snapshot.preflight.restorability:predicted_findings": _no_findings,
+        "coordinator.node.monitoring.node_kind:answer": lambda *_: node_kinds.kind(),
         "snapshot.criu.binary:find_criu": _nothing,
         "snapshot.images.metadata.privileges:uids_of": _no_findings,
         "snapshot.preflight.prediction.tree_size:read": _returning(trees.TREE_SIZE),

@@ -1,6 +1,7 @@
 """The admission webhook, for clusters that have no MutatingAdmissionPolicy.
 
-It allows every pod. It has no state and no rights, so whoever else calls it learns nothing.
+It allows every pod, and has no rights. Whoever else calls it learns only whether a run that they can name is
+steered.
 """
 
 from __future__ import annotations
@@ -8,16 +9,20 @@ from __future__ import annotations
 import base64
 import json
 import logging
+import re
 import socket
 import ssl
 from datetime import timedelta
+from functools import partial
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol.acceptor import Acceptor
 from cw_snapshot.coordinator.protocol.tls import CertificateError
+from cw_snapshot.coordinator.schedulers.kubernetes.unchanged import affinity
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import patch_for
 
 _log = logging.getLogger(__name__)
@@ -26,20 +31,35 @@ LARGEST_REVIEW = 4 << 20
 _CALL = timedelta(seconds=5)
 
 
-def answer_to(review: Any, save_seconds: int) -> dict[str, Any]:
-    """Answer an admission.k8s.io/v1 AdmissionReview of a new pod."""
+def answer_to(review: Any, save_seconds: int, steering: Path | None = None) -> dict[str, Any]:
+    """Answer an admission.k8s.io/v1 AdmissionReview of a new pod.
+
+    :param steering: the folder in which the kubelet keeps the ConfigMap `steering`.
+    """
     response = {"uid": review["request"]["uid"], "allowed": True}
     patch = patch_for(review["request"]["object"], save_seconds)
+    if steering:
+        request = review["request"]
+        patch += affinity.patch_for(request["object"], request["namespace"], partial(_entry_in, steering))
     if patch:
         response |= {"patchType": "JSONPatch", "patch": base64.b64encode(json.dumps(patch).encode()).decode()}
     return {"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response}
 
 
+def _entry_in(folder: Path, key: str) -> str:
+    # The key has a pod's labels, which nothing has validated yet.
+    if re.fullmatch(r"[\w-][\w.-]*", key, re.ASCII):
+        with dropping(OSError):
+            return (folder / key).read_text()
+    return ""
+
+
 class AdmissionHandler(BaseHTTPRequestHandler):
     """Serves one request."""
 
-    def __init__(self, connection: socket.socket, save_seconds: int) -> None:
+    def __init__(self, connection: socket.socket, save_seconds: int, steering: Path | None = None) -> None:
         self._save_seconds = save_seconds
+        self._steering = steering
         super().__init__(connection, connection.getpeername(), None)  # type: ignore[arg-type]
 
     def do_POST(self) -> None:
@@ -49,7 +69,7 @@ class AdmissionHandler(BaseHTTPRequestHandler):
                 self.send_error(HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
                 return
             review = json.loads(self.rfile.read(size))
-            body = json.dumps(answer_to(review, self._save_seconds)).encode()
+            body = json.dumps(answer_to(review, self._save_seconds, self._steering)).encode()
         except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, RecursionError) as error:
             # Pods are validated after us. The API server ignores our failure, and names the mistake.
             _log.info("a pod is left alone, because it can't be read: %s", type(error).__name__)
@@ -65,7 +85,9 @@ class AdmissionHandler(BaseHTTPRequestHandler):
         """Log no requests: the pods themselves show what was done."""
 
 
-def serve_webhook(listener: socket.socket, certificates: Path, save_seconds: int) -> None:
+def serve_webhook(
+    listener: socket.socket, certificates: Path, save_seconds: int, steering: Path | None = None
+) -> None:
     """Serve until the listener is shut down.
 
     :raises CertificateError: the folder has no usable tls.crt and tls.key.
@@ -80,6 +102,6 @@ def serve_webhook(listener: socket.socket, certificates: Path, save_seconds: int
         # TLS takes over the socket's descriptor. Give it a copy, because the acceptor needs the original to
         # disconnect a slow client.
         with context.wrap_socket(connection.dup(), server_side=True) as encrypted:
-            AdmissionHandler(encrypted, save_seconds)
+            AdmissionHandler(encrypted, save_seconds, steering)
 
     Acceptor(listener, serve, _CALL).run()
