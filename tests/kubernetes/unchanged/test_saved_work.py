@@ -1,0 +1,50 @@
+"""A run's saved work outlasts its record, and its owner can return to it."""
+
+from __future__ import annotations
+
+import re
+import shlex
+
+import pytest
+
+from cw_snapshot.coordinator.records.store.kubernetes.objects import object_name
+from tests.support.kubernetes.cluster import until
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
+SCRIPT = """start=$(cat /proc/sys/kernel/random/uuid)
+while [ ! -e /data/fail ]; do echo $start >/data/start; sleep 0.3; done; rm /data/fail; exit 1"""
+
+
+def running_start(team):
+    (team.data / "start").unlink(missing_ok=True)
+    return team.written("start")
+
+
+def suspend(team):
+    team.suspend("job", True)
+    until("its pod is gone", lambda: not team.all_pods(), 120)
+
+
+def test_a_run_resumes_without_its_record_and_goes_back_after_a_start_from_the_top(site, labelled) -> None:
+    team = labelled()
+    team.submit("job", team.template(script=SCRIPT))
+    first = running_start(team)
+    team.wait_for_adoption()
+    suspend(team)
+
+    (record,) = team.records()
+    keys = (f"runs/{team.name}.{record['run']['name']}.json", "unchanged/checked.json")
+    lost = map(object_name, keys)
+    site.cluster.kubectl("delete", "-n", "cw-snapshot-runs", "--ignore-not-found", "configmaps", *lost)
+    until("its record is rebuilt", team.records, 60)
+    team.suspend("job", False)
+    assert running_start(team) == first
+
+    (team.data / "fail").touch()
+    event = until("it starts from the top", lambda: team.events("StartedAnew"), 90)
+    assert running_start(team) != first
+    (way_back,) = re.findall("`kubectl (.*)`", event)
+    site.cluster.kubectl(*shlex.split(way_back))
+    suspend(team)
+    team.suspend("job", False)
+    assert running_start(team) == first
