@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.support.kubernetes.cluster import until
 from tests.support.kubernetes.disruptions import (
     assert_no_step_is_lost_or_repeated,
     assert_went_on_from_a_snapshot,
@@ -23,6 +24,8 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 @pytest.mark.quick("kubernetes-label")
 def test_an_unchanged_job_goes_on_after_a_preemption_and_a_nodes_death(labelled) -> None:
     team = labelled()
+    other = labelled()
+    other.submit("job", other.template(script="while :; do sleep 1; done"), backoffLimit=0)
     first = start(team, "job")
 
     preempt(team, first[0])
@@ -30,6 +33,11 @@ def test_an_unchanged_job_goes_on_after_a_preemption_and_a_nodes_death(labelled)
     assert team.events("Preempted")
     assert_no_step_is_lost_or_repeated(team, 2)
     team.wait_for_codes("")
+    other.wait_for_codes("no-retries")
+    assert "backoffLimit is 0" in other.events("Unprotected")
+    assert [record["generation"]["state"] for record in other.records()] == ["starting"], "it is not adopted"
+    other.remove()
+    until("its owner can see that it is protected", lambda: team.events("Protected"))
 
     with dead(team, node_of(second[1])) as prove:
         prove()
