@@ -81,11 +81,43 @@ def assert_alerts(promtool, metrics, expected):
     firing = 'count by (alertname, node) (ALERTS{alertstate="firing", alertname=~"Node.*|NoFreeSpare"})'
     samples = [{"labels": labels, "value": 1} for labels in expected]
     checks = [{"expr": firing, "eval_time": "10m", "exp_samples": samples}]
+    run_rules(promtool, series, checks)
+
+
+def run_rules(promtool, series, checks):
     rules = Path(__file__).parents[2] / "deploy/prometheus-alerts.yaml"
     test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
     file = promtool.with_name("alerts.json")
     file.write_text(json.dumps({"rule_files": [str(rules)], "tests": [test]}))
     subprocess.run([promtool, "test", "rules", file], check=True)
+
+
+@pytest.mark.slow
+def test_an_outcome_alerts_for_an_hour_also_if_the_leader_has_changed_meanwhile(promtool):
+    outcomes = [("not-saved", "late"), ("harmed", "take-failed"), ("started-anew", "changed")]
+    metric = "cw_snapshot_job_outcomes_total"
+    harmless = [("saved", "preemption"), ("started-anew", "own-checkpoint")]
+    series = [
+        {
+            "series": f'{metric}{{outcome="{outcome}",cause="{cause}",instance="{leader}"}}',
+            "values": values,
+        }
+        for outcome, cause in outcomes + harmless
+        for leader, values in (("first", "7+0x10 stale"), ("second", "_x13 8+0x99"))
+    ]
+    samples = [
+        {"labels": f'{{alertname="{name}"}}', "value": 1}
+        for name in ("JobsNotSaved", "JobHarmed", "SavedWorkLost")
+    ]
+    checks = [
+        {
+            "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',
+            "eval_time": at,
+            "exp_samples": expected,
+        }
+        for at, expected in (("9m", []), ("20m", samples), ("80m", []))
+    ]
+    run_rules(promtool, series, checks)
 
 
 @pytest.mark.slow

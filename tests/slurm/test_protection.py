@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 from contextlib import suppress
+from tempfile import NamedTemporaryFile
 
 import pytest
 
-from tests.support.lab.slurm_site import OTHER_USER, USER
+from tests.support.lab.slurm_site import OTHER_USER, USER, slurm_site
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 SOCKETS = """
@@ -25,6 +27,21 @@ time.sleep(600)
 HANDLER = "srun python3 -c 'import signal, time; signal.signal(15, print); time.sleep(600)'"
 
 
+@pytest.fixture(scope="module")
+def shared_site():
+    """With a key that only `start-cluster` brings to the nodes. Without it, they would protect no job."""
+    with slurm_site(3, is_encrypted=True) as made:
+        yield made
+
+
+@pytest.fixture
+def large_temporary_file():
+    with NamedTemporaryFile(dir="/tmp") as file:
+        file.truncate(65 << 20)
+        os.fchmod(file.fileno(), 0o644)
+        yield file.name
+
+
 def wait_for_reasons(site, expected):
     with suppress(AssertionError):
         site.wait("all are judged", lambda: site.reasons() == expected, 90)
@@ -39,15 +56,20 @@ def own_jobs(site, user):
 
 
 @pytest.mark.quick("P16")
-def test_only_jobs_that_would_resume_are_protected_and_each_owner_sees_only_their_own(site):
+def test_only_jobs_that_would_resume_are_protected_and_each_owner_sees_only_their_own(
+    site, large_temporary_file
+):
     site.write_policy(start_after="1s")
     (site.home / "sockets.py").write_text(SOCKETS)
     run = "python3 sockets.py {} $SLURM_JOB_ID".format
-    healthy = site.submit(HANDLER)
-    talking = site.submit(f"srun -n1 --overlap {run('server')} &\nsrun -n1 --overlap {run('client')}", "-N1")
-    colliding = site.submit(f"srun {run('server')}", "-N1", "-n2", user=OTHER_USER)
-    wait_for_reasons(site, {healthy: "", talking: "steps-talk", colliding: "not-restorable"})
-    assert own_jobs(site, USER) == {healthy: "", talking: "steps-talk"}
+    healthy = site.submit(HANDLER, "--nodelist=n1")
+    steps = f"srun -n1 --overlap {run('server')} &\nsrun -n1 --overlap {run('client')}"
+    talking = site.submit(steps, "--nodelist=n1")
+    node_bound = site.submit(f"srun sh -c 'exec sleep 600 9<{large_temporary_file}'", "--nodelist=n3")
+    colliding = site.submit(f"srun {run('server')}", "--nodelist=n2", "-n2", user=OTHER_USER)
+    of_user = {healthy: "", talking: "steps-talk", node_bound: "not-restorable"}
+    wait_for_reasons(site, of_user | {colliding: "not-restorable"})
+    assert own_jobs(site, USER) == of_user
     assert own_jobs(site, OTHER_USER) == {colliding: "not-restorable"}
 
     status = site.status()
@@ -56,6 +78,13 @@ def test_only_jobs_that_would_resume_are_protected_and_each_owner_sees_only_thei
     assert job["needed_grace_seconds"] >= 20
     assert [risk["id"] for risk in status["jobs"] if risk["level"] == "safe"] == job["job_ids"]
     assert status["warnings"] == []
+
+    # A save that a restore would refuse is no save, and is counted.
+    site.preempt("n2")
+    (setback,) = site.wait("the status says why", lambda: site.status()["setbacks"])
+    assert (setback["job"], setback["outcome"]) == (f"slurm-test-{colliding}.0", "not-saved")
+    outcomes = json.loads(site.type("cw-snapshot cluster savings --json"))["outcomes"]
+    assert {"outcome": "not-saved", "cause": "take-failed", "count": 1} in outcomes
 
 
 @pytest.mark.slow

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from datetime import datetime
 from functools import partial
 
 import msgspec
@@ -59,6 +60,8 @@ def view_of_user(settings: Settings, uid: int) -> tuple[FleetView, bool]:
             ours = jobs.find(step.id)
             if ours and not ours.stopped:
                 stats = read_stats(cluster_documents(settings), step.id)
+                # The runner may not have seen its last restore yet.
+                stats.begun_at = max(stats.begun_at, datetime.fromisoformat(ours.started).timestamp())
                 takes = stats.take_status(step.id, is_restored=bool(ours.restored_from))
                 statuses.append(
                     JobSnapshotStatus(takes, job.name, ours.owner, bool(stats.policy), ours.nodes)

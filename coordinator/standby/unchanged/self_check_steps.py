@@ -11,6 +11,7 @@ import sys
 from dataclasses import replace
 from datetime import timedelta
 
+from cw_snapshot._system.launcher import bare_python
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.config.settings import Settings, load_settings
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -73,7 +74,7 @@ def restore_test_process(agents_settings: Settings) -> str:
     repository = Repository.init(open_backend(make_private_dir(folder / "repository")))
     jobs = JobRecords.of(settings)
     try:
-        request = StartRequest(_JOB, [sys.executable, "-I", "-S", "-c", _PROGRAM], {}, folder=home)
+        request = StartRequest(_JOB, bare_python("-c", _PROGRAM), {}, folder=home)
         start_tree(jobs, request, {}, TreePosition())
         for _ in range(int(_LIMIT / _POLL)):
             if (home / "started").exists() or not termination.wait(jobs, _JOB, _POLL).runs:

@@ -21,7 +21,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 OPTED_OUT = {"cw-snapshot/protect": "false"}
 IDLE = "while :; do sleep 0.2; done"
-FREE_EVICTIONS = {"rules": [{"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]}]}
+FREE_EVICTIONS = {
+    "rules": [{"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]}]
+}
 """With this, a Job that allows no retry is protected all the same."""
 
 
@@ -46,7 +48,9 @@ def test_output_and_status_are_the_same(labelled) -> None:
             template["metadata"]["labels"] |= labels | {"case": name}
             del template["spec"]["containers"][0]["command"]
             template["spec"]["containers"][0] |= fields
-            team.submit("job", template, name=f"{name}-{suffix}", backoffLimit=0, podFailurePolicy=FREE_EVICTIONS)
+            team.submit(
+                "job", template, name=f"{name}-{suffix}", backoffLimit=0, podFailurePolicy=FREE_EVICTIONS
+            )
     until("all have ended", lambda: len(team.pods("Failed") + team.pods("Succeeded")) == 2 * len(containers))
     results = {True: {}, False: {}}
     for pod in team.all_pods():

@@ -45,6 +45,11 @@ policies:
     triggers: [before_time_limit]
     {more}
 """
+_ENCRYPT = """
+(umask 077; head -c 32 /dev/urandom >repository.key)
+echo key_file: $PWD/repository.key >>config.yaml
+cw-snapshot repo init --large --encrypt
+"""
 COUNT = """
 import itertools, os, sys, time
 name, run = sys.argv[1] + os.environ.get("SLURM_PROCID", ""), os.urandom(3).hex()
@@ -58,7 +63,9 @@ for step in itertools.count():
 
 
 class SlurmSite:
-    def __init__(self, folder: Path, nodes: int, stack: ExitStack, variables: dict[str, str]) -> None:
+    def __init__(
+        self, folder: Path, nodes: int, stack: ExitStack, variables: dict[str, str], *, is_encrypted=False
+    ) -> None:
         self.folder = folder
         self.nodes = [f"n{number + 1}" for number in range(nodes)]
         name = f"site{os.getpid()}"
@@ -100,6 +107,7 @@ class SlurmSite:
             cw-snapshot cluster write --etcd {ADMIN}
             cd /etc/cw-snapshot
             printf 'cluster: %s\\nrepository: %s\\n' $PWD/cluster.json {folder}/repo >config.yaml
+            {_ENCRYPT if is_encrypted else ""}
             {PROJECT}/deploy/start-cluster
         """)
         self._plugin_line = self.type(
@@ -297,10 +305,10 @@ def _remove_abandoned_labs() -> None:
 
 
 @contextmanager
-def slurm_site(nodes: int, **variables: str) -> Iterator[SlurmSite]:
+def slurm_site(nodes: int, *, is_encrypted=False, **variables: str) -> Iterator[SlurmSite]:
     """:param variables: for all our commands and daemons."""
     _remove_abandoned_labs()
     with ExitStack() as stack:
         yard = Yard()
         stack.callback(yard.close)
-        yield SlurmSite(yard.folder, nodes, stack, variables)
+        yield SlurmSite(yard.folder, nodes, stack, variables, is_encrypted=is_encrypted)

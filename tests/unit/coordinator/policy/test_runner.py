@@ -37,8 +37,11 @@ from cw_snapshot.coordinator.policy.runner import (
     runner_lock,
 )
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
+from cw_snapshot.coordinator.policy.schedule.due import RunOutcome
 from cw_snapshot.coordinator.records.directory import make_private_dir
 from cw_snapshot.coordinator.records.jobs.local import JobStore, new_record
+from cw_snapshot.coordinator.records.kubernetes.run_record import RUN_LABEL
+from cw_snapshot.coordinator.records.outcome_totals import read_totals
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.process.launch import LaunchedTree
@@ -67,6 +70,25 @@ def test_jobs_are_picked_up_and_do_not_hold_up_each_other(world: World) -> None:
     world.run(test)
     assert world.given_up == ["slow"]
     assert any("RuntimeError" in line for line in world.told)
+
+
+def test_a_take_that_harms_an_unchanged_job_is_counted(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def harm(_task, job, *_):
+        world.begun.append(job)
+        return RunOutcome.HARMED
+
+    monkeypatch.setattr(world, "execute", harm)
+    world.file.write_text(POLICY + "parallel: 1\n")
+    world.jobs = [RunningJob("own", 0, 0.0), RunningJob("wrapped", 0, 0.0, {RUN_LABEL: "run"})]
+    store = open_store(Settings(world.folder))
+
+    async def test(runner: PolicyRunner) -> None:
+        runner.deps.outcomes = OutcomeCounter(store, lambda: False, print)
+        await world.until(lambda: len(world.begun) == 2 and read_totals(store, time.time()).setbacks)
+
+    world.run(test)
+    setbacks = read_totals(store, time.time()).setbacks
+    assert [(setback.job, setback.outcome) for setback in setbacks] == [("wrapped", "harmed")]
 
 
 def test_takes_that_wait_for_each_other_are_told(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

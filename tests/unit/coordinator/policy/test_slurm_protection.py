@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import html
 import json
 import os
 import socket
 import subprocess
+from contextlib import nullcontext
 from dataclasses import replace
 from unittest import mock
 
 import pytest
 
+from cw_snapshot.cli.status_page.page import render
+from cw_snapshot.cli.status_page.terminal import print_overview
+from cw_snapshot.coordinator.admin.status.overview import StatusOverview
 from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey
 from cw_snapshot.coordinator.policy.fleet.metrics import fleet_families
 from cw_snapshot.coordinator.policy.jobs.state import JobStats
@@ -21,12 +26,14 @@ from cw_snapshot.coordinator.policy.slurm.view import JobSnapshotStatus, SlurmFa
 from cw_snapshot.coordinator.policy.tasks import _refusal_in
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost, SaveStage, SaveState, StopNotice
 from cw_snapshot.coordinator.protocol.lifecycle.protection import NoticeTerms, TakeStatus
+from cw_snapshot.coordinator.records.outcome_log import CountedOutcome
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, FleetRule
 from cw_snapshot.coordinator.records.slurm.job_record import StepSave
 from cw_snapshot.coordinator.records.unprotected import CANNOT_READ, UnprotectedReason
 from cw_snapshot.coordinator.schedulers import slurm_preemption, slurm_queue
 from cw_snapshot.coordinator.schedulers.slurm_preemption import PreemptionTerms
-from cw_snapshot.coordinator.standby.slurm import connections, on_status
+from cw_snapshot.coordinator.standby.slurm import connections, on_status, saver
+from cw_snapshot.coordinator.standby.slurm.on_exit import awaits_requeue
 from cw_snapshot.coordinator.standby.slurm.on_term import may_be_saved
 from tests.support.slurm_records import RUNNING_JOB, STEP_ID, RecordedJob
 
@@ -97,6 +104,16 @@ def test_the_view_and_the_metrics_name_the_grace_that_a_handler_needs(recorded):
     assert jobs[0].short_grace_text.endswith("it has a grace time of 60 s, and needs 100 s")
     recorded.change(lambda stored: setattr(stored.steps[0], "has_handler", False))
     assert gauges() == [1, 1, 0, 0]
+
+
+def test_the_terminal_and_the_page_name_the_grace_and_the_setbacks(recorded, capsys):
+    setback = CountedOutcome("slurm-site-6.0", "", "not-saved", "take-failed", 0, "the bucket is <full>")
+    fleet = view(recorded, terms={7: NoticeTerms(60)})
+    overview = StatusOverview("admin", "", 9, True, [], [], fleet=fleet, setbacks=[setback])
+    print_overview(overview)
+    for text in (capsys.readouterr().out, html.unescape(render(overview).decode())):
+        assert "it has a grace time of 60 s, and needs 100 s" in text
+        assert "not saved at 1970-01-01 00:00:00 UTC (take-failed): the bucket is <full>" in text
 
 
 def test_a_take_says_why_its_snapshot_would_be_refused():
@@ -229,3 +246,26 @@ def test_a_job_with_a_saved_step_is_not_given_up(recorded, review):
     reviews.stop_protecting(recorded.documents, review.jobs, recorded.record, "steps 0 and 1")
     assert recorded.record.running
     review.jobs.mark_stopped.assert_not_called()
+
+
+@pytest.mark.parametrize("talks", [True, False])
+def test_the_saver_finds_talk_that_the_runner_has_missed(recorded, monkeypatch, talks):
+    add_step(recorded, "1")
+    recorded.change(lambda stored: setattr(stored, "save", "saving"))
+    asked = StepSave(SaveState(StopNotice(1000, 1100)), "all", "preemption")
+    recorded.change(lambda stored: stored.saves.update({"0": asked}))
+    monkeypatch.setattr(saver, "Cluster", mock.Mock())
+    monkeypatch.setattr(saver, "ClusterJobStore", mock.MagicMock())
+    monkeypatch.setattr(saver, "cluster_documents", lambda settings: settings.state_dir)
+    monkeypatch.setattr(saver.StepSaver, "_survey", lambda _: StepSurvey())
+    monkeypatch.setattr(
+        saver, "connections_of_steps", lambda *_: {"7.0": {"a"}, "7.1": {"a" if talks else "b"}}
+    )
+    monkeypatch.setattr(saver, "save_unchanged_job", mock.Mock(side_effect=InterruptedError))
+    settings = replace(recorded.settings, cluster=recorded.settings.state_dir / "cluster")
+    record = recorded.record
+    job = replace(recorded.job, preempted=1000)
+    with nullcontext() if talks else pytest.raises(InterruptedError):
+        saver.StepSaver(settings, recorded.documents, record, record.steps[0], job).save()
+    assert recorded.outcomes() == [("not-saved", "unprotected")] * talks
+    assert awaits_requeue(recorded.record, "0", recorded.now) is not talks
