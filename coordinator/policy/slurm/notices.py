@@ -9,17 +9,17 @@ from collections.abc import Collection
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol.lifecycle.notice import BEGINS_WITHIN, SaveState, StopNotice
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
+from cw_snapshot.coordinator.protocol.lifecycle.protection import NoticeTerms
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetRule
 from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, SlurmJobRecord, StepSave
-from cw_snapshot.coordinator.schedulers import slurm_preemption
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 
 _UNKNOWN_GRACE = 2 * BEGINS_WITHIN
 """The seconds that are assumed if Slurm tells no grace time. Its second SIGTERM is never held."""
 
 
-def preemption_notice(job: SqueueJob, *, has_handler: bool, grace_seconds: int = 0) -> StopNotice:
+def preemption_notice(job: SqueueJob, *, has_handler: bool, grace_seconds: float = 0) -> StopNotice:
     """Return a preempted job's notice.
 
     :param grace_seconds: its `GraceTime`. That is needed for a job without a time limit, of which squeue
@@ -35,10 +35,14 @@ def ask_for_saves(
     job: SqueueJob,
     steps: Collection[str],
     rule: FleetRule,
+    terms: NoticeTerms | None,
     *,
     has_handler: bool = False,
 ) -> SlurmJobRecord:
-    """Record that these steps are to be saved, unless that is recorded already. Return the job's record."""
+    """Record that these steps are to be saved, unless that is recorded already. Return the job's record.
+
+    :param terms: None if Slurm has not told them. The save does not depend on them.
+    """
     new_steps = [step for step in steps if step not in record.saves]
     if not new_steps:
         return record
@@ -46,10 +50,10 @@ def ask_for_saves(
     assert options is not None
     now = runtime.time()
     if job.preempted:
-        terms = slurm_preemption.terms_of(job)
+        terms = terms or NoticeTerms(0, restarts=False)
         notice = preemption_notice(job, has_handler=has_handler, grace_seconds=terms.grace_seconds)
         reason = OutcomeCause.PREEMPTION
-        is_restarted = terms.requeues
+        is_restarted = terms.restarts
     else:
         # The job's owner or the operator has asked for this, and Slurm has sent no signal.
         notice = StopNotice(now, job.ends or now + options.timeout_seconds)

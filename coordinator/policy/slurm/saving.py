@@ -34,6 +34,7 @@ from cw_snapshot.coordinator.policy.subprocesses import CommandResult
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost, SaveState
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
+from cw_snapshot.coordinator.protocol.lifecycle.protection import NoticeTerms
 from cw_snapshot.coordinator.protocol.messages.slurm import SLURM_SAVE, SlurmSaveQuestion
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.owners import of_uid
@@ -79,6 +80,7 @@ class SaveSupervisor:
 
     chosen: SelectedJob
     rules: JobRules
+    terms: NoticeTerms | None
     executor: CommandTaskExecutor
     settings: Settings
     documents: SlurmDocuments
@@ -99,7 +101,7 @@ class SaveSupervisor:
     def _ask_for_saves(self) -> SlurmJobRecord:
         chosen = self.chosen
         steps = [step.step for step in chosen.record.running]
-        record = ask_for_saves(self.documents, chosen.record, chosen.job, steps, chosen.rule)
+        record = ask_for_saves(self.documents, chosen.record, chosen.job, steps, chosen.rule, self.terms)
         if chosen.stopped_steps and record.save == "failed":
             record = self.documents.change(record, lambda stored: setattr(stored, "save", "saving"))
         for step in chosen.stopped_steps:

@@ -15,6 +15,15 @@ from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 _KEPT_SECONDS = 60.0
 
 
+def notice_terms(job: SqueueJob) -> NoticeTerms | None:
+    """Return one job's terms; None if it is not preempted, or only suspended.
+
+    :raises SlurmRefusedError: Slurm does not say.
+    """
+    terms = slurm_preemption.terms_of(job)
+    return NoticeTerms(terms.grace_seconds, terms.requeues) if terms.ends_job else None
+
+
 class NoticeTermsReader:
     """Remembers Slurm's answers for a minute."""
 
@@ -23,7 +32,7 @@ class NoticeTermsReader:
         self._is_by_qos = False
         self._qos: dict[int, str] = {}
         self._terms: dict[str, NoticeTerms | None] = {}
-        """By partition or QOS; None if its jobs are not preempted, or only suspended."""
+        """By partition or QOS."""
 
     def read(self, jobs: Sequence[SqueueJob]) -> dict[int, NoticeTerms]:
         """Return the terms by job number. A job is left out if it gets no notices, or Slurm does not say."""
@@ -49,6 +58,5 @@ class NoticeTermsReader:
         if group is None:  # it has started since the listing
             return None
         if group not in self._terms:
-            terms = slurm_preemption.terms_of(job)
-            self._terms[group] = NoticeTerms(terms.grace_seconds, terms.requeues) if terms.ends_job else None
+            self._terms[group] = notice_terms(job)
         return self._terms[group]

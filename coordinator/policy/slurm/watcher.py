@@ -105,6 +105,7 @@ class SlurmWatcher:
 
         # The saves in progress, by Slurm's job number.
         self._saves: dict[int, asyncio.Task[None]] = {}
+        self._saves_terms_reader = NoticeTermsReader()  # `_review` uses the other on a thread of its own
         self._announcements: set[asyncio.Task[None]] = set()
         self._report_slots = asyncio.Semaphore(_REPORTS_AT_ONCE)
 
@@ -260,6 +261,8 @@ class SlurmWatcher:
         selected_jobs = await asyncio.to_thread(self._follow_queue, fleet)
         if running_before != self._running_ids():
             on_change()
+        preempted_jobs = [selected_job.job for selected_job in selected_jobs if selected_job.job.preempted]
+        terms = await asyncio.to_thread(self._saves_terms_reader.read, preempted_jobs)
         # This is None unless this runner leads. With its term, a take can check that the runner still does.
         documents = self._election.documents
         self._saves = {number: task for number, task in self._saves.items() if not task.done()}
@@ -267,9 +270,10 @@ class SlurmWatcher:
             rules = self._rules.get(selected_job.rule.policy)
             if not rules or not saving.is_due(selected_job, rules, runtime.time()):
                 continue
-            if documents and selected_job.job.number not in self._saves:
-                self._saves[selected_job.job.number] = asyncio.create_task(
-                    self._save(selected_job, replace(rules, term=documents.term))
+            number = selected_job.job.number
+            if documents and number not in self._saves:
+                self._saves[number] = asyncio.create_task(
+                    self._save(selected_job, replace(rules, term=documents.term), terms.get(number))
                 )
         if documents and fleet.rules:
             self._announcements = {task for task in self._announcements if not task.done()}
@@ -279,9 +283,9 @@ class SlurmWatcher:
     def _running_ids(self) -> set[tuple[str, int]]:
         return {(step.id, step.attempt) for selected in self._selected for step in selected.record.running}
 
-    async def _save(self, selected_job: SelectedJob, rules: JobRules) -> None:
+    async def _save(self, selected_job: SelectedJob, rules: JobRules, terms: NoticeTerms | None) -> None:
         supervisor = saving.SaveSupervisor(
-            selected_job, rules, self._executor, self._settings, self._documents, self._log
+            selected_job, rules, terms, self._executor, self._settings, self._documents, self._log
         )
         with isolate_job_errors(f"{selected_job.job.name} of Slurm", self._log):
             await supervisor.run()

@@ -11,7 +11,9 @@ import logging
 from functools import partial
 
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.slurm.notices import ask_for_saves, preemption_notice
+from cw_snapshot.coordinator.policy.slurm.terms import notice_terms
 from cw_snapshot.coordinator.protocol.lifecycle.notice import (
     BEGINS_WITHIN,
     SaveState,
@@ -22,6 +24,7 @@ from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetRule, rule_fo
 from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, SlurmJobRecord
 from cw_snapshot.coordinator.records.slurm.saves import change_save
 from cw_snapshot.coordinator.schedulers import slurm_queue
+from cw_snapshot.coordinator.schedulers.slurm_client import SlurmRefusedError
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.coordinator.standby.slurm.caller import CallingTask, SingleFlightCache
 from cw_snapshot.coordinator.standby.slurm.handlers import has_handler, sessions_of
@@ -101,7 +104,10 @@ def _state_of_save(caller: CallingTask, job: SqueueJob) -> SaveState | None:
     is_left_to_rank_0 = caller.facts.rank and runtime.time() < job.preempted + _FIRST_RANKS_SECONDS
     if record is None or not is_adopted or is_left_to_rank_0:
         return SaveState(notice)
-    record = ask_for_saves(documents, record, job, [step], rule, has_handler=notice.has_handler)
+    terms = None
+    with dropping(SlurmRefusedError):
+        terms = notice_terms(job)
+    record = ask_for_saves(documents, record, job, [step], rule, terms, has_handler=notice.has_handler)
     return _follow(caller, record, notice)
 
 
