@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 import sys
 from pathlib import Path
 
@@ -157,6 +158,21 @@ def test_a_node_that_does_not_answer(cluster: Cluster, undisturbed: Losses) -> N
     cluster.wait_steps(5)
     assert cluster.take()["nodes"] == ["n1", "n2"]
     assert cluster.finish() == undisturbed
+
+
+@pytest.mark.slow
+def test_a_restore_waits_for_a_node_that_is_half_a_minute_late(cluster: Cluster) -> None:
+    cluster.train("n1,n2", run=("--nproc-per-node", "1"))
+    snapshot = cluster.take("--stop")["snapshot"]
+    agent = int((cluster.lab.folder / "nodes" / "n3" / "agent.pid").read_text())
+    os.kill(agent, signal.SIGSTOP)
+    wake_up = threading.Timer(30, os.kill, (agent, signal.SIGCONT))
+    wake_up.start()
+    try:
+        cluster.restore(snapshot, "n1,n3")
+    finally:
+        wake_up.join()
+    cluster.wait_steps(5)
 
 
 @pytest.mark.slow
