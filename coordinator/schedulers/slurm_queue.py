@@ -36,7 +36,6 @@ _FIELDS = (
     "SubmitTime",
     "AllocNodes",
     "AllocSID",
-    "ExcNodes",
     "ReqNodes",
     "Comment",
     "tres-alloc",
@@ -85,9 +84,8 @@ class SqueueJob:
     """The host and the session from which it was submitted. Unlike any of its times, that outlasts a requeue,
     and so tells it from most other jobs that have had its number.
     """
-    excluded: str = ""
     required: str = ""
-    """These two are hostlists, as of `--exclude` and `--nodelist`."""
+    """The hostlist of `--nodelist`."""
     comment: str = ""
 
     @property
@@ -156,7 +154,6 @@ def parse_job(row: Sequence[str]) -> SqueueJob:
         gpus=int(allocated[1]) if allocated else gpus_per_node * _number(field["NumNodes"]),
         queued=_number(field["SubmitTime"]),
         origin=f"{field['JobArrayID']} {field['AllocNodes']}:{field['AllocSID']}",
-        excluded=field["ExcNodes"],
         required=field["ReqNodes"],
         comment=field["Comment"],
     )
@@ -235,6 +232,21 @@ def cause_of_requeue(record: SlurmJobRecord) -> RequeueCause:
 def requeue(job: SqueueJob) -> None:
     # `incomplete`, or a job that was cancelled meanwhile would run again.
     slurm_client.run(f"requeue job {job.name}", "scontrol", "requeue", "incomplete", job.name)
+
+
+def excluded_nodes(*numbers: int) -> dict[int, str]:
+    """Return the `ExcNodeList` of these jobs; of all running ones by default.
+
+    That takes a request of its own, since Slurm 22.05 has no name for the field in `--Format`.
+    """
+
+    def parse(text: str) -> dict[int, str]:
+        return {_number(job): hostlist for job, hostlist in split_rows(text, "|", 2)}
+
+    selection = (
+        (f"--jobs={','.join(map(str, numbers))}", "--states=all") if numbers else ("--states=RUNNING",)
+    )
+    return slurm_client.ask("list excluded nodes", parse, "squeue", *selection, "--format=%A|%x|")
 
 
 def exclude_nodes(job: SqueueJob, hostlist: str) -> None:

@@ -120,14 +120,14 @@ def test_a_saved_job_waits_for_a_node_that_can_restore_it(site):
         site.wait("n2 sends it back", lambda: site.slurm.facts(job)["Restarts"] == "2")
 
         site.type(f"systemctl enable --now {RUNNER}")
-        site.wait("it avoids n2", lambda: excluded() == "n[2-3]")
+        site.wait("it avoids n2", lambda: excluded() == "n[2-3]", 40)
         site.slurm.run("scancel", urgent)
         (numbers,) = runs_after_restart(site, job)
         assert numbers == list(range(len(numbers)))
         assert site.output(job).count("script") == 2
 
         site.as_user("scontrol", "requeue", job)
-        site.wait("its owner's list is back", lambda: excluded() == "n3")
+        site.wait("its owner's list is back", lambda: excluded() == "n3", 40)
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ import math
 from collections.abc import Callable, Collection, Iterable, Mapping
 
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
@@ -22,6 +23,7 @@ from cw_snapshot.coordinator.records.slurm.job_record import ProtectedStep, Requ
 from cw_snapshot.coordinator.records.slurm.starts_anew import attempt_asked_for
 from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
+from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 
 _WHOLE_QUEUE_SECONDS = 60
@@ -36,13 +38,23 @@ class AttemptTracker:
         self._log = log
         self._listed_at = -math.inf
         self._owners_of_unknown: set[int] = set()
+        self._exclusions: dict[int, str] | None = None
         self.ended_ids: set[str] = set()
         """The ids of ended jobs' steps, which may still have snapshots and statistics."""
 
     def note_queue(self, jobs: Iterable[SqueueJob], records: Mapping[int, SlurmJobRecord]) -> None:
         """Note which users run a job of which no step is recorded. Call this first in each look."""
+        self._exclusions = None
         jobs_with_steps = {number for number, record in records.items() if record.steps}
         self._owners_of_unknown = {job.uid for job in jobs if job.runs and job.number not in jobs_with_steps}
+
+    def _first_exclusions(self, job: SqueueJob) -> str | None:
+        """Return the nodes that a new job's owner excludes. One request serves all new jobs of a look."""
+        if self._exclusions is None:
+            self._exclusions = {}
+            with dropping(CwError):  # the list matters only if the cluster's store loses the record
+                self._exclusions = slurm_queue.excluded_nodes()
+        return self._exclusions.get(job.number)
 
     def _choose_files(self, record: SlurmJobRecord) -> None:
         """Choose what the job's restore does about files that have changed since its snapshot.
@@ -64,7 +76,8 @@ class AttemptTracker:
         if record is None:
             record = SlurmJobRecord(job.number, job.uid, job.attempt, job.started, job.hostlist, job.labels)
             record.origin = job.origin
-            record.excluded = job.excluded
+            # After a requeue, the list may have nodes that we have added.
+            record.excluded = None if job.attempt else self._first_exclusions(job)
             self._documents.create(record)
         if record.attempt < job.attempt:
             return enter_attempt(self._documents, record, job)

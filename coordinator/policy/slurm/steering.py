@@ -92,12 +92,16 @@ def can_run_on(
     return has_nodes_for_steps and len(set().union(*fitting)) >= len(_nodes_in(record.nodes))
 
 
-def own_exclusions(record: SlurmJobRecord, job: SqueueJob, unfit: Set[str] = frozenset()) -> set[str]:
+def own_exclusions(record: SlurmJobRecord, excluded: Set[str], unfit: Set[str] = frozenset()) -> set[str]:
     """Return the nodes that the job's owner excludes, who may have changed the list since we have."""
     ours = _nodes_in(record.steering.added)
     if record.excluded is not None:  # the cluster's store may have lost what we have added
         ours |= unfit - _nodes_in(record.excluded)
-    return _nodes_in(job.excluded) - ours
+    return set(excluded - ours)
+
+
+def _excluded(job: SqueueJob) -> set[str]:
+    return _nodes_in(slurm_queue.excluded_nodes(job.number).get(job.number, ""))
 
 
 def _usable_kinds(
@@ -165,7 +169,8 @@ class SlurmSteerer:
         job = slurm_queue.single_job(record.number)
         if job and job.state == "PENDING":
             added = record.steering.added
-            self._set(record, job, own_exclusions(record, job), set())
+            excluded = _excluded(job)
+            self._set(record, job, excluded, own_exclusions(record, excluded), set())
             self._log(f"Slurm job {job.name}: no longer avoids {added}")
 
     def _exclude(self, settings: Settings, record: SlurmJobRecord) -> None:
@@ -176,20 +181,22 @@ class SlurmSteerer:
         if needs:
             candidates = partition_nodes(job, self._nodes)
             unfit = nodes_to_avoid(needs, self._kinds, candidates)
-            own = own_exclusions(record, job, unfit.keys())
+            excluded = _excluded(job)
+            own = own_exclusions(record, excluded, unfit.keys())
             record.steering = with_deadline(record, job, needs)
             seconds = record.steering.until - runtime.time()
             usable = _usable_kinds(self._kinds, self._nodes, candidates - own)
             required = {name: self._kinds[name] for name in _nodes_in(job.required) & self._kinds.keys()}
             is_useful = seconds > 0 and can_run_on(record, job, needs, usable | required)
             added = unfit.keys() - own if is_useful else set()
-            self._set(record, job, own, added)
+            self._set(record, job, excluded, own, added)
             if added:
                 why = unfit[min(added)]
                 self._log(f"Slurm job {job.name}: avoids {compress(added)} for {seconds:.0f} s ({why})")
 
-    def _set(self, record: SlurmJobRecord, job: SqueueJob, own: Set[str], added: Set[str]) -> None:
-        excluded = _nodes_in(job.excluded)
+    def _set(
+        self, record: SlurmJobRecord, job: SqueueJob, excluded: Set[str], own: Set[str], added: Set[str]
+    ) -> None:
         if own | added != excluded:
             self._store(record, replace(record.steering, added=compress((excluded - own) | added)))
             slurm_queue.exclude_nodes(job, compress(own | added))
@@ -238,7 +245,7 @@ def _why_other_nodes(
         if not unfit or len(job.nodes) - len(unfit) >= need.node_count:
             continue
         nodes = slurm_client.nodes()
-        candidates = partition_nodes(job, nodes) - own_exclusions(record, job)
+        candidates = partition_nodes(job, nodes) - own_exclusions(record, _excluded(job))
         usable = _usable_kinds(kinds_of(cluster, candidates), nodes, candidates)
         if can_run_on(record, job, needs, usable | kinds):
             return f"{compress(unfit)} ({unfit[min(unfit)]})", steering

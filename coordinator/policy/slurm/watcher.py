@@ -1,6 +1,6 @@
 """The leading runner's loops for Slurm jobs that know nothing of cw-snapshot.
 
-- `_look` polls the queue, with two requests however many jobs there are. It updates our records of Slurm's
+- `_look` polls the queue, with three requests at most, whatever its size. It updates our records of Slurm's
   jobs (`attempts.py`), and adopts each new step as a job of ours (`adoption.py`). It supervises the save of a
   job that is about to lose its nodes (`saving.py`).
 - `_send_rules` sends the nodes the `FleetDocument`: the rules by which our Slurm plugin selects jobs.

@@ -175,7 +175,7 @@ class SlurmJobRecord:
     origin: str = ""
     """As `SqueueJob.origin`; empty in a record of release c2abaf65."""
     excluded: str | None = None
-    """The `ExcNodeList` with which the job was first seen; None in a record of release c2abaf65."""
+    """The `ExcNodeList` with which the job has first run; None if that is unknown."""
     steering: NodeSteering = field(default_factory=NodeSteering)
     # The following fields are about the last attempt. The keys of the dictionaries are step numbers.
     cause: RequeueCause = RequeueCause.UNKNOWN

@@ -41,7 +41,6 @@ def _fields_of(job: SlurmJob) -> dict[str, object]:
         "PreemptTime": _time(job.preempted),
         "AllocNodes": "login",
         "AllocSID": job.submit_session,
-        "ExcNodes": "",
         "ReqNodes": "",
         "Comment": "(null)",
         "tres-alloc": f"cpu={job.copy.kind.ranks}",
@@ -104,6 +103,8 @@ class Commands:
             jobs = [job for job in jobs if str(job.number) in options["--jobs"].split(",")]
         states = options.get("--states", "PENDING,RUNNING,COMPLETING")
         jobs = [job for job in jobs if states == "all" or job.state in states.split(",")]
+        if options.get("--format") == "%A|%x|":
+            return "".join(f"{job.number}||\n" for job in jobs)
         if "--steps" in options:
             rows = [
                 {"JobID": job.number, "StepID": f"{job.number}.{step.name}", "Nodes": _hostlist(step.nodes)}

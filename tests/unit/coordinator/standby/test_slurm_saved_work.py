@@ -49,12 +49,14 @@ class SavedJob(RecordedJob):
         self.tracker = AttemptTracker(self.documents, ClusterJobStore.of(self.settings), print)
         self.kinds = {name: kind() for name in ("n1", "n2", "n3", "n4", "n5")}
         self.down = set()
+        self.excluded = ""
         self.change(lambda record: setattr(record, "origin", self.job.origin))
         self.change(lambda record: setattr(record, "excluded", ""))
         replacements = (
             (slurm_queue, "configuration", lambda: {"ClusterName": "site"}),
             (slurm_queue, "unended_jobs", lambda: [self.job] if self.job else []),
-            (slurm_queue, "exclude_nodes", lambda _, hostlist: self.update(excluded=hostlist)),
+            (slurm_queue, "exclude_nodes", lambda _, hostlist: setattr(self, "excluded", hostlist)),
+            (slurm_queue, "excluded_nodes", lambda *_: {7: self.excluded}),
             (slurm_client, "run", lambda *_: SimpleNamespace(stdout=" State=DOWN" * bool(self.down))),
             (slurm_client, "nodes", self._nodes),
             (steering, "_cluster_of", lambda _: SimpleNamespace(nodes=self.kinds)),
@@ -111,7 +113,7 @@ class SavedJob(RecordedJob):
 
     def steer(self):
         steering.SlurmSteerer(self.documents, print).steer(self.settings, [self.record])
-        return self.job.excluded
+        return self.excluded
 
     def resumable(self):
         return [step.id for step in self.record.resumable]
@@ -334,10 +336,10 @@ def mixed(site):
 
 
 def test_a_saved_job_avoids_unfit_nodes_for_a_while_and_keeps_its_owners_list(mixed):
-    mixed.update(excluded="n3")
+    mixed.excluded = "n3"
     mixed.change(lambda record: setattr(record, "excluded", "n3"))
     assert mixed.steer() == "n[3-4]"
-    mixed.update(excluded="n[3-5]")
+    mixed.excluded = "n[3-5]"
     mixed.now += 999
     assert mixed.steer() == "n[3-5]"
     mixed.now += 2
@@ -354,8 +356,8 @@ def test_a_job_that_has_handled_its_signal_waits_only_briefly(mixed):
 @pytest.mark.parametrize("obstacle", ["down", "required", "excluded"])
 def test_a_job_is_not_steered_if_waiting_cannot_help(mixed, obstacle):
     mixed.down = {"n1", "n2"} if obstacle == "down" else set()
-    mixed.update(required="n3" * (obstacle == "required"), excluded="n[1-2]" * (obstacle == "excluded"))
-    excluded = mixed.job.excluded
+    mixed.update(required="n3" * (obstacle == "required"))
+    excluded = mixed.excluded = "n[1-2]" * (obstacle == "excluded")
     assert mixed.steer() == excluded
     assert mixed.begin("n[3,5]") == RESUMES
 
