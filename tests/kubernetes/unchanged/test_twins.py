@@ -50,14 +50,12 @@ def twins(labelled, policy, handler, **spec):
     return pair
 
 
-def counted(site):
-    """Return the outcomes that have reached the cluster's store."""
-    maps = json.loads(site.cluster.kubectl("get", "-n", "cw-snapshot-store", "configmaps", "-o", "json"))
-    keyed = [entry for entry in maps["items"] if "outcomes/" in json.dumps(entry["metadata"])]
-    return json.dumps([entry["data"] for entry in keyed])
+def setbacks(team):
+    counted = json.loads(team.site.status("--json"))["setbacks"]
+    return {(entry["outcome"], entry["cause"]) for entry in counted if entry["job"].startswith(team.name)}
 
 
-def test_a_handler_cleans_up_and_exits_with_0_after_the_save(site, labelled) -> None:
+def test_a_handler_cleans_up_and_exits_with_0_after_the_save(labelled) -> None:
     removes = r'python3 -c "import os; os.unlink(\"scratch\")"'  # the image has no rm
     ours, twin = twins(labelled, "team", removes, podReplacementPolicy="Failed")
     for job in (ours, twin):
@@ -67,7 +65,6 @@ def test_a_handler_cleans_up_and_exits_with_0_after_the_save(site, labelled) -> 
     assert ours.finish()
     assert ours.steps.starts == 1
     assert ours.steps.repeated <= 1, "the step in which it had its signal"
-    until("the save is counted", lambda: "saved" in counted(site))
 
 
 def test_after_a_failed_save_the_jobs_own_checkpoint_wins(site, labelled) -> None:
@@ -81,6 +78,8 @@ def test_after_a_failed_save_the_jobs_own_checkpoint_wins(site, labelled) -> Non
     assert ours.steps.repeated == twin.steps.repeated == 0
     assert "its own checkpoint" in ours.team.events("StartedAnew")
     assert ours.team.records()[0]["abandoned"], "its snapshot is kept"
+    expected = {("not-saved", "take-failed"), ("started-anew", "own-checkpoint")}
+    until("both outcomes are counted", lambda: setbacks(ours.team) == expected)
 
 
 def test_a_resumed_job_that_deletes_a_checkpoint_twice_costs_no_retry(site, labelled) -> None:

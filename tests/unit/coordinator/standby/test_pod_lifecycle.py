@@ -225,6 +225,7 @@ def test_a_late_saver_does_not_spoil_the_next_save(run, agent):
     run.now += 1
     with run_notes.restoring(agent):
         late.change_save(SAVED)
+    assert run.holds("b")
     late.change_save(SAVED)
     assert run.holds("b")
 
