@@ -45,6 +45,7 @@ from cw_snapshot.coordinator.records.slurm.saves import (
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.recovery.saving.unchanged_job import SaveOrder, SaveResult, save_unchanged_job
 from cw_snapshot.coordinator.schedulers import slurm_queue
+from cw_snapshot.coordinator.schedulers.host_lists import compress
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
@@ -53,6 +54,8 @@ _log = logging.getLogger("cw_snapshot.coordinator.standby.slurm.saver")
 _SIGNAL_SECONDS = 3.0
 """How long a saved step stays paused at most, until its tasks have their signal."""
 _SIGNAL_POLL_SECONDS = 0.2
+_AGENTS_RESTART_SECONDS = 2.5
+"""How long a save waits for an agent that does not answer at its start."""
 _REQUEUE_POLL_SECONDS = 1.0
 _LAST_TRY_SECONDS = 60.0
 """For how long after the notice's deadline a requeue is still tried while Slurm or the store is away."""
@@ -103,15 +106,29 @@ class StepSaver:
         name = f"{self._record.number}.{self._step.step}"
         return survey_steps(self._cluster, {name: (self._record.uid, self._nodes)})[name]
 
+    def _whole_survey(self) -> StepSurvey:
+        give_up_at = runtime.monotonic() + _AGENTS_RESTART_SECONDS
+        survey = self._survey()
+        while survey.silent and runtime.monotonic() < give_up_at:
+            runtime.sleep(_SIGNAL_POLL_SECONDS)
+            survey = self._survey()
+        return survey
+
     def save(self) -> None:
         """Save the step, unless its save has ended already."""
         if self._save.awaits_hooks or not self._save.state.at_time(runtime.time()).is_open:
             return
-        survey = self._survey()
+        survey = self._whole_survey()
         if any(task["is_saved"] for task in survey.tasks):  # by an operator, or by a saver that has died
             self.change_save(partial(SaveState.durable, is_stopped=True))
             return
 
+        # A silent node's task may have a handler. If its agent came back, the take would kill it unsignalled.
+        if survey.silent:
+            why = f"the agent of {compress(survey.silent)} does not answer"
+            edit = partial(SaveState.given_up, cause=OutcomeCause.TAKE_FAILED, evidence=why)
+            change_save(self._documents, self._record, self._step.step, edit)
+            return
         if self._job.preempted and self._gives_up_talking_steps():
             return
 

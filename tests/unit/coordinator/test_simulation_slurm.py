@@ -10,6 +10,7 @@ FAILED_ONCE = {
     149: "after a node's death, a stale snapshot won over a newer checkpoint",
     326: "a batch script that had handled its SIGTERM kept its node until KillWait was over",
     407: "Slurm requeued a job whose exit was withheld, although it had submitted its successor",
+    478: "a script was killed without its SIGTERM, since its agent was away when its handler was asked for",
     695: "a saved job's handler completed it, since the agent was away for 10 s",
 }
 """Each seed that has failed, and what it has shown."""
