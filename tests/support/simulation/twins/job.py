@@ -34,6 +34,8 @@ _EXIT_CODES = {Handler.EXITS_1: 1, Handler.CLEANS_UP: 143}
 class JobFile:
     content: str
     written_at: float
+    created_at: float
+    """A file that exists is written in place."""
 
 
 def checkpoint_steps(files: dict[str, JobFile]) -> list[int]:
@@ -196,6 +198,10 @@ class Attempt:
     def is_resumed(self) -> bool:
         return self.snapshot_at is not None
 
+    @property
+    def has_submitted_successor(self) -> bool:
+        return self.has_handled_signal and self.copy.kind.handler is Handler.SUBMITS
+
     def living(self) -> list[Rank]:
         return [rank for rank in self.ranks if rank.alive]
 
@@ -343,12 +349,13 @@ class JobCopy:
         return attempt
 
     def write(self, name: str, content: str) -> None:
-        self.files[name] = JobFile(content, scheduler.now)
+        created_at = self.files[name].created_at if name in self.files else scheduler.now
+        self.files[name] = JobFile(content, scheduler.now, created_at)
 
     def files_after(self, moment: float) -> list[str]:
-        """Return the names of the checkpoints that were written after a moment."""
-        written = (name for name, file in self.files.items() if file.written_at > moment)
-        return [name for name in written if name.startswith(_CHECKPOINT)]
+        """Return the names of the checkpoints that were created after a moment."""
+        created = (name for name, file in self.files.items() if file.created_at > moment)
+        return [name for name in created if name.startswith(_CHECKPOINT)]
 
     def checkpoint_times(self) -> dict[str, float]:
         """Return when each checkpoint was written. Those that are set aside count too."""

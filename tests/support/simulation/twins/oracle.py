@@ -17,7 +17,7 @@ from tests.support.simulation.twins.job import (
     TrueSnapshot,
     checkpoint_steps,
 )
-from tests.support.simulation.twins.plan import End, Handler, Loading, Trouble
+from tests.support.simulation.twins.plan import PLAIN_HANDLERS, End, Handler, Loading, Trouble
 
 _TICK = 1.0
 """The job acts once a second, so its times are no more exact than this."""
@@ -108,7 +108,7 @@ def _may_fit(interruption: Interruption) -> bool:
 def _final_state(ours: JobCopy, twin: JobCopy) -> Iterator[str]:
     if not ours.final_state:
         yield f"P15 state: {ours.name} has not ended, and its twin has, as {twin.final_state}"
-    elif RESULT in twin.files and RESULT not in ours.files:
+    elif RESULT in twin.files and RESULT not in ours.files and not _could_not_restart_itself(ours):
         yield f"P15 state: {ours.name} has ended unfinished as {ours.final_state}, and its twin has finished"
     elif _has_ended_alike(ours, twin) and ours.final_state != twin.final_state:
         yield f"P15 state: {ours.name} has ended as {ours.final_state}, and its twin as {twin.final_state}"
@@ -118,7 +118,14 @@ def _has_ended_alike(ours: JobCopy, twin: JobCopy) -> bool:
     """Return whether both have finished, or the same event has ended both."""
     if RESULT in ours.files:
         return RESULT in twin.files
-    return len(ours.interruptions) == len(twin.interruptions)
+    return RESULT not in twin.files and len(ours.interruptions) == len(twin.interruptions)
+
+
+def _could_not_restart_itself(ours: JobCopy) -> bool:
+    """Return whether the handler that arranges the job's restart has needed more than half the grace time."""
+    arranges_restart = ours.kind.handler not in (Handler.NONE, *PLAIN_HANDLERS)
+    last = ours.interruptions[-1:]
+    return arranges_restart and any(_needs_more_than_half(one) and not _next_attempt(one) for one in last)
 
 
 def _signal(own: Interruption, twins: Interruption) -> Iterator[str]:
@@ -157,7 +164,7 @@ def _work(own: Interruption, twins: Interruption) -> Iterator[str]:
     excess = min(_lost_steps(own) - _lost_steps(twins), _goes_on_from(twins) - _goes_on_from(own))
     if excess <= 0 or _needs_more_than_half(own) or _has_lost_only_since_a_fresh_snapshot(own):
         return
-    if _was_paused_over_a_checkpoint(own, twins):
+    if _was_paused_over_a_checkpoint(own, twins) or _has_fallen_back_after_an_early_save(own, twins):
         return
     yield (
         f"P15 work: {own.attempt} has lost {_lost_steps(own)} steps and goes on from {_goes_on_from(own)}; "
@@ -184,6 +191,17 @@ def _was_paused_over_a_checkpoint(own: Interruption, twins: Interruption) -> boo
     has_lived_as_long = attempt.ended_at - own.at + _TICK >= twins.attempt.ended_at - twins.at
     is_behind = attempt.memory.step < _goes_on_from(twins)
     return has_lived_as_long and is_behind and _lost_steps(own) < max(every, 1)
+
+
+def _has_fallen_back_after_an_early_save(own: Interruption, twins: Interruption) -> bool:
+    """Return whether a job that was saved before its twin had a signal goes on from its own last checkpoint.
+
+    Slurm signals a batch script only at the end of the grace time, so the twin has reached a later one.
+    """
+    kind = own.attempt.copy.kind
+    has_left_early = _is_saved(own) and own.attempt.memory.step < twins.attempt.memory.step
+    is_at_last_checkpoint = _lost_steps(own) < kind.checkpoint_every and not kind.checkpoints_at_sigterm
+    return has_left_early and is_at_last_checkpoint and not _was_resumed(own)
 
 
 def _unprovoked_ends(ours: JobCopy) -> Iterator[str]:
@@ -227,7 +245,7 @@ def _promise(interruption: Interruption, twins: Interruption | None) -> Iterator
     if _was_resumed(interruption) or attempt.memory.step >= copy.plan.length:
         return
     # The job has replaced itself. To resume it as well would make it run twice (P10).
-    if attempt.has_handled_signal and copy.kind.handler is Handler.SUBMITS:
+    if attempt.has_submitted_successor:
         return
     # The job's own checkpoint may win, if it is no older than the snapshot.
     if _next_attempt(interruption) and _goes_on_from(interruption) >= snapshot.step:

@@ -175,7 +175,7 @@ class TwinScenario(ABC):
             self._apply_troubles()
         is_resumed = successor and successor.is_resumed
         self.struck["resumed" if is_resumed else "started anew" if successor else "ended"] += 1
-        if interruption.was_protected and not is_resumed:
+        if interruption.was_protected and not (is_resumed or interruption.attempt.has_submitted_successor):
             self._in_background(partial(self._ask_for_explanation, interruption))
 
     # -- the product's status -----------------------------------------------------------

@@ -100,7 +100,7 @@ class _LaterFiles:
         copy = self._copy
         self.entries = [
             PostSnapshotEntry(
-                f"{copy.folder}/{name}", EPOCH + copy.files[name].written_at, 0, is_checkpoint=True
+                f"{copy.folder}/{name}", EPOCH + copy.files[name].created_at, 0, is_checkpoint=True
             )
             for name in ([] if only_local else copy.files_after(self._taken_at))
         ]
