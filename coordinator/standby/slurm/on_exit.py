@@ -28,7 +28,7 @@ from cw_snapshot.coordinator.standby.slurm.saver_start import keep_saver
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 
 _log = logging.getLogger(__name__)
-_OVERTIME_SECONDS = 60
+OVERTIME_SECONDS = 60
 """Slurm ends a job up to half a minute after its deadline. If it has not by now, it has changed its mind."""
 _verdicts = SingleFlightCache[bool]()
 
@@ -69,7 +69,7 @@ def awaits_requeue(record: SlurmJobRecord, step: str, now: float) -> bool:
     # A step that has finished by itself lets its script go on.
     if save is None or record.running_step(step) is None:
         return False
-    return record.save != "failed" and now < save.state.notice.deadline + _OVERTIME_SECONDS
+    return record.save != "failed" and now < save.state.notice.deadline + OVERTIME_SECONDS
 
 
 def _resumed_step(record: SlurmJobRecord, number: str) -> ProtectedStep | None:

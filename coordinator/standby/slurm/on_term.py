@@ -28,6 +28,7 @@ from cw_snapshot.coordinator.schedulers.slurm_client import SlurmRefusedError
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.coordinator.standby.slurm.caller import CallingTask, SingleFlightCache
 from cw_snapshot.coordinator.standby.slurm.handlers import has_handler, sessions_of
+from cw_snapshot.coordinator.standby.slurm.on_exit import OVERTIME_SECONDS
 from cw_snapshot.coordinator.standby.slurm.saver_start import keep_saver
 from cw_snapshot.legacy.slurm_saves import state_of_runners_save
 
@@ -65,7 +66,7 @@ def answer(caller: CallingTask) -> str:
     _log.info(
         "Slurm step %s is preempted, and task %d gets its SIGTERM: %s", caller.step, caller.facts.rank, why
     )
-    return until("pass", state.notice.deadline) if state and state.is_saved else "pass"
+    return until("pass", state.notice.deadline + OVERTIME_SECONDS) if state and state.is_saved else "pass"
 
 
 def may_be_saved(job: SqueueJob, record: SlurmJobRecord | None, step: str) -> bool:

@@ -169,7 +169,10 @@ class StepSaver:
                 is_done = self._requeuer.advance()
                 if is_done:
                     return
-            runtime.sleep(_REQUEUE_POLL_SECONDS)
+            # With a short grace time, the last chance for a requeue is shorter than a poll.
+            until_last_chance = self._save.state.notice.requeues_by - runtime.time()
+            is_near = 0 < until_last_chance < _REQUEUE_POLL_SECONDS
+            runtime.sleep(until_last_chance if is_near else _REQUEUE_POLL_SECONDS)
 
 
 def _document_of(result: SaveResult) -> dict[str, Any]:

@@ -98,7 +98,7 @@ def test_a_wrapper_learns_its_limits_in_case_the_agent_dies(site):
     edit_save(site, lambda state: state.given_up(OutcomeCause.LATE))
     assert answer() == "pass"
     edit_save(site, partial(SaveState.durable, is_stopped=False))
-    assert answer() == "pass 90.00"
+    assert answer() == "pass 150.00"
 
 
 def test_one_rank_with_a_handler_shortens_the_wait_of_all(site):
