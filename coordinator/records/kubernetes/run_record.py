@@ -26,6 +26,8 @@ UNWRAPPED = "a pod was not wrapped, and has started without us"
 LONGEST_TEXT = 600
 HEARTBEAT_SECONDS = 10
 """How often the agent renews `restoring_at`."""
+_REPORTED_WITHIN = 120
+"""The seconds after a run's start or restore in which a living runner has reported on its takes."""
 
 _Eviction = Literal["", "asked", "saving", "unsaved"]
 _EVICTIONS: dict[SaveStage, _Eviction] = {SaveStage.ASKED: "asked", SaveStage.UNSAVED: "unsaved"}
@@ -166,8 +168,11 @@ class RunGeneration:
             has_snapshot=self.has_snapshot or save.is_saved,
         )
 
-    def end(self, now: float) -> PodRunEnd:
-        """Return how the run has lost its pods, now that it is to be restored."""
+    def end(self, now: float, *, is_reported: bool = True) -> PodRunEnd:
+        """Return how the run has lost its pods, now that it is to be restored.
+
+        :param is_reported: whether a runner has published its `PodJobTakes`.
+        """
         if self.eviction:
             is_saved = self.save.is_saved if self.save else self.eviction == "saving"
             noticed_at = self.save.notice.at if self.save else self.evicted_at
@@ -177,7 +182,10 @@ class RunGeneration:
         # The hours for which a new pod may wait for a node are no missed takes.
         replaced_at = self.census.replaced_at if self.census else 0
         ended_by = replaced_at if replaced_at > self.since else now
-        missed_take = self.fresh_until is not None and ended_by > self.fresh_until
+        if self.fresh_until is None:  # a runner may die between the first take and its report
+            missed_take = not is_reported and ended_by > self.since + _REPORTED_WITHIN
+        else:
+            missed_take = ended_by > self.fresh_until
         return PodRunEnd(LastEnd(missed_take=missed_take), OutcomeCause.NODE_FAILURE, 0)
 
     def after_eviction(self, now: float) -> RunGeneration:

@@ -122,9 +122,10 @@ def restoring(caller: StandbyClient) -> Iterator[Interruption]:
             failures += 1
         # End the eviction now. If that waited until after the restore, we might die first, or wipe out the
         # next eviction.
-        last_end = stored.end(began)
+        last_end = stored.end(began, is_reported=is_reported)
         return replace(stored.after_eviction(began), last_end=last_end, restoring_at=began, failures=failures)
 
+    is_reported = PodRunDocuments.of(caller.settings).takes_of(caller.job) is not None
     began = runtime.time()
     generation = change_generation(caller, mark_restoring)
     if generation is None or generation.state != "adopted":

@@ -182,6 +182,18 @@ def test_an_eviction_that_ends_the_owner_is_left_alone(run, failed, replacement,
     assert run.control.returns(run.asking["b"]) == holds
 
 
+@pytest.mark.parametrize(
+    ("age", "is_reported", "is_missed"), [(9, False, False), (900, False, True), (900, True, False)]
+)
+def test_a_run_that_no_runner_has_reported_has_missed_its_takes(run, agent, age, is_reported, is_missed):
+    run.agent_notes(has_snapshot=True)
+    if is_reported:  # by a policy without a schedule
+        publish(run)
+    run.now += age
+    with run_notes.restoring(agent) as interruption:
+        assert interruption.last_end.prefers_own_checkpoint == is_missed
+
+
 def test_the_saver_signals_a_run_only_once_its_old_wrappers_are_gone(run, agent, monkeypatch):
     orders = []
 
