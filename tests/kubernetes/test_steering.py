@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.policy.kubernetes import steering
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.records.kubernetes.run_record import PodRun, PodRunRecord, RunGeneration
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged import affinity
+from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import labels_of
 from tests.support.kubernetes.api_server import api_server
 from tests.support.kubernetes.cluster import PROGRAMS, until
 from tests.support.kubernetes.deployment import DEPLOY
@@ -141,7 +142,7 @@ def test_a_saved_runs_pod_waits_for_a_node_that_fits(server, tmp_path, monkeypat
     cordon(True)
     steer_until("pods are steered", lambda: steering.token_of_run(saved) in str(admitted(server, pod())))
     selector = {"gpu": "a100"} if end == "another selector" else {}
-    server.ask("POST", PODS, pod(name, nodeSelector=selector))
+    server.ask("POST", PODS, pod(name, labels={"cw-snapshot/wrapped": "true"}, nodeSelector=selector))
     until("it waits", lambda: "Unschedulable" in str(server.ask("GET", f"{PODS}/{name}")["status"]))
 
     if end == "a node is free":
@@ -154,10 +155,13 @@ def test_a_saved_runs_pod_waits_for_a_node_that_fits(server, tmp_path, monkeypat
         documents.change("team", RUN.name, lambda _: replace(saved, generation=RunGeneration(1)))
     node = steer_until("it has a node", lambda: server.ask("GET", f"{PODS}/{name}")["spec"].get("nodeName"))
     assert node == ("h100" if end == "a node is free" else "a100")
-    steer_until(
-        "no release is left",
-        lambda: (
-            affinity.RELEASE_PREFIX
-            not in str(server.ask("GET", "/api/v1/nodes")["items"][0]["metadata"]["labels"])
-        ),
-    )
+
+    def released_nodes():
+        steerer.steer(settings)
+        nodes = server.ask("GET", "/api/v1/nodes")["items"]
+        return [node["metadata"]["name"] for node in nodes if affinity.RELEASE_PREFIX in str(labels_of(node))]
+
+    needed = [] if end == "a node is free" else ["a100"]
+    until("only the label is left by which a kubelet admits the pod", lambda: released_nodes() == needed, 30)
+    server.ask("DELETE", f"{PODS}/{name}", {"gracePeriodSeconds": 0})
+    until("no label is left", lambda: not released_nodes(), 30)

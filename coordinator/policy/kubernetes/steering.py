@@ -35,7 +35,7 @@ from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.records.kubernetes.run_record import PodRunRecord
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged import affinity
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.affinity import KIND_LABEL, RELEASE_PREFIX
-from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import labels_of
+from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import WRAPPED_LABEL, labels_of
 
 _CONFIG_MAP = "/api/v1/namespaces/cw-snapshot/configmaps/steering"
 _NODES = "/api/v1/nodes"
@@ -109,14 +109,28 @@ class PodSteerer:
         finally:  # a repository or an agent that is away must keep no pod waiting
             steered_tokens = {entry.partition(" ")[0] for entry in entries.values()}
             released = waiting.keys() - steered_tokens - {""}
+            placed = self._placed_tokens(nodes)
             for name, node in nodes.items():
                 with isolate_job_errors(f"node {name}", self._log):
-                    self._label(node, released, has_entries=bool(entries))
+                    self._label(node, released, placed.get(name, set()), has_entries=bool(entries))
         if entries != config_map.get("data", {}):
             self._api.change("PUT", _CONFIG_MAP, config_map | {"data": entries})
 
-    def _list(self, path: str, **query: str) -> list[Any]:
-        return self._api.get(path, lambda listing: list(listing["items"]), cached=True, **query) or []
+    def _list(self, path: str, *, cached: bool = True, **query: str) -> list[Any]:
+        return self._api.get(path, lambda listing: list(listing["items"]), cached=cached, **query) or []
+
+    def _placed_tokens(self, nodes: Mapping[str, Any]) -> dict[str, set[str]]:
+        """Return the tokens of each node's pods, if any node has a run's label."""
+        has_release = any(
+            key.startswith(RELEASE_PREFIX) for node in nodes.values() for key in labels_of(node)
+        )
+        tokens: dict[str, set[str]] = {}
+        for pod in (
+            self._list("/api/v1/pods", cached=False, labelSelector=WRAPPED_LABEL) if has_release else ()
+        ):
+            if pod["status"]["phase"] in ("Pending", "Running"):
+                tokens.setdefault(pod["spec"].get("nodeName", ""), set()).add(affinity.token_of(pod))
+        return tokens
 
     def _entries(
         self, settings: Settings, nodes: Mapping[str, Any], waiting: Mapping[str, Sequence[Any]]
@@ -186,11 +200,13 @@ class PodSteerer:
             with isolate_job_errors(record.job, self._log):
                 saved.needs = needs_of(repository, record.job, f"kubernetes:{record.run.namespace}")
 
-    def _label(self, node: Any, released: set[str], *, has_entries: bool) -> None:
+    def _label(self, node: Any, released: set[str], placed: set[str], *, has_entries: bool) -> None:
         name = node["metadata"]["name"]
         labels = labels_of(node)
         ours = {key: value for key, value in labels.items() if key.startswith((KIND_LABEL, RELEASE_PREFIX))}
-        wanted = {key: value for key, value in ours.items() if key == KIND_LABEL}
+        # A kubelet checks a pod's affinity again at its start, and when the kubelet itself restarts.
+        kept = {KIND_LABEL, *(RELEASE_PREFIX + token for token in placed)}
+        wanted = {key: value for key, value in ours.items() if key in kept}
         if has_entries and name in self._kinds:
             wanted[KIND_LABEL] = kind_name(self._kinds[name])
         if wanted:  # a node without a kind is avoided by no pod

@@ -124,6 +124,21 @@ def _cluster_of(settings: Settings) -> Cluster:
     return Cluster.load(settings.cluster)
 
 
+def _is_newly_requeued(record: SlurmJobRecord) -> bool:
+    return record.is_over and record.steering.applied_after != record.attempt
+
+
+def _must_lift(record: SlurmJobRecord) -> bool:
+    is_overdue = runtime.time() >= record.steering.until
+    return bool(record.steering.added) and (is_overdue or _is_newly_requeued(record))
+
+
+def _must_exclude(record: SlurmJobRecord) -> bool:
+    # A script that has not begun leaves its saved work as it is, whoever requeues it.
+    resumes = record.unfinished and (record.cause.resumes or not record.has_begun)
+    return bool(resumes) and _is_newly_requeued(record)
+
+
 class SlurmSteerer:
     """The runner's side."""
 
@@ -137,18 +152,14 @@ class SlurmSteerer:
 
     def steer(self, settings: Settings, records: Sequence[SlurmJobRecord]) -> None:
         """Bring the excluded nodes up to date for the jobs of these records, which hold no nodes."""
-        now = runtime.time()
-        new_records = []
-        for record in (record for record in records if record.is_over):
-            steering = record.steering
-            is_new = steering.applied_after != record.attempt
-            # This comes first, since it needs neither the agents nor the repository.
-            if steering.added and (is_new or now >= steering.until):
-                with isolate_job_errors(f"{record.number} of Slurm", self._log):
-                    self._lift(record)
-            # A script that has not begun leaves its saved work as it is, whoever requeues it.
-            if is_new and record.unfinished and (record.cause.resumes or not record.has_begun):
-                new_records.append(record)
+        # These records may be older than what the last call has stored.
+        due = (record for record in records if _must_lift(record) or _must_exclude(record))
+        current = [self._documents.find(record.number, record.uid) for record in due]
+        # This comes first, since it needs neither the agents nor the repository.
+        for record in filter(_must_lift, filter(None, current)):
+            with isolate_job_errors(f"{record.number} of Slurm", self._log):
+                self._lift(record)
+        new_records = [record for record in current if record and _must_exclude(record)]
         if new_records:
             self._ask_nodes(settings)
         for record in new_records:

@@ -245,9 +245,7 @@ class SlurmWatcher:
             self._checked_at = runtime.monotonic()
 
     def _steer(self) -> None:
-        queued = self._queued
-        self._queued = []  # the next look has newer records
-        self._steerer.steer(self._settings, queued)
+        self._steerer.steer(self._settings, self._queued)
 
     async def _look(self, on_change: Callable[[], None]) -> None:
         """Poll the queue, and start the saves that are due."""

@@ -346,6 +346,15 @@ def test_a_saved_job_avoids_unfit_nodes_for_a_while_and_keeps_its_owners_list(mi
     assert mixed.steer() == "n[3,5]"
 
 
+def test_a_poll_from_before_the_steering_does_not_make_our_nodes_the_owners(mixed):
+    mixed.change(lambda record: setattr(record, "excluded", None))
+    polled = mixed.record
+    assert mixed.steer()
+    steering.SlurmSteerer(mixed.documents, print).steer(mixed.settings, [polled])
+    mixed.now += 1001
+    assert not mixed.steer()
+
+
 def test_a_job_that_has_handled_its_signal_waits_only_briefly(mixed):
     mixed.change(lambda record: record.signalled.append("0"))
     assert mixed.steer()
