@@ -20,6 +20,8 @@ from cw_snapshot.coordinator.protocol.lifecycle.notice import (
     StopNotice,
     holds_signal,
 )
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import JobOutcome, OutcomeCause
+from cw_snapshot.coordinator.records.outcome_log import CountedOutcome, count_outcome
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetRule, rule_for
 from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, SlurmJobRecord
 from cw_snapshot.coordinator.records.slurm.saves import change_save
@@ -35,6 +37,7 @@ from cw_snapshot.legacy.slurm_saves import state_of_runners_save
 _log = logging.getLogger(__name__)
 _FIRST_RANKS_SECONDS = 3
 """For so long after a preemption, only rank 0 records it. Thousands of nodes would compete for one key."""
+_NO_GRACE_SECONDS = 3
 _jobs = SingleFlightCache[SqueueJob | None]()
 _states = SingleFlightCache[SaveState | None]()
 
@@ -85,6 +88,7 @@ def _state_of_save(caller: CallingTask, job: SqueueJob) -> SaveState | None:
     if record and not record.cause.resumes:
         # Without a grace time, Slurm forgets the preemption before the runner has seen it.
         record = documents.change(record, lambda stored: stored.note_cause(RequeueCause.PREEMPTION))
+    _count_missed_save(caller, record, job)
     if not may_be_saved(job, record, step):
         return None
 
@@ -110,6 +114,21 @@ def _state_of_save(caller: CallingTask, job: SqueueJob) -> SaveState | None:
         terms = notice_terms(job)
     record = ask_for_saves(documents, record, job, [step], rule, terms, has_handler=notice.has_handler)
     return _follow(caller, record, notice)
+
+
+def _count_missed_save(caller: CallingTask, record: SlurmJobRecord | None, job: SqueueJob) -> None:
+    """Count a step that Slurm ends before anybody has asked for its save. It had no grace time, or it is a
+    batch script, whose save only a runner begins.
+    """
+    if record is None or job.runs:
+        return
+    step = record.running_step(caller.step.step)
+    now = runtime.time()
+    if step and not (record.save or caller.facts.rank):
+        had_grace_time = now > job.preempted + _NO_GRACE_SECONDS
+        cause = OutcomeCause.NOT_BEGUN if had_grace_time else OutcomeCause.SHORT_NOTICE
+        counted = CountedOutcome(step.id, str(record.attempt), JobOutcome.NOT_SAVED, cause, now)
+        count_outcome(caller.documents.store, counted)
 
 
 def _rule_of(caller: CallingTask, job: SqueueJob) -> FleetRule | None:

@@ -71,6 +71,14 @@ def test_only_a_preemption_that_a_save_can_outlive_is_held(site, change):
     assert not must_withhold(site.task(), 0)
 
 
+@pytest.mark.parametrize(("now", "cause"), [(1001, "short-notice"), (1100, "not-begun")])
+def test_a_step_that_slurm_ends_before_its_save_is_asked_for_is_counted(site, now, cause):
+    site.job = replace(site.job, state="COMPLETING")
+    site.now = now
+    assert not must_hold(site.task())
+    assert site.outcomes() == [("not-saved", cause)]
+
+
 def test_an_unprotected_step_gets_its_signal_at_once(site):
     site.change(lambda record: record.reasons.update({"0": UnprotectedReason("mpi", "")}))
     assert not must_hold(site.task())
