@@ -29,3 +29,9 @@ def test_the_promises_hold_through_relays(seeds: str) -> None:
 @pytest.mark.parametrize("first", range(0, 2000, BATCH))
 def test_no_slurm_job_fares_worse_than_its_twin(first: int) -> None:
     assert len(require_success(f"slurm:{first}-{first + BATCH - 1}")) == BATCH
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("first", range(0, 2000, BATCH))
+def test_no_job_in_pods_fares_worse_than_its_twin(first: int) -> None:
+    assert len(require_success(f"pods:{first}-{first + BATCH - 1}")) == BATCH

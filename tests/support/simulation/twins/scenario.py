@@ -26,7 +26,8 @@ _SETTLES_WITHIN = 8.0
 """The seconds in which a new runner has told the nodes which jobs to protect."""
 _LONGEST_WAITS = 1500.0
 """A job may end so much later than its work alone would take. That allows for two `resume_wait`."""
-_EXPLAINS_WITHIN = 12.0
+_EXPLAINS_WITHIN = 45.0
+"""The outcomes of pods reach the status by way of the leading runner, which looks every 20 s."""
 
 
 class TwinScenario(ABC):

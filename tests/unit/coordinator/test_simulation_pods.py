@@ -1,0 +1,23 @@
+"""No job in pods fares worse than its twin, and "protected" is true (docs/internals/simulation.md)."""
+
+import pytest
+
+from tests.support.simulation.seeds import simulator
+from tests.support.tiers.selection import in_merge_tier
+
+FAILED_ONCE = {
+    65: "a saved job stayed paused into its handler's half of a short notice",
+    181: "a snapshot counted as fresh for ever if its runner had died before reporting it",
+}
+"""Each seed that has failed, and what it has shown."""
+
+
+@pytest.fixture(scope="module")
+def run():
+    with simulator() as run_seed:
+        yield run_seed
+
+
+@pytest.mark.parametrize("seed", [*range(4), *in_merge_tier(sorted({*range(4, 100), *FAILED_ONCE}))])
+def test_seeds(run, seed: int) -> None:
+    assert run(f"pods:{seed}")["faults"]
