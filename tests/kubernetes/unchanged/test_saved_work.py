@@ -11,8 +11,8 @@ from cw_snapshot.coordinator.records.store.kubernetes.objects import object_name
 from tests.support.kubernetes.cluster import until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
-SCRIPT = """start=$(cat /proc/sys/kernel/random/uuid)
-while [ ! -e /data/fail ]; do echo $start >/data/start; sleep 0.3; done; rm /data/fail; exit 1"""
+SCRIPT = """read start </proc/sys/kernel/random/uuid
+while [ ! -e /data/fail-$start ]; do echo $start >/data/start; sleep 0.3; done; exit 1"""
 
 
 def running_start(team):
@@ -40,9 +40,11 @@ def test_a_run_resumes_without_its_record_and_goes_back_after_a_start_from_the_t
     team.suspend("job", False)
     assert running_start(team) == first
 
-    (team.data / "fail").touch()
+    failure = team.data / f"fail-{first}"
+    failure.touch()
     event = until("it starts from the top", lambda: team.events("StartedAnew"), 90)
     assert running_start(team) != first
+    failure.unlink()
     (way_back,) = re.findall("`kubectl (.*)`", event)
     site.cluster.kubectl(*shlex.split(way_back))
     suspend(team)
