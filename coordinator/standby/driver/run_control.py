@@ -211,6 +211,8 @@ class PodRunControl:
         run = member.run
         if member.reason or is_over(run, read):
             return PodStartOrder(PodStart.PLAIN)
+        if self._old_pod_still_runs(run):
+            return PodStartOrder(PodStart.WAIT)
         namespace = partial(read, f"/api/v1/namespaces/{runs_namespace(self.namespace)}")
         pods = partial(self._selected, pod_path(run.namespace), run)
         earlier = EarlierWork(self.documents, run, read(run.owner_path), namespace, pods)
@@ -233,6 +235,17 @@ class PodRunControl:
             run.namespace, run.name, lambda stored: earlier.applied_to(join_record(stored), is_new=not stored)
         )
         return PodStartOrder(PodStart.WAIT, record, member.rank)
+
+    def _old_pod_still_runs(self, run: PodRun) -> bool:
+        """Return whether an edited run has an evicted pod left. Since we have held that pod's signal, its
+        handler may still run, and would clean up the files of a new start (P10).
+        """
+        stored = self.documents.find(run.namespace, run.name)
+        save = stored.generation.save if stored and stored.run.template != run.template else None
+        now = runtime.time()
+        if save is None or now > save.notice.deadline:
+            return False
+        return bool(census_of(self._selected(pod_path(run.namespace), run), [], now).evicted_at)
 
     def _first_record(self, pod: AskingPod, run: PodRun, pod_object: Any) -> PodRunRecord:
         if pod.must_be_first_process:

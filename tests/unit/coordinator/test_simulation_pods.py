@@ -8,6 +8,7 @@ from tests.support.tiers.selection import in_merge_tier
 FAILED_ONCE = {
     65: "a saved job stayed paused into its handler's half of a short notice",
     181: "a snapshot counted as fresh for ever if its runner had died before reporting it",
+    328: "an edited run started from the top while its evicted pod's handler still ran",
 }
 """Each seed that has failed, and what it has shown."""
 
