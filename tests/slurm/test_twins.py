@@ -22,13 +22,13 @@ REQUEUES = "scontrol requeue $SLURM_JOB_ID"
 class Job:
     """`twin.py` in a folder of its own."""
 
-    def __init__(self, site, handler, *options, script=""):
+    def __init__(self, site, handler, *options, script="", launcher="srun"):
         self.site = site
         self.folder = site.home / f"job-{len(list(site.home.glob('job-*')))}"
         self.folder.mkdir()
         shutil.chown(self.folder, USER)
         shutil.copy(PROGRAM, self.folder)
-        text = f"#!/bin/bash\n{script}\nsrun python3 twin.py '{handler}'\n"
+        text = f"#!/bin/bash\n{script}\n{launcher} python3 twin.py '{handler}'\n"
         (self.folder / "job.sh").write_text(text)
         words = ("sbatch", "--parsable", f"--chdir={self.folder}", f"--output={site.home}/slurm-%j.out")
         self.id = site.as_user(*words, *options, self.folder / "job.sh").strip()
@@ -55,8 +55,8 @@ class Job:
         self.site.wait(f"job {self.id} works", lambda: len(self.lines()) >= before + steps)
 
 
-def twins(site, handler, *options, script=""):
-    pair = [Job(site, handler, *options, *off, script=script) for off in ([], ["--snapshot=off"])]
+def twins(site, handler):
+    pair = [Job(site, handler, *off) for off in ([], ["--snapshot=off"])]
     for job in pair:
         job.works()
     site.wait_adopted(f"{pair[0].id}.0")
@@ -106,10 +106,13 @@ def test_handlers_run_after_a_save_that_needs_no_runner(site):
     requeues, requeues_twin = twins(site, REQUEUES)
     submits, submits_twin = twins(site, "sbatch --snapshot=off job.sh")
     jobs = (leaves, leaves_twin, requeues, requeues_twin, submits, submits_twin)
+    without_steps = Job(site, "", launcher="")
+    without_steps.works()
+    site.wait_adopted(f"{without_steps.id}.batch")
     site.signal_unit(ADMIN, "cw-snapshot-policy", signal.SIGKILL)
     preempt_all(site)
     assert all((job.folder / "signalled").exists() for job in jobs)
-    run_to_the_end(site, *jobs)
+    run_to_the_end(site, *jobs, without_steps)
 
     # The handler's exit has completed the twin before its work was done.
     assert (state_of(leaves_twin), leaves_twin.result) == ("COMPLETED", None)
@@ -118,6 +121,7 @@ def test_handlers_run_after_a_save_that_needs_no_runner(site):
     assert (leaves.starts, requeues.starts, submits.starts) == (1, 1, 2)
     assert [job.repeated_steps for job in jobs] == [0] * len(jobs)
     assert {state_of(job) for job in jobs} == {"COMPLETED"}
+    assert (without_steps.starts, without_steps.repeated_steps, without_steps.result) == (1, 0, leaves.result)
 
 
 def test_after_a_failed_save_the_jobs_own_checkpoint_wins_over_an_old_snapshot(site):

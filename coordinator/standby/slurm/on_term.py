@@ -118,7 +118,7 @@ def _state_of_save(caller: CallingTask, job: SqueueJob) -> SaveState | None:
 
 def _count_missed_save(caller: CallingTask, record: SlurmJobRecord | None, job: SqueueJob) -> None:
     """Count a step that Slurm ends before anybody has asked for its save. It had no grace time, or it is a
-    batch script, whose save only a runner begins.
+    batch script, whose preemption nobody has seen in time.
     """
     if record is None or job.runs:
         return

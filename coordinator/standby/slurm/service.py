@@ -27,6 +27,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer
 from cw_snapshot.coordinator.records.slurm.fleet_rules import RULES_FILE, SOCKET
 from cw_snapshot.coordinator.standby.slurm import on_begin, on_ended, on_exit, on_status, on_term
 from cw_snapshot.coordinator.standby.slurm.caller import CallingTask
+from cw_snapshot.coordinator.standby.slurm.unsignalled import watch_scripts
 
 _QUESTION = re.compile(r"(begin|term|ended|terminated|exit|status) ([0-9]{1,9})")
 _MOST_OF_USER = 256
@@ -62,6 +63,7 @@ def serve_tasks(settings: Settings) -> None:
                 )
             )
             _servers[0].start(listener)
+            runtime.start_thread(watch_scripts, settings, name="batch scripts")
 
 
 def _answer(settings: Settings, connection: socket.socket) -> None:

@@ -9,12 +9,13 @@ import pytest
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost, SaveState
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.protocol.lifecycle.start import OwnFailure
+from cw_snapshot.coordinator.records import leader
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, FleetRule, SaveOptions
 from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, StepStartDecision
 from cw_snapshot.coordinator.records.slurm.saves import change_save
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.schedulers import slurm_preemption
-from cw_snapshot.coordinator.standby.slurm import on_exit, on_term, saver_start
+from cw_snapshot.coordinator.standby.slurm import on_exit, on_term, saver_start, unsignalled
 from cw_snapshot.coordinator.standby.slurm.on_ended import record_end
 from cw_snapshot.coordinator.standby.slurm.on_exit import must_withhold
 from tests.support.slurm_records import STEP_ID, RecordedJob
@@ -54,6 +55,19 @@ def test_the_node_of_rank_0_starts_the_save_without_a_runner(site):
     assert must_hold(site.task())
     assert site.savers == ["0"]
     assert site.record.cause is RequeueCause.PREEMPTION
+
+
+def test_a_node_finds_its_preempted_batch_script_only_while_no_runner_leads(site, monkeypatch):
+    script = "slurm-site-7.batch"
+    site.change(lambda record: record.steps.append(replace(record.steps[0], id=script, step="batch")))
+    monkeypatch.setattr(unsignalled.slurm_queue, "active_jobs", lambda _: [site.job])
+    monkeypatch.setattr(unsignalled, "start_saver", saver_start.start_saver)
+    with site.documents.store.hold(leader.HOLD):
+        unsignalled.save_preempted(site.settings, [script])
+    unsignalled.save_preempted(site.settings, [STEP_ID, "slurm-other-7.batch"])
+    assert not site.savers
+    unsignalled.save_preempted(site.settings, [script])
+    assert site.savers == list(site.record.saves) == ["batch"]
 
 
 def test_a_policy_with_before_hooks_leaves_the_start_to_the_runner_for_a_while(site):
