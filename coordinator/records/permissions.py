@@ -26,9 +26,11 @@ _OUR_ENTRIES = frozenset(
     | {"epochs.json", "machine.json", "audit.jsonl", "lost+found", "running", "large-logs", "spares", "logs"}
     | {"operations-index.json", "operations-unpublished", "uses-cluster-store", "last-read", "fences.json"}
     | {"agent-cache.json", "caches-in-use", "gpu-verdicts", "leases", "mirror", "moves", "probes.json"}
-    | {"recoveries", "same-step", "slurm-rules", "slurm-rules.new"}
+    | {"recoveries", "same-step", "slurm-rules", "slurm-rules.new", "self-check", "unchanged"}
 )
-_AMBIGUOUS_ENTRIES = frozenset({"agent.log", "cache", "network", "node-states", "runs", "slurm", "takes"})
+_AMBIGUOUS_ENTRIES = frozenset(
+    {"agent.log", "cache", "network", "node-states", "outcomes", "runs", "saves", "slurm", "takes"}
+)
 """Names of ours that a project's folder may have too, or that a site's scripts write to. They count as ours
 only if nobody else can write them, and the state directory has no other uses.
 """

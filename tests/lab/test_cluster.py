@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import os
 import signal
-import threading
 import sys
+import threading
 from pathlib import Path
 
 import pytest

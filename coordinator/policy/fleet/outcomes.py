@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from prometheus_client import Metric
 
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import UNCHANGED_LABEL
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.fleet.repeating import repeat
@@ -16,7 +17,7 @@ from cw_snapshot.coordinator.policy.metric_help import counter
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import CAUSES
 from cw_snapshot.coordinator.records.kubernetes.run_record import RUN_LABEL
 from cw_snapshot.coordinator.records.outcome_totals import OutcomeTotals, fold_outcomes, read_totals
-from cw_snapshot.coordinator.records.store.interface import ClusterStore
+from cw_snapshot.coordinator.records.store.interface import ClusterStore, ClusterStoreUnreachableError
 
 _READ_SECONDS = 10.0
 _FOLD_SECONDS = 300.0
@@ -51,10 +52,11 @@ class OutcomeCounter:
         return self._leads()
 
     def renew(self) -> None:
-        self._totals = read_totals(self.store, runtime.time())
-        if runtime.monotonic() - self._folded_at > _FOLD_SECONDS:
-            self._folded_at = runtime.monotonic()
-            fold_outcomes(self.store, runtime.time())
+        with dropping(ClusterStoreUnreachableError):  # the runner reports that once, for all its work
+            self._totals = read_totals(self.store, runtime.time())
+            if runtime.monotonic() - self._folded_at > _FOLD_SECONDS:
+                self._folded_at = runtime.monotonic()
+                fold_outcomes(self.store, runtime.time())
 
     def note_jobs(self, jobs: Sequence[RunningJob]) -> None:
         self.unchanged_jobs = {job.id for job in jobs if job.labels.keys() & {UNCHANGED_LABEL, RUN_LABEL}}

@@ -31,6 +31,8 @@ from cw_snapshot.legacy.finding_texts import variant_from_words
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.storage.errors import SnapshotNotFoundError
 
+_NEVER_SENT = {"redone_seconds"}
+"""Fields of reports that no client reads. They need no further pickle."""
 _NOT_IN_PORTABLE = {"TakeReport": {"retries"}, "RestoreReport": {"start_findings", "later_entries"}}
 """For each result class, by name: the fields that the first pickle leaves out. The classes have slots, so a
 client fails on a field that its release lacks.
@@ -55,7 +57,7 @@ old class name.
 def dumps(result: object) -> bytes:
     """Pickle a result for a client of any release."""
     stream = io.BytesIO()
-    for pickler in (_PortablePickler, _SecondPickler, pickles.ReleasedPickler):
+    for pickler in (_PortablePickler, _SecondPickler, _ExactPickler):
         pickler(stream).dump(result)
     return stream.getvalue()
 
@@ -111,7 +113,15 @@ class _SecondPickler(pickles.ReleasedPickler):
         return super().reducer_override(obj)
 
 
+class _ExactPickler(pickles.ReleasedPickler):
+    def reducer_override(self, obj: Any) -> Any:
+        if type(obj).__name__ == "RestoreReport":
+            return _reduce_with_state(obj, _fields_without(obj, set()))
+        return super().reducer_override(obj)
+
+
 def _fields_without(report: Any, left_out: set[str]) -> dict[str, Any]:
+    left_out = left_out | _NEVER_SENT
     return {field.name: getattr(report, field.name) for field in fields(report) if field.name not in left_out}
 
 

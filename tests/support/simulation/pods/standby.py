@@ -429,7 +429,9 @@ class PodStandby:
     def _tend_pod(self, withheld: int) -> None:
         notice = self._notice
         self._pod_offer()
-        if self._stop.delivered and scheduler.now > self._stop.delivered + (self._stop.grace or self._own_grace):
+        if self._stop.delivered and scheduler.now > self._stop.delivered + (
+            self._stop.grace or self._own_grace
+        ):
             self._exit(128 + signal.SIGKILL)
         if withheld and not self._holds_signal(withheld, has_agent=notice.agent is not None):
             self._close(notice.agent)

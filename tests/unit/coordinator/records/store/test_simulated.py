@@ -19,7 +19,7 @@ KEY = "jobs/a.lock"
 
 
 def become_another_process() -> Process:
-    scheduler.process = Process(Machine("head", "127.77.1.1"), "test", 0)
+    scheduler.process = Process(Machine("head", "127.77.1.1"), "test", 0, 0)
     return scheduler.process
 
 
