@@ -14,18 +14,16 @@ from dataclasses import replace
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveStage, SaveState, StopNotice
-from cw_snapshot.coordinator.protocol.lifecycle.outcomes import JobOutcome, OutcomeCause
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.records.kubernetes.run_record import RunGeneration
-from cw_snapshot.coordinator.records.outcome_log import CountedOutcome, count_outcome
-from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.recovery.saving.unchanged_job import SaveOrder, SaveResult, save_unchanged_job
 from cw_snapshot.coordinator.schedulers.node_lines import error_text, merge_lines
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.coordinator.standby.unchanged.handlers import pod_has_handler
 from cw_snapshot.coordinator.standby.unchanged.run_notes import change_generation, heartbeat
 from cw_snapshot.coordinator.standby.unchanged.stop_signal import PodSignal, notice_of, question_seconds
-from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import label, merge_similar
 
 _FOLLOW_SECONDS = 2.0
@@ -140,8 +138,3 @@ class PodRunSaver:
             has_failed = result.error and state.cause == OutcomeCause.TAKE_FAILED
             why = error_text(result.error) if result.error and has_failed else state.evidence or state.cause
             caller.log(f"the job could not be saved: {why}")
-        if result.error and result.error.exit_code is ExitCode.HARMED:
-            harmed = CountedOutcome(
-                caller.job, str(self._began), JobOutcome.HARMED, OutcomeCause.TAKE_FAILED, runtime.time()
-            )
-            count_outcome(open_store(caller.settings), harmed)

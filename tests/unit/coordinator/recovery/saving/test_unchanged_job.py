@@ -11,6 +11,7 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.lifecycle.competing import SaveProgress
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost, SaveStage, SaveState, StopNotice
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
+from cw_snapshot.coordinator.records import outcome_log
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.recovery.saving import deadline, retries, unchanged_job
@@ -107,6 +108,17 @@ def test_a_take_that_fails_is_tried_three_times(job):
     state = job.save(60)
     assert (state.cause, state.evidence) == (OutcomeCause.TAKE_FAILED, "The repository is full.")
     assert job.events == ["pause"] * 3
+
+
+def test_a_take_that_may_have_harmed_the_job_is_counted(job, monkeypatch):
+    def fail(_):
+        raise FullRepositoryError()
+
+    monkeypatch.setattr(FullRepositoryError, "exit_code", ExitCode.HARMED)
+    job.upload = fail
+    job.save(60)
+    (counted,) = open_store(job.settings).list(outcome_log.FOLDER).values()
+    assert counted.document["outcome"] == "harmed"
 
 
 def test_a_migration_is_aborted_at_once_and_a_regular_take_later(job, monkeypatch):
