@@ -9,8 +9,8 @@ from typing import TypeVar
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
+from cw_snapshot.coordinator.protocol.messages import slurm as slurm_messages
 from cw_snapshot.coordinator.protocol.messages.slurm import (
-    SLURM_CONNECTIONS,
     SLURM_TASKS,
     SlurmTasksQuestion,
     WrappedTask,
@@ -89,7 +89,7 @@ def connections_of_steps(
 ) -> dict[str, set[str]]:
     """Return the digests of each step's TCP connections, as far as its nodes answer. See `survey_steps`."""
     connections: dict[str, set[str]] = {name: set() for name in steps}
-    answers = _ask_nodes(SLURM_CONNECTIONS, cluster, steps)[1] if steps else {}
+    answers = _ask_nodes(slurm_messages.SLURM_CONNECTIONS, cluster, steps)[1] if steps else {}
     for answer in answers.values():
         if not isinstance(answer, CwError):
             for name in answer["steps"].keys() & steps.keys():

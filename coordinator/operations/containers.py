@@ -20,7 +20,6 @@ from cw_snapshot.coordinator.operations.placement import (
 from cw_snapshot.coordinator.protocol.messages.summary import job_of, summary_of
 from cw_snapshot.coordinator.protocol.messages.take import TreeOutline
 from cw_snapshot.coordinator.records.jobs.standbys import TargetContainer
-from cw_snapshot.coordinator.records.kubernetes.run_record import RUN_LABEL
 from cw_snapshot.coordinator.records.owners import owner_of_commit
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import namespace_of
 from cw_snapshot.errors import CwError, ExitCode
@@ -165,6 +164,8 @@ def note_snapshot_of_run(settings: Settings, job: str, commit: Commit) -> None:
     """
     record = job_of(summary_of(commit))
     namespace = namespace_of(record.get("owner", ""))
+    from cw_snapshot.coordinator.records.kubernetes.run_record import RUN_LABEL  # a restore needs none of it
+
     run = record.get("labels", {}).get(RUN_LABEL)
     if namespace and run:
         from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments  # slow to import

@@ -168,6 +168,9 @@ def test_a_resumed_job_that_fails_in_repeated_work_starts_anew_in_its_pod(node, 
     steps = TwinSteps(node.data)
     steps.wait_for(41)
     node.take(engine)
+    ours = node.documents.runs()[0].job
+    # Without a runner's report the snapshot would count as stale, and the job's checkpoint would win.
+    node.documents.publish_takes(ours, PodJobTakes(ours, "team", "first", has_snapshot=True, failure=""))
     steps.wait_for(21)  # it deletes a checkpoint that its snapshot knows
     box.remove()
     node.api.remove(pod)

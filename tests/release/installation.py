@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from tempfile import mkdtemp
 from typing import Any
 
 from cw_snapshot.lab import labs
@@ -125,7 +126,9 @@ class Installation:
         self._install(source, source)
 
     def uninstall(self) -> None:
-        shutil.rmtree(self._package)
+        # A running agent may write bytecode into the folder meanwhile, which would fail its removal.
+        removed = Path(mkdtemp(dir=self._package.parent), "removed")
+        shutil.rmtree(self._package.rename(removed).parent, ignore_errors=True)
 
     def upgrade(self) -> None:
         """Delete the package and put today's at its path, as pip does."""

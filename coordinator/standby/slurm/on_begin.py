@@ -21,7 +21,6 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.slurm.attempts import enter_attempt, is_of_another_job
 from cw_snapshot.coordinator.policy.slurm.rebuilding import may_be_behind, rebuild_record
-from cw_snapshot.coordinator.policy.slurm.steering import requeues_for_other_nodes
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.slurm.documents import restore_hold
@@ -94,6 +93,9 @@ def _begin_script(caller: CallingTask, record: SlurmJobRecord | None, seconds_le
 
     if record.attempt < job.attempt:
         record = enter_attempt(documents, record, job)
+    # An agent of c2abaf65 may load this file after an upgrade, and lacks what steering imports.
+    from cw_snapshot.coordinator.policy.slurm.steering import requeues_for_other_nodes
+
     if requeues_for_other_nodes(caller.settings, documents, record, job):
         return "wait"
     record = documents.change_if_needed(record, lambda stored: setattr(stored, "has_begun", True))

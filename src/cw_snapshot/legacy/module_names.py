@@ -64,6 +64,7 @@ _PRESENT_NAMES = {
     "coordinator.signals": "coordinator.host.signals",
     "coordinator.slurm_allocation": "coordinator.host.slurm_allocation",
     "coordinator.standby.arrival": "coordinator.standby.waiting.arrival",
+    "coordinator.standby.cached_restore": "coordinator.recovery.resume.cached",
     "coordinator.standby.same_step": "coordinator.standby.waiting.same_step",
     "coordinator.standby.silent_nodes": "coordinator.cluster.loss.silence",
     "coordinator.standby.spare": "coordinator.standby.waiting.spare",
