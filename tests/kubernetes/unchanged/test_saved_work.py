@@ -20,9 +20,14 @@ def running_start(team):
     return team.written("start")
 
 
+def _has_failed(pod):
+    return pod["status"]["phase"] == "Failed" and "deletionTimestamp" not in pod["metadata"]
+
+
 def suspend(team):
     team.suspend("job", True)
-    until("its pod is gone", lambda: not team.all_pods(), 120)
+    # A Job keeps its failed pods.
+    until("its pod is gone", lambda: all(map(_has_failed, team.all_pods())), 120)
 
 
 def test_a_run_resumes_without_its_record_and_goes_back_after_a_start_from_the_top(site, labelled) -> None:
