@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING
 
 from cw_snapshot._system.launcher import INHERIT, NULL, HelperProcess, python_module
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.protocol.messages import slurm as slurm_messages
 from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
 from cw_snapshot.coordinator.records.slurm.saves import SAVER, save_hold
 from cw_snapshot.coordinator.standby.slurm.caller import CallingTask
-
-if TYPE_CHECKING:
-    from cw_snapshot.coordinator.protocol.messages.slurm import SlurmSaveQuestion
 
 _REST_SECONDS = 1.0
 """The time between one saver's end and the next one's start."""
@@ -37,7 +34,7 @@ def keep_saver(caller: CallingTask, record: SlurmJobRecord, documents: SlurmDocu
         start_saver("", caller.settings, {"number": record.number, "step": step, "uid": record.uid})
 
 
-def start_saver(_node: str, settings: Settings, question: SlurmSaveQuestion) -> NoAnswer:
+def start_saver(_node: str, settings: Settings, question: slurm_messages.SlurmSaveQuestion) -> NoAnswer:
     """Start a step's saver, unless this agent runs one. Don't wait for it."""
     key = (question["number"], question["step"])
 
