@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import signal
+import time
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -133,10 +134,15 @@ def test_a_saved_job_waits_for_a_node_that_can_restore_it(site):
 @pytest.mark.slow
 def test_a_job_with_a_reused_number_inherits_nothing(site):
     site.slurm.lose_state()
+    began = int(time.time())
     old = site.submit(TRAIN)
     site.wait_counting(old, "train0")
-    site.wait("it is adopted", lambda: any(record["steps"] for record in documents_in(site, "slurm/jobs")))
-    (record,) = documents_in(site, "slurm/jobs")
+
+    def adopted():  # an earlier test's job has had this number too
+        records = documents_in(site, "slurm/jobs")
+        return [record for record in records if record["steps"] and record["started"] >= began]
+
+    (record,) = site.wait("it is adopted", adopted)
     site.type(f"cw-snapshot take {record['steps'][0]['id']} --max-pause 120s --stop")
     site.wait("it is requeued", lambda: site.slurm.state(old) == "PENDING")
     stop_unit(site)

@@ -190,6 +190,8 @@ class Slurm:
         """Start the controller again without its jobs. It then gives out their numbers again."""
         self._daemons[1].terminate()
         self._daemons[1].wait(60)
+        for path in self.folder.glob("**/job_state*"):  # even with -c, it reads the last number from these
+            path.unlink()
         self._daemon("slurmctld", "-D", "-c", "-f", str(self.folder / "slurm.conf"))
         self._daemons[1] = self._daemons.pop()
         eventually("the nodes are idle", lambda: self.node_states() == {"idle"})

@@ -85,6 +85,9 @@ def _state_of_save(caller: CallingTask, job: SqueueJob) -> SaveState | None:
     documents = caller.documents
     step = caller.step.step
     record = caller.job_record()
+    # A record that was just rebuilt from a snapshot may still show the save of an earlier attempt.
+    if record and job.runs and record.attempt < job.attempt:
+        record = None
     if record and not record.cause.resumes:
         # Without a grace time, Slurm forgets the preemption before the runner has seen it.
         record = documents.change(record, lambda stored: stored.note_cause(RequeueCause.PREEMPTION))

@@ -93,6 +93,13 @@ def test_a_step_that_slurm_ends_before_its_save_is_asked_for_is_counted(site, no
     assert site.outcomes() == [("not-saved", cause)]
 
 
+def test_the_save_of_an_earlier_attempt_releases_no_signal(site):
+    begin_save(site)
+    edit_save(site, partial(SaveState.durable, is_stopped=True))
+    site.job = replace(site.job, attempt=1)
+    assert must_hold(site.task())
+
+
 def test_an_unprotected_step_gets_its_signal_at_once(site):
     site.change(lambda record: record.reasons.update({"0": UnprotectedReason("mpi", "")}))
     assert not must_hold(site.task())
