@@ -84,10 +84,7 @@ def _state_of_save(caller: CallingTask, job: SqueueJob) -> SaveState | None:
     """Note the preemption in the job's record, and return the state of the step's save; None without one."""
     documents = caller.documents
     step = caller.step.step
-    record = caller.job_record()
-    # A record that was just rebuilt from a snapshot may still show the save of an earlier attempt.
-    if record and job.runs and record.attempt < job.attempt:
-        record = None
+    record = _current_record(caller, job)
     if record and not record.cause.resumes:
         # Without a grace time, Slurm forgets the preemption before the runner has seen it.
         record = documents.change(record, lambda stored: stored.note_cause(RequeueCause.PREEMPTION))
@@ -117,6 +114,13 @@ def _state_of_save(caller: CallingTask, job: SqueueJob) -> SaveState | None:
         terms = notice_terms(job)
     record = ask_for_saves(documents, record, job, [step], rule, terms, has_handler=notice.has_handler)
     return _follow(caller, record, notice)
+
+
+def _current_record(caller: CallingTask, job: SqueueJob) -> SlurmJobRecord | None:
+    record = caller.job_record()
+    # A record that was just rebuilt from a snapshot may still show the save of an earlier attempt.
+    is_outdated = record and job.runs and record.attempt < job.attempt
+    return None if is_outdated else record
 
 
 def _count_missed_save(caller: CallingTask, record: SlurmJobRecord | None, job: SqueueJob) -> None:
