@@ -322,7 +322,7 @@ class JobCopy:
 
     @property
     def folder(self) -> str:
-        return f"/work/{self.name}"
+        return f"/home/owner/{self.name}"
 
     def command(self) -> list[str]:
         """Return what its script would run now."""
