@@ -236,6 +236,10 @@ class SlurmJobRecord:
         waiting = {number for number, start in self.starts.items() if start.outcome != "anew"}
         return waiting | {step.step for step in self.running}
 
+    def has_restored(self, number: str) -> bool:
+        """Return whether a restore of this step has begun in this attempt, and has not been undone."""
+        return number in self.starts and self.starts[number].outcome in ("restoring", "resumed", "failed")
+
     def note_cause(self, cause: RequeueCause) -> None:
         """Record why the attempt has ended. A cause that allows resuming is never replaced."""
         if not self.cause.resumes:

@@ -29,6 +29,7 @@ from cw_snapshot.coordinator.records.slurm.starts_anew import count_starts_anew,
 from cw_snapshot.coordinator.records.store_check import last_check
 from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.standby.slurm.caller import CallingTask, SingleFlightCache
+from cw_snapshot.coordinator.standby.slurm.handlers import trees_of_task
 from cw_snapshot.coordinator.standby.slurm.tasks import wrapped_task
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.files.later.moves import CheckpointMoves
@@ -63,7 +64,13 @@ def answer(caller: CallingTask, waited: int) -> str:
 
 
 def _decide(caller: CallingTask, seconds_left: int) -> str:
+    # Look in this order: a restore is in the record before its trees run.
+    has_tree = trees_of_task(caller.settings, caller.facts.rank, caller.peer.pid, caller.peer.starttime)
     record = caller.job_record()
+    # The cluster's store has lost the restore, and a start from the top would end the restored tree.
+    if has_tree and not (record and record.has_restored(caller.step.step)):
+        return "restored"
+
     has_decision = record and record.attempt == caller.facts.restarts and BATCH in record.starts
     if caller.step.step == BATCH and not has_decision:
         return _begin_script(caller, record, seconds_left)
