@@ -20,6 +20,7 @@ from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.job_record import ProtectedStep, RequeueCause, SlurmJobRecord
+from cw_snapshot.coordinator.records.slurm.saves import count_missed_saves
 from cw_snapshot.coordinator.records.slurm.starts_anew import attempt_asked_for
 from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
@@ -132,7 +133,11 @@ class AttemptTracker:
         # Read our jobs' records first. If the next attempt's restore replaces one meanwhile, `mark_stopped`
         # gets the old record, and leaves the restored job alone.
         step_jobs = [self._jobs.find(step.id) for step in record.steps if step.attempt == record.attempt]
-        cause = RequeueCause.PREEMPTION if job and job.preempted else slurm_queue.cause_of_requeue(record)
+        # A job that has died of its SIGTERM has left the list of active jobs, often between two looks.
+        if job is None and record.running and not record.cause:
+            job = slurm_queue.single_job(record.number)
+        is_preempted = job and job.preempted and not is_of_another_job(record, job)
+        cause = RequeueCause.PREEMPTION if is_preempted else slurm_queue.cause_of_requeue(record)
 
         def note_end(stored: SlurmJobRecord) -> None:
             stored.note_cause(cause)
@@ -141,8 +146,10 @@ class AttemptTracker:
         def mark_over(stored: SlurmJobRecord) -> None:
             stored.is_over = True
 
-        if self._documents.change(record, note_end).attempt != record.attempt:
+        stored = self._documents.change(record, note_end)
+        if stored.attempt != record.attempt:
             return  # the next attempt has begun
+        count_missed_saves(self._documents, stored)
         for step_job in filter(None, step_jobs):
             self._jobs.mark_stopped(step_job)
         self._documents.change(record, mark_over)

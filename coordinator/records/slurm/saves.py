@@ -13,12 +13,12 @@ from typing import Any, Literal
 import msgspec
 
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveState
-from cw_snapshot.coordinator.protocol.lifecycle.outcomes import JobOutcome
+from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveStage, SaveState
+from cw_snapshot.coordinator.protocol.lifecycle.outcomes import JobOutcome, OutcomeCause
 from cw_snapshot.coordinator.records.outcome_log import CountedOutcome, count_outcome
 from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
-from cw_snapshot.coordinator.records.slurm.job_record import ProtectedStep, SlurmJobRecord
+from cw_snapshot.coordinator.records.slurm.job_record import ProtectedStep, RequeueCause, SlurmJobRecord
 from cw_snapshot.coordinator.records.store.typed import list_as
 from cw_snapshot.errors import LimitError
 
@@ -84,6 +84,24 @@ def change_save(
     if not (state.is_saved or is_reported):
         leave_report(documents, report)
     return record
+
+
+def count_missed_saves(documents: SlurmDocuments, record: SlurmJobRecord) -> None:
+    """Count the steps that a preemption has ended before their saves had a result, as when their agent was
+    away. Call it once the job has lost its nodes.
+    """
+    if record.cause is not RequeueCause.PREEMPTION:
+        return
+    for step in record.running:
+        save = record.saves.get(step.step)
+        # Release c2abaf65 has recorded one word for all steps.
+        has_result = not save.state.is_open if save else record.save == "saved"
+        if has_result:
+            continue
+        has_begun = save and save.state.stage is SaveStage.SAVING
+        cause = OutcomeCause.LATE if has_begun else OutcomeCause.NOT_BEGUN
+        counted = CountedOutcome(step.id, str(record.attempt), JobOutcome.NOT_SAVED, cause, runtime.time())
+        count_outcome(documents.store, counted)
 
 
 def report_of(

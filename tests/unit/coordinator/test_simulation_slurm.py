@@ -12,6 +12,7 @@ FAILED_ONCE = {
     407: "Slurm requeued a job whose exit was withheld, although it had submitted its successor",
     478: "a script was killed without its SIGTERM, since its agent was away when its handler was asked for",
     695: "a saved job's handler completed it, since the agent was away for 10 s",
+    904: "an agent died just as the SIGTERM came, and the job's end was not counted",
     1071: "a batch script was preempted while no runner was alive, and that was not counted",
 }
 """Each seed that has failed, and what it has shown."""

@@ -397,3 +397,22 @@ def test_the_owners_list_comes_back_although_the_store_has_lost_ours(site):
     site.rebuild_all()
     site.change(lambda record: setattr(record, "is_over", True))
     assert site.steer() == ""
+
+
+@pytest.mark.parametrize("record", ["lost", "from before the requeue"])
+def test_a_task_whose_restore_the_store_has_lost_is_not_told_to_start(site, monkeypatch, record):
+    if record == "lost":
+        site.put_record(None)
+    monkeypatch.setattr(on_begin, "trees_of_task", lambda *_: ["its restored tree"])
+    assert on_begin.answer(site.task(state="waiting"), 1) == "restored"
+
+
+@pytest.mark.parametrize("state", ["FAILED", "CANCELLED"])
+@pytest.mark.parametrize(("preempted", "outcomes"), [(1000, [("not-saved", "not-begun")]), (0, [])])
+def test_a_preemption_that_ends_the_job_between_two_looks_is_counted(
+    site, monkeypatch, state, preempted, outcomes
+):
+    monkeypatch.setattr(slurm_queue, "jobs_not_ended", set)
+    site.update(state=state, preempted=preempted)
+    site.tracker.follow_others([site.record], {})
+    assert site.outcomes() == outcomes
