@@ -24,7 +24,7 @@ class NoRetry:
 
     evidence: str
     is_used_up: bool = False
-    """The owner has allowed retries. The pods that run now may be the last of them, and must resume."""
+    """The owner has allowed retries, but too few are left. The pods that run now must still resume."""
     is_happening: bool = False
     """The pod is being evicted, and its Job has yet to count it: as a failure, unless it exits with 0."""
 
@@ -45,15 +45,21 @@ def why_left_alone(no_retry: NoRetry | None, owner: Any) -> UnprotectedReason | 
     return None if is_queued else no_retry.reason
 
 
-def of_job(job: Any, pod: Any) -> NoRetry | None:
-    no_retry, _ = _job_failure(job, pod)
-    return no_retry and replace(no_retry, is_happening=_awaits_exit(job, pod))
+def of_job(job: Any, pod: Any, pod_count: int) -> NoRetry | None:
+    """:param pod_count: how many of the Job's pods belong to the run. A preemption may evict all at once."""
+    no_retry, _ = _job_failure(job, pod, pod_count)
+    if no_retry is None:
+        return None
+    # The retries may be enough for the eviction that is under way.
+    evicted_count = max(1, job.get("status", {}).get("terminating", 0))
+    fails_now, _ = _job_failure(job, pod, evicted_count)
+    return replace(no_retry, is_happening=bool(fails_now) and _awaits_exit(job, pod))
 
 
-def of_job_set(job_set: Any, job: Any, pod: Any) -> NoRetry | None:
+def of_job_set(job_set: Any, job: Any, pod: Any, pod_count: int) -> NoRetry | None:
     """A JobSet may make all its Jobs again when `job`, the pod's own, has failed."""
-    no_retry = of_job(job, pod)
-    _, failure_reason = _job_failure(job, pod)
+    no_retry = of_job(job, pod, pod_count)
+    _, failure_reason = _job_failure(job, pod, pod_count)
     policy = job_set["spec"].get("failurePolicy")
     if no_retry is None or policy is None:
         return no_retry
@@ -87,8 +93,8 @@ def of_pytorch_job(job: Any) -> NoRetry | None:
     return NoRetry("backoffLimit is 0") if (spec.get("runPolicy") or {}).get("backoffLimit") == 0 else None
 
 
-def _job_failure(job: Any, pod: Any) -> tuple[NoRetry | None, str]:
-    """Return why an eviction would fail a Job, and the `reason` that its condition would then have."""
+def _job_failure(job: Any, pod: Any, pod_count: int) -> tuple[NoRetry | None, str]:
+    """Return why evicting so many pods would fail a Job, and the `reason` that its condition would have."""
     spec = job["spec"]
     rules = (spec.get("podFailurePolicy") or {}).get("rules") or ()
     action = next((rule["action"] for rule in rules if _matches_eviction(rule)), "Count")
@@ -100,7 +106,8 @@ def _job_failure(job: Any, pod: Any) -> tuple[NoRetry | None, str]:
         failures = int((pod["metadata"].get("annotations") or {}).get(_INDEX_FAILURES, 0))
         return _beyond("backoffLimitPerIndex", spec["backoffLimitPerIndex"], failures), "FailedIndexes"
     limit = spec.get("backoffLimit", _DEFAULT_BACKOFF_LIMIT)
-    return _beyond("backoffLimit", limit, job.get("status", {}).get("failed", 0)), "BackoffLimitExceeded"
+    failures = job.get("status", {}).get("failed", 0)
+    return _beyond("backoffLimit", limit, failures, pod_count), "BackoffLimitExceeded"
 
 
 def _awaits_exit(job: Any, pod: Any) -> bool:
@@ -122,7 +129,12 @@ def _matches_eviction(rule: Any) -> bool:
     )
 
 
-def _beyond(setting: str, limit: int, used: int) -> NoRetry | None:
+def _beyond(setting: str, limit: int, used: int, needed: int = 1) -> NoRetry | None:
     if not limit:
         return NoRetry(f"{setting} is 0")
-    return NoRetry(f"its {setting} of {limit} is used up", is_used_up=True) if used >= limit else None
+    if used >= limit:
+        return NoRetry(f"its {setting} of {limit} is used up", is_used_up=True)
+    if used + needed > limit:
+        evidence = f"its {needed} pods may be evicted together, and its {setting} allows {limit - used} more"
+        return NoRetry(evidence, is_used_up=True)
+    return None

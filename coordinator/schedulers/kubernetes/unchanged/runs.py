@@ -119,12 +119,11 @@ def _of_job(pod: Any, owners: _OwnerReader) -> RunMember:
     spec = job["spec"]
     selector = f"batch.kubernetes.io/job-name={job['metadata']['name']}"
     run = _with_pods(run, _pod_count(spec), selector, [spec["template"]])
-    no_retry = retries.of_job(job, pod)
     if _has_independent_pods(spec):
         index = _index_of(pod)
         run = replace(_separate_run(run, str(index)), size=1, selector=f"{selector},{_INDEX}={index}")
-        return RunMember(run, no_retry=no_retry)
-    return RunMember(run, _index_of(pod), _why_no_ranks([spec]), no_retry)
+        return RunMember(run, no_retry=retries.of_job(job, pod, run.size))
+    return RunMember(run, _index_of(pod), _why_no_ranks([spec]), retries.of_job(job, pod, run.size))
 
 
 def _of_job_set(pod: Any, job: Any, owners: _OwnerReader) -> RunMember:
@@ -157,7 +156,7 @@ def _of_job_set(pod: Any, job: Any, owners: _OwnerReader) -> RunMember:
     reason = _why_no_ranks({"completionMode": "Indexed"} | spec for spec in specs.values())
     if is_prerequisite:
         run = _separate_run(run, own_part)
-    return RunMember(run, rank, reason, retries.of_job_set(job_set, job, pod))
+    return RunMember(run, rank, reason, retries.of_job_set(job_set, job, pod, _pod_count(specs[own_part])))
 
 
 def _of_pytorch_job(pod: Any, owners: _OwnerReader) -> RunMember:

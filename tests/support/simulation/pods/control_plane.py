@@ -212,6 +212,7 @@ class ControlPlane:
                 self._count(pod, has_succeeded=pod.phase == "Succeeded")
             if pod.has_ended and pod.is_deleted:
                 self._remove(pod)
+        self._job["status"]["terminating"] = sum(pod.is_deleted and not pod.has_ended for pod in self.pods)
         if self.outcome:
             return
         active = [pod for pod in self.pods if not pod.is_counted]

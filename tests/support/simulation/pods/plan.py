@@ -69,11 +69,9 @@ def pods_plan(seed: int) -> PodsPlan:
     # If only one pod were evicted, the other would complete its index, and the twin would never end.
     exits_with_0 = any(kind.handler is Handler.EXITS_0 for kind in twins.jobs)
     evicts_all = chance.random() < 0.4 or exits_with_0
-    # "Protected" promises one retry, and pods that are evicted together need one each.
-    few_retries = twins.jobs[0].ranks if evicts_all else 1
     spec = JobSpec(
         grace=max(episode.grace for episode in episodes),
-        backoff_limit=chance.choice((0, few_retries, 6, 6, 6, 6)),
+        backoff_limit=chance.choice((0, 1, twins.jobs[0].ranks, 6, 6, 6)),
         restart_policy="Never" if ignores_disruptions or chance.random() < 0.7 else "OnFailure",
         replacement_policy="Failed"
         if ignores_disruptions or chance.random() < 0.3

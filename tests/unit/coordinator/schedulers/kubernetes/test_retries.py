@@ -44,7 +44,28 @@ def word(no_retry):
     ],
 )
 def test_a_job(owner, expected):
-    assert word(retries.of_job(owner, POD)) == expected
+    assert word(retries.of_job(owner, POD, 1)) == expected
+
+
+@pytest.mark.parametrize(
+    ("owner", "expected"),
+    [
+        (job(4), "replaced"),
+        (job(3), "used up"),
+        (job(6, failed=3), "used up"),
+        (job(1, {"action": "Ignore", **DISRUPTED}), "replaced"),
+    ],
+)
+def test_pods_that_are_evicted_together_need_a_retry_each(owner, expected):
+    assert word(retries.of_job(owner, POD, 4)) == expected
+
+
+@pytest.mark.parametrize(("terminating", "fails"), [(0, False), (3, False), (4, True)])
+def test_an_eviction_for_which_the_retries_are_enough_does_not_fail_the_job(terminating, fails):
+    owner = job(3, podReplacementPolicy="Failed")
+    owner["status"]["terminating"] = terminating
+    evicted = POD | {"status": {"conditions": [{"type": "DisruptionTarget", "status": "True"}]}}
+    assert retries.of_job(owner, evicted, 4).is_happening == fails
 
 
 @pytest.mark.parametrize(
@@ -69,8 +90,8 @@ def test_a_job(owner, expected):
 )
 def test_a_job_set_may_make_up_for_its_jobs(policy, restarts, expected):
     job_set = {"spec": {"failurePolicy": policy}, "status": {"restartsCountTowardsMax": restarts}}
-    assert word(retries.of_job_set(job_set, job(0), POD)) == expected
-    assert retries.of_job_set(job_set, job(1), POD) is None
+    assert word(retries.of_job_set(job_set, job(0), POD, 1)) == expected
+    assert retries.of_job_set(job_set, job(1), POD, 1) is None
 
 
 @pytest.mark.parametrize(
