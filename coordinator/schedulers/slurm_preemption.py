@@ -7,20 +7,12 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.protocol.lifecycle.protection import NoticeTerms
 from cw_snapshot.coordinator.schedulers import slurm_client, slurm_queue
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 
 _SPOOLED_SCRIPT = "slurm_script"
 """The name of a job without --job-name that `sbatch $0` has submitted."""
-
-
-@dataclass(frozen=True, slots=True)
-class PreemptionTerms:
-    grace_seconds: int
-    requeues: bool
-    """Whether `PreemptMode` is REQUEUE, and not CANCEL."""
-    ends_job: bool = True
-    """False if the job is not preempted, or only suspended."""
 
 
 def parse_seconds(text: str) -> int:
@@ -32,8 +24,9 @@ def parse_seconds(text: str) -> int:
     return ((days * 24 + hours) * 60 + minutes) * 60 + seconds
 
 
-def terms_of(job: SqueueJob) -> PreemptionTerms:
-    """Return the terms of the job's partition, or with `PreemptType=preempt/qos` those of its QOS.
+def terms_of(job: SqueueJob) -> NoticeTerms | None:
+    """Return the terms of the job's partition, or with `PreemptType=preempt/qos` those of its QOS. Return
+    None if the job would not be preempted, or only suspended.
 
     :raises SlurmRefusedError: as do all functions that ask Slurm.
     """
@@ -49,7 +42,8 @@ def terms_of(job: SqueueJob) -> PreemptionTerms:
     if mode in ("", "cluster"):
         mode = configuration.get("PreemptMode", "")
     requeues = "REQUEUE" in mode.upper()
-    return PreemptionTerms(parse_seconds(grace), requeues, requeues or "CANCEL" in mode.upper())
+    ends_job = requeues or "CANCEL" in mode.upper()
+    return NoticeTerms(parse_seconds(grace), restarts=requeues) if ends_job else None
 
 
 def _terms_of_qos(job: SqueueJob) -> tuple[str, str]:

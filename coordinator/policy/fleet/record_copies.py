@@ -17,7 +17,7 @@ _Record = TypeVar("_Record")
 
 
 @dataclass(frozen=True, slots=True)
-class CopiedRecord(Generic[_Record]):
+class RecordInSnapshot(Generic[_Record]):
     record: _Record
     job: str
     """The id of the job that was taken."""
@@ -37,7 +37,7 @@ def snapshots_by_job(
     return snapshots
 
 
-def newest_copy(commits: Collection[Commit], form: type[_Record]) -> CopiedRecord[_Record] | None:
+def newest_copy(commits: Collection[Commit], form: type[_Record]) -> RecordInSnapshot[_Record] | None:
     """Return the newest copy in one job's commits. Those of release c2abaf65 have none."""
     for commit in sorted(commits, key=lambda commit: commit.created, reverse=True):
         copy = summary_of(commit).get("record_copy")
@@ -45,5 +45,5 @@ def newest_copy(commits: Collection[Commit], form: type[_Record]) -> CopiedRecor
             if copy:
                 record = parse_as(commit.snapshot, copy["record"], form)
                 taken_at = commit.created.timestamp()
-                return CopiedRecord(record, commit.job, taken_at, copy["is_save"], copy["cluster"])
+                return RecordInSnapshot(record, commit.job, taken_at, copy["is_save"], copy["cluster"])
     return None

@@ -16,7 +16,7 @@ from cw_snapshot.coordinator.config.cluster_file import ClusterFile
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.policy.fleet.record_copies import CopiedRecord, newest_copy, snapshots_by_job
+from cw_snapshot.coordinator.policy.fleet.record_copies import RecordInSnapshot, newest_copy, snapshots_by_job
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.protocol.lifecycle.start import LastEnd
@@ -34,7 +34,7 @@ _KNOWN_AFTER = 600
 """The seconds after which the records know of a snapshot, whatever the nodes' clocks say."""
 
 
-def is_behind(stored: PodRunRecord | None, copy: CopiedRecord[PodRunRecord]) -> bool:
+def is_behind(stored: PodRunRecord | None, copy: RecordInSnapshot[PodRunRecord]) -> bool:
     if stored is None:
         return True
     generation = stored.generation
@@ -46,7 +46,7 @@ def is_behind(stored: PodRunRecord | None, copy: CopiedRecord[PodRunRecord]) -> 
     return not generation.may_have_snapshot or (copy.is_save and not has_seen_save)
 
 
-def caught_up(stored: PodRunRecord | None, copy: CopiedRecord[PodRunRecord], now: float) -> PodRunRecord:
+def caught_up(stored: PodRunRecord | None, copy: RecordInSnapshot[PodRunRecord], now: float) -> PodRunRecord:
     """Return a run's record with what it has missed of a copy. Pure."""
     if stored and not is_behind(stored, copy):
         is_known = copy.job == stored.job or copy.job in stored.abandoned

@@ -19,7 +19,7 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.slurm_allocation import UNCHANGED_LABEL
 from cw_snapshot.coordinator.policy.fleet.record_copies import (
-    CopiedRecord,
+    RecordInSnapshot,
     newest_copy,
     snapshots_by_job,
 )
@@ -59,12 +59,12 @@ def may_be_behind(record: SlurmJobRecord | None, job: SqueueJob) -> bool:
     return record.is_doubtful or record.attempt != job.attempt - 1 or not has_seen_end
 
 
-def is_copy_of(copy: CopiedRecord[SlurmJobRecord], job: SqueueJob) -> bool:
+def is_copy_of(copy: RecordInSnapshot[SlurmJobRecord], job: SqueueJob) -> bool:
     return not is_of_another_job(copy.record, job) and job.queued - copy.taken_at < _REQUEUED_WITHIN
 
 
 def caught_up(
-    stored: SlurmJobRecord | None, copies: Iterable[CopiedRecord[SlurmJobRecord]]
+    stored: SlurmJobRecord | None, copies: Iterable[RecordInSnapshot[SlurmJobRecord]]
 ) -> SlurmJobRecord | None:
     """Return a job's record with what it has missed of the copies in its steps' newest commits. Pure."""
     # The runner makes an empty record for any job that it sees.
@@ -81,7 +81,7 @@ def caught_up(
     return record or stored
 
 
-def _after_take(copy: CopiedRecord[SlurmJobRecord]) -> SlurmJobRecord:
+def _after_take(copy: RecordInSnapshot[SlurmJobRecord]) -> SlurmJobRecord:
     """Return the record as it was once the take had ended."""
     record = replace(deepcopy(copy.record), is_doubtful=True)
     for step in record.running:

@@ -37,7 +37,7 @@ from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 from cw_snapshot.storage.write.known_chunks import previous_commit
 
 
-class AfterSaves(Enum):
+class RequeueDecision(Enum):
     WAIT = "wait"
     REQUEUE = "requeue"
     LEAVE = "leave"
@@ -68,19 +68,19 @@ class NoticedStep:
         return not (self.is_batch and self.save.is_saved)
 
 
-def after_saves(steps: list[NoticedStep], *, others_need_grace_time: bool, now: float) -> AfterSaves:
+def after_saves(steps: list[NoticedStep], *, others_need_grace_time: bool, now: float) -> RequeueDecision:
     """Decide on a job whose saves have all ended.
 
     :param others_need_grace_time: the job is preempted, and a step that is not protected still runs.
     """
     if not any(step.returns for step in steps):
-        return AfterSaves.LEAVE
+        return RequeueDecision.LEAVE
     is_busy = others_need_grace_time or any(step.needs_grace_time for step in steps)
     if not is_busy:
-        return AfterSaves.REQUEUE
+        return RequeueDecision.REQUEUE
     # With PreemptMode=CANCEL, the end of the grace time would be the end of the saved job.
     is_last_chance = any(step.save.is_saved and now >= step.save.notice.requeues_by for step in steps)
-    return AfterSaves.REQUEUE if is_last_chance else AfterSaves.WAIT
+    return RequeueDecision.REQUEUE if is_last_chance else RequeueDecision.WAIT
 
 
 class JobRequeuer:
@@ -121,9 +121,9 @@ class JobRequeuer:
         if any(save.state.is_open for save in record.saves.values()):
             return False
         decision = self._decide(job, record)
-        if decision is AfterSaves.WAIT:
+        if decision is RequeueDecision.WAIT:
             return False
-        if decision is AfterSaves.LEAVE:
+        if decision is RequeueDecision.LEAVE:
             self._leave(record, "not saved; it gets Slurm's signals")
             return self._follow_slurm(job)
 
@@ -185,7 +185,7 @@ class JobRequeuer:
                 record = change_save(self._documents, record, step, lambda state: state.at_time(now))
         return record
 
-    def _decide(self, job: SqueueJob, record: SlurmJobRecord) -> AfterSaves:
+    def _decide(self, job: SqueueJob, record: SlurmJobRecord) -> RequeueDecision:
         hostlists = slurm_queue.running_steps(job.number).get(job.number, {})
         noticed = [step for step in record.running if step.step in record.saves]
         # Another step's saver, or the runner, is about to ask for this one's save.
@@ -196,7 +196,11 @@ class JobRequeuer:
         if not noticed:
             # A requeued script has not yet reached its unfinished step, whose snapshot is still current.
             # And a step that has just started may yet be adopted.
-            return AfterSaves.REQUEUE if record.resumable and not others_need_grace_time else AfterSaves.WAIT
+            return (
+                RequeueDecision.REQUEUE
+                if record.resumable and not others_need_grace_time
+                else RequeueDecision.WAIT
+            )
 
         alive = [
             step.step for step in noticed if record.saves[step.step].state.stage is not SaveStage.STOPPED
@@ -213,7 +217,7 @@ class JobRequeuer:
                 NoticedStep(save.state, save.is_restarted, has_snapshot, has_exited, step.step == BATCH)
             )
         decision = after_saves(steps, others_need_grace_time=others_need_grace_time, now=runtime.time())
-        return AfterSaves.WAIT if lacks_save and decision is AfterSaves.LEAVE else decision
+        return RequeueDecision.WAIT if lacks_save and decision is RequeueDecision.LEAVE else decision
 
     def _survey(self, hostlists: Mapping[str, str]) -> dict[str, StepSurvey]:
         assert self._settings.cluster is not None

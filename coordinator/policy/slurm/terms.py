@@ -15,15 +15,6 @@ from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 _KEPT_SECONDS = 60.0
 
 
-def notice_terms(job: SqueueJob) -> NoticeTerms | None:
-    """Return one job's terms; None if it is not preempted, or only suspended.
-
-    :raises SlurmRefusedError: Slurm does not say.
-    """
-    terms = slurm_preemption.terms_of(job)
-    return NoticeTerms(terms.grace_seconds, terms.requeues) if terms.ends_job else None
-
-
 class NoticeTermsReader:
     """Remembers Slurm's answers for a minute."""
 
@@ -58,5 +49,5 @@ class NoticeTermsReader:
         if group is None:  # it has started since the listing
             return None
         if group not in self._terms:
-            self._terms[group] = notice_terms(job)
+            self._terms[group] = slurm_preemption.terms_of(job)
         return self._terms[group]

@@ -42,7 +42,7 @@ _WAITING_SHARE = 0.5
 """For this part of the time that a save has to spare, it waits for a regular take that is under way."""
 
 
-class NoticedJob(Protocol):
+class SchedulerAdapter(Protocol):
     """A scheduler's side of one save."""
 
     def change_save(self, edit: Callable[[SaveState], SaveState]) -> SaveState:
@@ -82,7 +82,7 @@ class SaveResult:
 
 
 def save_unchanged_job(
-    order: SaveOrder, noticed: NoticedJob, settings: Settings, log: Callable[[str], None]
+    order: SaveOrder, noticed: SchedulerAdapter, settings: Settings, log: Callable[[str], None]
 ) -> SaveResult:
     """Save a job if that fits into its notice, and record the outcome. Call this in the main thread."""
     return _Save(order, noticed, settings, log).run()
@@ -90,7 +90,7 @@ def save_unchanged_job(
 
 class _Save:
     def __init__(
-        self, order: SaveOrder, noticed: NoticedJob, settings: Settings, log: Callable[[str], None]
+        self, order: SaveOrder, noticed: SchedulerAdapter, settings: Settings, log: Callable[[str], None]
     ) -> None:
         self._order = order
         self._noticed = noticed

@@ -30,7 +30,7 @@ def _created_at(api_object: Any) -> float:
 
 
 @dataclass(frozen=True)
-class EarlierWork:
+class SavedWorkLookup:
     """The facts for one question of one pod. Each is read at most once, and only if it matters.
 
     :param read_namespace: returns the namespace that has the runs' records.

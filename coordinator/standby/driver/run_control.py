@@ -40,7 +40,7 @@ from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.runs import is_over
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import empty_dir_of_sidecar, labels_of
 from cw_snapshot.coordinator.standby.driver import decisions
 from cw_snapshot.coordinator.standby.driver.decisions import PodStart
-from cw_snapshot.coordinator.standby.driver.earlier_work import EarlierWork
+from cw_snapshot.coordinator.standby.driver.earlier_work import SavedWorkLookup
 from cw_snapshot.coordinator.standby.unchanged import stop_signal
 from cw_snapshot.coordinator.standby.unchanged.stop_signal import PodSignal
 
@@ -215,7 +215,7 @@ class PodRunControl:
             return PodStartOrder(PodStart.WAIT)
         namespace = partial(read, f"/api/v1/namespaces/{runs_namespace(self.namespace)}")
         pods = partial(self._selected, pod_path(run.namespace), run)
-        earlier = EarlierWork(self.documents, run, read(run.owner_path), namespace, pods)
+        earlier = SavedWorkLookup(self.documents, run, read(run.owner_path), namespace, pods)
         if earlier.must_wait(waited):
             return PodStartOrder(PodStart.WAIT, rest=earlier.rest_seconds)
 

@@ -13,7 +13,6 @@ from functools import partial
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.slurm.notices import ask_for_saves, preemption_notice
-from cw_snapshot.coordinator.policy.slurm.terms import notice_terms
 from cw_snapshot.coordinator.protocol.lifecycle.notice import (
     BEGINS_WITHIN,
     SaveState,
@@ -25,7 +24,7 @@ from cw_snapshot.coordinator.records.outcome_log import CountedOutcome, count_ou
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetRule, rule_for
 from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, SlurmJobRecord
 from cw_snapshot.coordinator.records.slurm.saves import change_save
-from cw_snapshot.coordinator.schedulers import slurm_queue
+from cw_snapshot.coordinator.schedulers import slurm_preemption, slurm_queue
 from cw_snapshot.coordinator.schedulers.slurm_client import SlurmRefusedError
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.coordinator.standby.slurm.caller import CallingTask, SingleFlightCache
@@ -65,7 +64,7 @@ def answer(caller: CallingTask) -> str:
     if state and holds_signal(state, now):
         return until("hold", state.notice.holds_until)
     ended = state.at_time(now) if state else None
-    why = f"its save is {ended.stage} {ended.cause}".rstrip() if ended else "it can't be saved"
+    why = f"its save is {ended.stage} {ended.cause}".rstrip() if ended else "it has no save of its own"
     _log.info(
         "Slurm step %s is preempted, and task %d gets its SIGTERM: %s", caller.step, caller.facts.rank, why
     )
@@ -111,7 +110,7 @@ def _state_of_save(caller: CallingTask, job: SqueueJob) -> SaveState | None:
         return SaveState(notice)
     terms = None
     with dropping(SlurmRefusedError):
-        terms = notice_terms(job)
+        terms = slurm_preemption.terms_of(job)
     record = ask_for_saves(documents, record, job, [step], rule, terms, has_handler=notice.has_handler)
     return _follow(caller, record, notice)
 

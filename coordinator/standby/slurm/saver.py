@@ -62,7 +62,7 @@ _LAST_TRY_SECONDS = 60.0
 
 
 class StepSaver:
-    """Slurm's side of one step's save: the `NoticedJob` of `save_unchanged_job`."""
+    """Slurm's side of one step's save: the `SchedulerAdapter` of `save_unchanged_job`."""
 
     def __init__(
         self,

@@ -12,13 +12,12 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.slurm.notices import ask_for_saves
-from cw_snapshot.coordinator.policy.slurm.terms import notice_terms
 from cw_snapshot.coordinator.records.jobs.local import tree_store
 from cw_snapshot.coordinator.records.leader import current_leader
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.fleet_rules import rule_for
 from cw_snapshot.coordinator.records.store.opening import open_store
-from cw_snapshot.coordinator.schedulers import slurm_queue
+from cw_snapshot.coordinator.schedulers import slurm_preemption, slurm_queue
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.coordinator.standby.slurm.saver_start import start_saver
 from cw_snapshot.errors import CwError
@@ -60,5 +59,5 @@ def _save(settings: Settings, documents: SlurmDocuments, job: SqueueJob, job_ids
     rule = rule_for(fleet.rules, job.partition, job.account, job.user)
     is_protected = step and step.id in job_ids and BATCH not in record.reasons
     if is_protected and rule and rule.mode == "protect" and rule.save:
-        ask_for_saves(documents, record, job, [BATCH], rule, notice_terms(job))
+        ask_for_saves(documents, record, job, [BATCH], rule, slurm_preemption.terms_of(job))
         start_saver("", settings, {"number": job.number, "step": BATCH, "uid": job.uid})

@@ -47,7 +47,7 @@ def tell_limit(caller: StandbyClient, notice: StopNotice) -> None:
 
 
 class PodRunSaver:
-    """Kubernetes' side of one save: the `NoticedJob` of `save_unchanged_job`.
+    """Kubernetes' side of one save: the `SchedulerAdapter` of `save_unchanged_job`.
 
     :param notice: counts only if no driver has recorded a better one.
     """

@@ -31,7 +31,6 @@ from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, Fle
 from cw_snapshot.coordinator.records.slurm.job_record import StepSave
 from cw_snapshot.coordinator.records.unprotected import CANNOT_READ, UnprotectedReason
 from cw_snapshot.coordinator.schedulers import slurm_preemption, slurm_queue
-from cw_snapshot.coordinator.schedulers.slurm_preemption import PreemptionTerms
 from cw_snapshot.coordinator.standby.slurm import connections, on_status, saver
 from cw_snapshot.coordinator.standby.slurm.on_exit import awaits_requeue
 from cw_snapshot.coordinator.standby.slurm.on_term import may_be_saved
@@ -130,9 +129,7 @@ def test_slurm_is_asked_once_for_a_partition_or_qos(monkeypatch, preempt_type, a
     jobs = [replace(RUNNING_JOB, number=number, partition=f"p{number % 2}") for number in range(600)]
     monkeypatch.setattr(slurm_queue, "configuration", lambda: {"PreemptType": f"preempt/{preempt_type}"})
     monkeypatch.setattr(slurm_queue, "rows", lambda *_: [[str(n), f"q{n % 3}"] for n in range(600)])
-    terms_of = mock.Mock(
-        side_effect=lambda job: PreemptionTerms(30, requeues=False, ends_job=job.number != 1)
-    )
+    terms_of = mock.Mock(side_effect=lambda job: None if job.number == 1 else NoticeTerms(30, restarts=False))
     monkeypatch.setattr(slurm_preemption, "terms_of", terms_of)
     reader = NoticeTermsReader()
     reader.read(jobs)

@@ -7,8 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cw_snapshot.coordinator.protocol.lifecycle.protection import NoticeTerms
 from cw_snapshot.coordinator.schedulers import slurm_client, slurm_preemption, slurm_queue
-from cw_snapshot.coordinator.schedulers.slurm_preemption import PreemptionTerms, SubmittedJob, parse_seconds
+from cw_snapshot.coordinator.schedulers.slurm_preemption import SubmittedJob, parse_seconds
 from tests.support.slurm_records import RUNNING_JOB
 
 
@@ -33,10 +34,11 @@ def answer(monkeypatch, rows, **outputs):
 @pytest.mark.parametrize(
     ("kind", "mode", "expected"),
     [
-        ("partition_prio", "REQUEUE", PreemptionTerms(120, requeues=True)),
-        ("partition_prio", "CANCEL", PreemptionTerms(120, requeues=False)),
-        ("qos", "cancel", PreemptionTerms(30, requeues=False)),
-        ("qos", "cluster", PreemptionTerms(30, requeues=True)),
+        ("partition_prio", "REQUEUE", NoticeTerms(120, restarts=True)),
+        ("partition_prio", "CANCEL", NoticeTerms(120, restarts=False)),
+        ("partition_prio", "SUSPEND", None),
+        ("qos", "cancel", NoticeTerms(30, restarts=False)),
+        ("qos", "cluster", NoticeTerms(30, restarts=True)),
     ],
 )
 def test_the_terms_are_those_of_the_partition_or_the_qos(monkeypatch, kind, mode, expected):

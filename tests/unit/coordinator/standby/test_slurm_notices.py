@@ -8,6 +8,7 @@ import pytest
 
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost, SaveState
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
+from cw_snapshot.coordinator.protocol.lifecycle.protection import NoticeTerms
 from cw_snapshot.coordinator.protocol.lifecycle.start import OwnFailure
 from cw_snapshot.coordinator.records import leader
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, FleetRule, SaveOptions
@@ -32,7 +33,7 @@ def site(tmp_path, monkeypatch):
     monkeypatch.setattr(on_term, "has_handler", lambda *_: made.has_handler)
     monkeypatch.setattr(on_term, "sessions_of", lambda *_: [41])
     monkeypatch.setattr(saver_start, "start_saver", lambda _, __, step: made.savers.append(step["step"]))
-    monkeypatch.setattr(slurm_preemption, "terms_of", lambda _: slurm_preemption.PreemptionTerms(100, True))
+    monkeypatch.setattr(slurm_preemption, "terms_of", lambda _: NoticeTerms(100))
     return made
 
 
