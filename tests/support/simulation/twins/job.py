@@ -395,13 +395,17 @@ class JobCopy:
         if step <= self._highest_step:
             return
         self._highest_step = step
+        # A pod may work on through its `saveSeconds`, up to a later event. Its twin meets that in another
+        # attempt, so the two could not be compared.
+        if self.interruptions and self.interruptions[-1].attempt is attempt:
+            return
         for episode in self.plan.episodes:
             if step == episode.step - _ASKS_STATUS_BEFORE:
                 self._next = Interruption(episode, attempt, 0.0, asked_at=scheduler.now)
                 self.ask_status(self._next)
             if step == episode.step - episode.lead:
                 self.begin_trouble(episode)
-            if step == episode.step:
+            if step == episode.step and self._next.episode is episode:
                 self._next.attempt = attempt
                 self._next.at = scheduler.now
                 self.interruptions.append(self._next)
