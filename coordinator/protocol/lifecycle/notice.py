@@ -25,6 +25,8 @@ BEGINS_WITHIN = 30.0
 _DELIVERY_SECONDS = 5.0
 _DELIVERY_SHARE = 0.15
 """A save ends this much before its limit, whichever is less: the signal has still to reach all tasks."""
+_ABORT_SECONDS = 0.5
+"""How long even the smallest take may need to end what it is doing, and to resume its job."""
 _REQUEUE_SECONDS = 2.0
 _REQUEUE_SHARE = 0.05
 """Likewise for a requeue, which must come before the scheduler ends the job."""
@@ -76,7 +78,9 @@ class SaveCost:
 
 def give_up_at(notice: StopNotice, cost: SaveCost) -> float:
     """Return when an unfinished take is aborted, so that the job runs again by the time of its signal."""
-    return notice.holds_until - cost.undo_seconds(has_handler=notice.has_handler)
+    if not notice.has_handler:
+        return notice.holds_until
+    return notice.holds_until - max(cost.undo_seconds(has_handler=True), _ABORT_SECONDS)
 
 
 def fits(notice: StopNotice, cost: SaveCost, now: float) -> bool:

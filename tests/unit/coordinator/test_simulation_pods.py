@@ -9,6 +9,7 @@ FAILED_ONCE = {
     65: "a saved job stayed paused into its handler's half of a short notice",
     181: "a snapshot counted as fresh for ever if its runner had died before reporting it",
     328: "an edited run started from the top while its evicted pod's handler still ran",
+    685: "the abort of a late save took half a second of the handler's half of 3 s",
 }
 """Each seed that has failed, and what it has shown."""
 

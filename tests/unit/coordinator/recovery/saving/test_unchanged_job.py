@@ -96,7 +96,7 @@ def test_without_an_earlier_take_the_prediction_counts(job, monkeypatch):
 
 def test_a_late_take_is_interrupted(job):
     job.upload = lambda _: time.sleep(60)
-    assert job.save(1, has_handler=True).cause == OutcomeCause.LATE
+    assert job.save(3, has_handler=True).cause == OutcomeCause.LATE
     assert job.events == ["pause"]
 
 
