@@ -407,7 +407,8 @@ static void supervise(void)
 		if (notice.open && notice.agent < 0 && cw_now() >= notice.next_try)
 			send_notice();
 		if (withheld && !notice.open && notice.agent < 0) {
-			if (options.pod)
+			/* A job that has ended by itself meanwhile was not obeying a handler, so its exit stands. */
+			if (options.pod && (job.child || job.tether >= 0))
 				cw_pod_note_delivery();
 			pass_on(withheld); /* a job that was not saved gets its chance to shut down */
 			withheld = 0;

@@ -10,6 +10,7 @@ FAILED_ONCE = {
     181: "a snapshot counted as fresh for ever if its runner had died before reporting it",
     328: "an edited run started from the top while its evicted pod's handler still ran",
     685: "the abort of a late save took half a second of the handler's half of 3 s",
+    1114: "a job that had finished while its signal was held was resumed, and finished again",
 }
 """Each seed that has failed, and what it has shown."""
 

@@ -461,8 +461,9 @@ class PodStandby:
             if notice.is_open and not notice.agent and scheduler.now >= notice.next_try:
                 self._send_notice()
             if withheld and not notice.is_open and not notice.agent:
-                self._stop.delivered = self._stop.delivered or scheduler.now
-                self.memfds = ["cw-terminating"]
+                if self.child or self._tether:
+                    self._stop.delivered = self._stop.delivered or scheduler.now
+                    self.memfds = ["cw-terminating"]
                 self._pass_on(withheld)
                 withheld = 0
         self._close(self._notes)

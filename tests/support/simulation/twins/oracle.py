@@ -140,6 +140,8 @@ def _signal(own: Interruption, twins: Interruption) -> Iterator[str]:
         yield f"P15 held: the signal of {attempt} was held for {held:.0f} s, for a save that could not fit"
     if not attempt.copy.kind.has_handler:
         return
+    if delay is None and attempt.memory.step >= attempt.copy.plan.length:  # it has finished meanwhile
+        return
     if delay is None:
         yield f"P15 signal: {attempt} handles SIGTERM, and has never got it"
     elif held > grace / 2 + own.added_grace:
