@@ -25,9 +25,6 @@ OPEN = 30 * _SECOND
 """Time for criu to start. It probes the kernel, which takes 50 ms, or seconds on a loaded machine."""
 LATE_NODE = 5 * _SECOND
 """How late a healthy node may be in any phase of a take. Among thousands, some node always is."""
-STOP_TRY = 0.2 * _SECOND
-"""Time for one try to stop all tasks of a tree."""
-STOP_TRIES = 3
 RETRY = 0.2 * _SECOND
 """How long the job runs before a failed take or migration is tried a second time; twice that before the
 third, and so on.
@@ -170,8 +167,7 @@ def take_limits(
     shadow = 2 * LATE_NODE + _SECOND * size.private_bytes / _GIB + _CONNECTION * size.connections
     return TakeLimits(
         open=OPEN,
-        stop=STOP_TRY,
-        stop_tries=STOP_TRIES,
+        stop=stop_limit(max_pause),
         skeleton=max(skeleton, max_pause) if stop else max_pause,
         shadow=max(shadow, max_pause) if stop else max_pause,
         hold=shadow if stop else min(shadow, max_pause),
@@ -181,14 +177,13 @@ def take_limits(
     )
 
 
-def stop_tries_in_cluster(max_pause: timedelta) -> int:
-    """Return how often a node tries to stop its tree for a take, since giving up pauses all nodes again.
+def stop_limit(max_pause: timedelta) -> timedelta:
+    """Return how long a take waits for a tree's threads to stop, as for one that reads from a slow mount.
 
-    The other trees are stopped meanwhile, and a task may hang for good. So the tries end early enough for
-    the error to name that task.
+    A thread may hang for good. So the wait ends early enough for the error to name that thread, before
+    another node gives up the pause.
     """
-    time_for_tries = min(max_pause - 2 * NETWORK, LATE_NODE + NETWORK)
-    return max(STOP_TRIES, time_for_tries // (2 * STOP_TRY))
+    return max(max_pause - 2 * NETWORK, max_pause / 2)
 
 
 def collapse_limit(candidate_bytes: int) -> timedelta:
@@ -251,7 +246,7 @@ def take_phases(max_pause: timedelta, *, gpu: bool = False) -> dict[Phase, timed
         Phase.LOCK: GPU,
         Phase.HOLD: GPU,
         Phase.OPEN: 2 * OPEN if gpu else PLAN,  # without GPUs there is no phase PLAN, and this does its work
-        Phase.STOP: max(max_pause, STOP_TRY * (2 * STOP_TRIES)) + NETWORK,
+        Phase.STOP: max_pause + NETWORK,
         Phase.SKELETON: max_pause + NETWORK,
         Phase.SHADOW: max_pause + NETWORK,
         Phase.GO: max(max_pause, GO) + NETWORK + (GPU if gpu else timedelta()),

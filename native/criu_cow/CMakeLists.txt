@@ -4,7 +4,7 @@
 add_library(cw_cow MODULE dump/mask_scan.c dump/mask_read.c dump/mask_ranges.c dump/old_kernel.c dump/vmflags.c
   dump/timers.c dump_fixes/unlinked_files.c dump_fixes/nft_context.c dump_fixes/pending_trap.c
   dump_fixes/criu_compat.c dump_fixes/mptcp.c dump_fixes/rlimits.c dump_fixes/tty_queues.c dump/plugin.c
-  base/rewind.c dump/shadow.c base/inject.c base/journal.c base/tasks.c base/env.c)
+  dump/restart_block.c dump/shadow.c base/inject.c base/journal.c base/tasks.c base/env.c)
 target_sources(cw_cow PRIVATE base/orphans.c dump_fixes/orphans_dump.c)
 target_sources(cw_cow PRIVATE dump_fixes/unix_peers.c dump_fixes/link_events.c dump_fixes/nccl_zeros.c
   base/nft_tables.c)
@@ -18,7 +18,7 @@ target_link_libraries(cw_adopt PRIVATE ${CMAKE_DL_LIBS})
 install(TARGETS cw_adopt LIBRARY DESTINATION cw_snapshot/native)
 
 # Preloaded into every restoring criu.
-add_library(cw_orphans MODULE restore/orphans_restore.c base/orphans.c base/tasks.c base/env.c)
+add_library(cw_orphans MODULE restore/orphans_restore.c restore/stop_first.c base/orphans.c base/tasks.c base/env.c)
 set_target_properties(cw_orphans PROPERTIES PREFIX "")
 target_link_libraries(cw_orphans PRIVATE ${CMAKE_DL_LIBS})
 add_library(cw_as_user MODULE restore/as_user.c)
@@ -49,8 +49,9 @@ add_library(cw_bind_aside MODULE restore/staged_bind.c)
 set_target_properties(cw_bind_aside PROPERTIES PREFIX "")
 install(TARGETS cw_bind_aside LIBRARY DESTINATION cw_snapshot/native)
 
-add_executable(cw-rewind tools/rewind_stopped.c base/rewind.c)
-install(TARGETS cw-rewind RUNTIME DESTINATION cw_snapshot/native)
+set(CW_RESUME resume/resume.c resume/held.c resume/signals.c resume/calls.c resume/transfers.c resume/continuation.c)
+add_executable(cw-resume tools/resume_stopped.c ${CW_RESUME} base/tasks.c)
+install(TARGETS cw-resume RUNTIME DESTINATION cw_snapshot/native)
 
 add_executable(cw-reopen tools/reopen.c base/inject.c)
 install(TARGETS cw-reopen RUNTIME DESTINATION cw_snapshot/native)
@@ -65,6 +66,6 @@ target_link_libraries(cw-routes PRIVATE ${CMAKE_DL_LIBS})
 install(TARGETS cw-routes RUNTIME DESTINATION cw_snapshot/native)
 
 add_executable(cw-guard guard/guard.c base/connections.c guard/operation_log.c guard/repair.c guard/repair_files.c
-  base/nft_tables.c base/tasks.c base/inject.c base/journal.c)
+  base/nft_tables.c base/tasks.c base/inject.c base/journal.c ${CW_RESUME})
 
 install(TARGETS cw-guard cw-init cw-keeper cw-ranks RUNTIME DESTINATION cw_snapshot/native)

@@ -17,6 +17,9 @@ _NUMBERS = {
     "recvmsg": (47, 212),
     "wait4": (61, 260),
     "waitid": (247, 95),
+    "clone": (56, 220),
+    "vfork": (58, 220),  # aarch64 has only clone
+    "clone3": (435, 435),
     "fcntl": (72, 25),
     "mbind": (237, 235),
     "set_mempolicy": (238, 237),

@@ -29,8 +29,7 @@ class TakeLimits:
     open: timedelta
     """The limit for preparations before the pause, such as starting criu."""
     stop: timedelta
-    """The limit for each attempt to stop the tree."""
-    stop_tries: int
+    """The limit for all threads of the tree to stop."""
     skeleton: timedelta
     shadow: timedelta
     hold: timedelta

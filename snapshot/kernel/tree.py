@@ -2,7 +2,7 @@
 
 Stopping is strictly top-down and resuming leaf-first, so that no parent in the tree ever runs while a child
 is stopped: a shell with job control would report the child as stopped and continue without it (measured: 8 of
-8 tries with another order).
+8 tries with another order). resumer.py hides the stop's other effects from the job.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -19,11 +19,17 @@ from pathlib import Path
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot.kernel import freezer, orphans, procfs
+from cw_snapshot.snapshot.kernel.architecture import call_number
 from cw_snapshot.snapshot.kernel.net import abortive_close
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 
 _POLL = 0.0001
 """Seconds between polls of a task that is about to stop; it takes tens of microseconds."""
+_SLOW_POLL = 0.002
+"""The same for one that has not stopped within `PATIENCE`."""
+PATIENCE = timedelta(milliseconds=200)
+"""How often we look for the reason why a thread has not stopped yet."""
+_FORKS = frozenset(map(call_number, ("vfork", "clone", "clone3")))
 
 _STOPPED_OR_DEAD = "TtZX"
 """The state letters of a thread that runs no more: stopped, traced, zombie and dead."""
@@ -55,16 +61,19 @@ class TreeGoneError(CwError):
 
 
 class StopTimeoutError(CwError):
-    """The job's tasks did not stop within {limit_ms:.0f} ms on any try; the job was resumed at once.
+    """The job's tasks did not stop within {limit_ms:.0f} ms; the job was resumed at once.
 
     Fix: remove the cause that is named for each thread; `ps -L -o tid,stat,wchan PID` shows where each thread
-    waits.
+    waits. For storage that is only slow, raise --max-pause.
     """
 
     code = "stop-timeout"
     exit_code = ExitCode.ABORTED
-    retry = Retry.AT_ONCE
+    retry = Retry.LATER
     blames = Blame.JOB
+
+    may_need_others = False
+    """Whether the late thread may be waiting for one that we have stopped. Only a new try helps then."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,11 +111,8 @@ class Tree:
         return tuple(member for member in self.members if not member.zombie)
 
     @property
-    def stopped_by_us(self) -> frozenset[int]:
-        """The processes that we stopped, as opposed to those that were stopped already, by their pids in
-        their own namespace.
-        """
-        return frozenset(member.ns_pid for member in self.living if member.pid not in self.stopped_before)
+    def living_pids(self) -> list[int]:
+        return [member.pid for member in self.living]
 
 
 def _read_member(pid: int, ns_pids: dict[int, int]) -> TreeProcess | None:
@@ -195,8 +201,6 @@ class _StopAttempt:
         # The progress of the attempt.
         self._orphans: set[int] = set()
         self._orphan_scans = 0
-        self._handled_parents: set[int] = set()
-        """The pids that :meth:`_hide_stop_from` has dealt with."""
         self.members: list[TreeProcess] = []
         self.signalled: list[TreeProcess] = []
         """The processes that we have sent SIGSTOP. The caller resumes them if the attempt fails."""
@@ -252,10 +256,7 @@ class _StopAttempt:
                 self._on_orphan(pid)
             self._orphan_scans += 1
             if self._orphan_scans > _MIN_ORPHAN_SCANS and time.monotonic() > self._deadline:
-                raise StopTimeoutError(
-                    limit_ms=self._limit.total_seconds() * 1e3,
-                    evidence=["helpers of the job keep forking and exiting"],
-                )
+                raise self._timeout(["helpers of the job keep forking and exiting"])
             new_orphans = _existing_members(pids, self._ns_pids)
             if new_orphans:
                 return new_orphans
@@ -272,8 +273,6 @@ class _StopAttempt:
                     self.stopped_before.add(member.pid)
                     self._on_stopped(member.pid)
                     continue
-                if member.pid != self._root.pid:
-                    self._hide_stop_from(stat.ppid)
                 self.signalled.append(member)  # first: an interruption in between must resume it
                 os.kill(member.pid, signal.SIGSTOP)
                 waiting.append(member)
@@ -283,37 +282,49 @@ class _StopAttempt:
         # The lists of threads are complete: a process with a pending signal can't create threads
         # (kernel/fork.c, copy_process).
         running_tids = {member.pid: _threads(member.pid) for member in waiting}
+        poll_seconds = _POLL
+        next_look = time.monotonic() + PATIENCE.total_seconds()
         while True:
             for member in waiting:
                 _drop_stopped_threads(member.pid, running_tids[member.pid])
             waiting = [member for member in waiting if running_tids[member.pid]]
             if not waiting:
                 return
-            if time.monotonic() > self._deadline:
-                frozen = list(freezer.frozen_groups([member.pid for member in waiting]))
-                evidence = [_describe_states(member.pid, explain=not frozen) for member in waiting]
-                evidence += [
-                    f"the cgroup {group.folder} is frozen; `{group.thaw}` thaws it" for group in frozen
-                ]
-                raise StopTimeoutError(limit_ms=self._limit.total_seconds() * 1e3, evidence=evidence)
-            time.sleep(_POLL)
+            if time.monotonic() > min(next_look, self._deadline):
+                self._raise_unless_waiting_helps([member.pid for member in waiting])
+                running_tids |= {member.pid: _stop_again(member.pid) for member in waiting}
+                poll_seconds = _SLOW_POLL
+                next_look = time.monotonic() + PATIENCE.total_seconds()
+            time.sleep(poll_seconds)
 
-    def _hide_stop_from(self, parent: int) -> None:
-        """Keep a stopped parent that reads SIGCHLD from a signalfd from learning that we stop its child.
-
-        util-linux's `script` and `su --pty` react to a stopped child by stopping themselves. They would do so
-        after our SIGCONT, and stay stopped forever. While one SIGCHLD is pending the kernel drops further
-        ones (signal(7)), so we first send the parent one that reports no child. That pending signal is saved
-        in the snapshot, and so hides the child's stop during a restore too.
+    def _raise_unless_waiting_helps(self, pids: list[int]) -> None:
+        """A thread in a request to a slow mount stops once that is answered. Meanwhile the others stay
+        stopped, or they would begin new requests.
         """
-        if parent in self._handled_parents:
-            return
-        self._handled_parents.add(parent)
-        with suppress(ProcessLookupError, ProcessGoneError):
-            # A process that reads a signal from a signalfd keeps that signal blocked.
-            blocks_sigchld = procfs.read_stat(parent).blocked & (1 << (signal.SIGCHLD - 1))
-            if blocks_sigchld:
-                os.kill(parent, signal.SIGCHLD)
+        frozen = list(freezer.frozen_groups(pids))
+        # The child of a vfork may need a lock of a thread that has stopped.
+        is_in_vfork = any(map(_is_in_vfork, pids))
+        if frozen or is_in_vfork or time.monotonic() > self._deadline:
+            evidence = [_describe_states(pid, explain=not frozen) for pid in pids]
+            evidence += [f"the cgroup {group.folder} is frozen; `{group.thaw}` thaws it" for group in frozen]
+            error = self._timeout(evidence)
+            error.may_need_others = is_in_vfork and not frozen
+            raise error
+
+    def _timeout(self, evidence: list[str]) -> StopTimeoutError:
+        return StopTimeoutError(limit_ms=self._limit.total_seconds() * 1e3, evidence=evidence)
+
+
+def _is_in_vfork(pid: int) -> bool:
+    calls = procfs.blocked_calls(pid)
+    return any(number in _FORKS and procfs.thread_state(pid, tid) == "D" for tid, (number, *_) in calls)
+
+
+def _stop_again(pid: int) -> list[int]:
+    """Repeat a SIGSTOP that somebody's SIGCONT may have cancelled, and return the process's threads."""
+    with suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGSTOP)
+    return _threads(pid)
 
 
 def _describe_states(pid: int, *, explain: bool) -> str:
@@ -360,7 +371,7 @@ def stop(
         stopped.
 
     Returns the stopped tree. If a thread does not stop within `limit`, the processes that we stopped are
-    resumed and :class:`StopTimeoutError` is raised; the caller may retry.
+    resumed and :class:`StopTimeoutError` is raised. That happens sooner if waiting would not help.
     """
     attempt = _StopAttempt(before, limit, on_stopped, on_orphan)
     try:
@@ -371,14 +382,18 @@ def stop(
 
 
 def resume(members: Iterable[TreeProcess], stopped_before: frozenset[int] = frozenset()) -> None:
-    """Send SIGCONT to a tree's processes in the reverse order of `members`, which must list parents first, so
-    that children resume first. The pids in `stopped_before`, which were stopped before we stopped the tree,
-    are skipped.
+    """Resume processes that criu has not touched since their stop, or that a `Resumer` has repaired.
+
+    :param members: parents first.
+    :param stopped_before: the pids that were stopped before we stopped the tree. They stay so.
     """
-    for member in reversed(list(members)):
-        if not member.zombie and member.pid not in stopped_before:
-            with suppress(ProcessLookupError):
-                os.kill(member.pid, signal.SIGCONT)
+    # Late: the command that asks agents for a restore resumes nothing, and its start is the job's downtime.
+    from cw_snapshot.snapshot.kernel.resumer import Resumer
+
+    pids = [member.pid for member in members if not member.zombie]
+    if pids:
+        with closing(Resumer()) as resumer:
+            resumer.resume(pids, stopped_before)
 
 
 def kill(members: Iterable[TreeProcess]) -> None:

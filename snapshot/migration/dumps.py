@@ -22,7 +22,7 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.temporary.take import TemporaryFiles
-from cw_snapshot.snapshot.images.edits import repairs, skeleton
+from cw_snapshot.snapshot.images.edits import repairs
 from cw_snapshot.snapshot.images.metadata import describe
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.memory.shadows import vm_flags
@@ -165,8 +165,7 @@ class FinalDump(_MigrationDump):
         return self._namespaces.network()
 
     def dump(self, on_frozen: Callable[[], None]) -> None:
-        """Dump the stopped tree, block the packets of its connections, and set its threads to restart the
-        system calls that the stop interrupted.
+        """Dump the stopped tree, and block the packets of its connections.
 
         :param on_frozen: called as soon as criu has frozen the processes, so that the caller can send their
             pages while the dump goes on.
@@ -182,12 +181,11 @@ class FinalDump(_MigrationDump):
         self.drain.hand_over()
         # We want no shadow, but the tasks must stay frozen. Our plugin in criu keeps them so when a shadow
         # fails. So request one, and tell the plugin to fail it.
-        self._journal.request_shadows([self.tree.root.ns_pid], self._threads, refuse=errno.ECANCELED)
+        self._journal.request_shadows([self.tree.root.ns_pid], refuse=errno.ECANCELED)
         if not self._running_session.accept(self.time_left):
             raise ShadowMakerFailedError(
                 evidence=["criu did not keep the job's processes stopped after the dump"]
             )
-        skeleton.restart_system_calls(self._images, self._journal.restarted_threads())
 
     def _after_freeze(self) -> None:
         super()._after_freeze()
@@ -236,6 +234,7 @@ class FinalDump(_MigrationDump):
         still dropped.
         """
         self._running_session.release(self.time_left)
+        self._repair_calls()
         return PausedTree.of(self.tree, self.time_left(), table=self._table)
 
     def dismiss_guard(self) -> None:

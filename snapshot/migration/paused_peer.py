@@ -6,18 +6,15 @@ afterwards.
 from __future__ import annotations
 
 import os
-import subprocess
 from collections.abc import Collection
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from pathlib import Path
 
-from cw_snapshot._system.launcher import INHERIT, PIPE, HelperMode, HelperProcess
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.timing import PauseTimes, TakeLimits
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.kernel.work_folder import WorkFolder
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree, dismiss_take_guard
-from cw_snapshot.snapshot.native import program
 from cw_snapshot.snapshot.network.tcp.drain import refuse_awaited_by
 from cw_snapshot.snapshot.network.tcp.in_transit import InTransitEnd
 from cw_snapshot.snapshot.process.guard import Guard, claim_tree, stop_guarded
@@ -40,8 +37,6 @@ class PausedPeer:
         self._guard_log = guard_log
         self._work: WorkFolder | None = None
         self._guard: Guard | None = None
-        self._rewinder: HelperProcess | None = None
-        """cw-rewind, which makes the processes whose pids it reads restart their interrupted system calls."""
         self._stopped = False
         self.times = PauseTimes()
 
@@ -52,21 +47,11 @@ class PausedPeer:
         """
         self._tree = trees.find(self._tree.root.pid)
         self._work, self._guard = claim_tree(self._tree, self._name, self._limits.give_up, self._guard_log)
-        self._rewinder = HelperProcess(
-            "cw-rewind", [program("cw-rewind")], HelperMode.SESSION, stdio=(PIPE, INHERIT, INHERIT)
-        )
 
     def stop(self) -> None:
-        """Stop every process of the tree, and set its threads to restart the system calls that this
-        interrupts, as a take does.
-        """
-        assert self._rewinder is not None, "open() comes first"
-        tree = self._tree = stop_guarded(self._tree, self._guard, self._limits, self.times)
+        """Stop every process of the tree."""
+        self._tree = stop_guarded(self._tree, self._guard, self._limits, self.times)
         self._stopped = True
-        with suppress(BrokenPipeError), self._rewinder.stdin as pids:
-            pids.writelines(
-                b"%d\n" % member.pid for member in tree.living if member.pid not in tree.stopped_before
-            )
 
     def check(self, ends: Collection[InTransitEnd]) -> None:
         """Raise `ConnectionInTransitError` if this tree still expects data from one of `ends`: TCP sockets of
@@ -79,8 +64,7 @@ class PausedPeer:
 
         :raises TreeDisturbedError: one of the tree's processes has run or exited during the pause.
         """
-        self._end_rewinder()
-        return PausedTree.of(self._tree, self._limits.stop * self._limits.stop_tries)
+        return PausedTree.of(self._tree, self._limits.stop)
 
     def dismiss_guard(self) -> None:
         """Tell the guard not to resume this tree, so that it stays stopped even if our process dies, until
@@ -96,7 +80,6 @@ class PausedPeer:
         """Remove the temporary folder that was made for pausing this tree, and let go of its guard. The tree
         is neither resumed nor killed.
         """
-        self._end_rewinder()
         if self._work is not None and self._guard is not None:
             self._work.remove()
             self._guard.close()
@@ -105,18 +88,7 @@ class PausedPeer:
     def abort(self) -> None:
         """Resume the tree that was paused for the migration of others, and remove our temporary files."""
         with self._guard.heartbeats() if self._guard else nullcontext():
-            self._end_rewinder()
             ours_to_resume = self._stopped and self._guard is not None and not self._guard.took_over()
             if ours_to_resume:
                 trees.resume(self._tree.members, self._tree.stopped_before)
             self.end()
-
-    def _end_rewinder(self) -> None:
-        rewinder = self._rewinder
-        if rewinder is not None:
-            with rewinder:
-                if self._stopped:
-                    with suppress(subprocess.TimeoutExpired):
-                        rewinder.wait((self._limits.stop * self._limits.stop_tries).total_seconds())
-                rewinder.kill()  # harmless at any instant (native/criu_cow/base/rewind.h)
-            self._rewinder = None

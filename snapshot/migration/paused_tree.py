@@ -16,7 +16,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from functools import partial
@@ -31,6 +31,7 @@ from cw_snapshot.snapshot.kernel.access.credentials import Credentials
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root, as_its_user
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
+from cw_snapshot.snapshot.kernel.resumer import Resumer
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.migration import file_changes
 from cw_snapshot.snapshot.migration.file_changes import CreatedPath
@@ -265,12 +266,12 @@ class PausedTree:
                 lock.release(self.table)
 
     def resume(self) -> None:
-        """Send SIGCONT to the tree's processes, children first."""
+        """Let the tree's processes run."""
         if not self._same_boot():
             return
-        for process in reversed(self.processes):
-            if not process.stays_stopped:
-                process.send(signal.SIGCONT)
+        stopped_before = {process.pid for process in self.processes if process.stays_stopped}
+        with closing(Resumer()) as resumer:
+            resumer.resume(self._living_pids(), stopped_before)
 
     def commit_files(self) -> None:
         """After a migration's commit, remove what the target kept only in case of an abort: the temporary

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Sequence
 from ipaddress import ip_address
 from typing import TYPE_CHECKING
 
-from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
 from cw_snapshot.snapshot.kernel import holders
 from cw_snapshot.snapshot.kernel.net import tcp_diag
 from cw_snapshot.snapshot.network.addresses import unmapped
@@ -53,6 +53,18 @@ def findings(sockets: Sequence[SocketEndsJson]) -> Iterator[Finding]:
                 local.removesuffix(":0"),
                 "restore on the node that has the address, or add the address to this node",
             )
+
+
+def missing_address_findings(addresses: Collection[str]) -> Iterator[Finding]:
+    """Yield a take's warning for each address that a socket has bound with IP_FREEBIND, and that our network
+    namespace lacks. criu sets that option only after it has tried to bind.
+    """
+    for address in sorted(addresses):
+        if _try_bind("tcp", address, 0) == errno.EADDRNOTAVAIL:
+            what = (
+                "the job has bound an address that this machine does not have, so a restore would be refused"
+            )
+            yield Finding(NOT_RESTORABLE, Severity.WARNING, what, address, "add the address to the node")
 
 
 def _needs_free_port(sock: SocketEndsJson) -> bool:

@@ -46,6 +46,7 @@ from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ForeignLinkError, open_path, stat_path
 from cw_snapshot.snapshot.kernel.tree import Tree, root_folder
 from cw_snapshot.snapshot.preflight import access_findings, live_files
+from cw_snapshot.snapshot.preflight.machine.machine_checks import check_forced_writes
 from cw_snapshot.snapshot.runtimes import lookup
 
 _IDLE_SQLITE = "database:idle"
@@ -295,7 +296,12 @@ def check_machine(criu: Criu) -> list[Finding]:
     may be able to.
     """
     incompatibilities = platform_info.check_compatibility(platform_info.describe_machine(criu), criu)
-    return [replace(finding, severity=Severity.WARNING) for finding in incompatibilities]
+    warnings = [replace(finding, severity=Severity.WARNING) for finding in incompatibilities]
+    # A site boots all its nodes alike, so this one keeps `take --stop` from ending the job.
+    forced_writes = check_forced_writes()
+    if forced_writes.severity is not Severity.OK:
+        warnings.append(replace(forced_writes, code=NOT_RESTORABLE, severity=Severity.WARNING))
+    return warnings
 
 
 def predicted_findings(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> list[Finding]:

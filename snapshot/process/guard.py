@@ -352,22 +352,24 @@ def claim_tree(tree: Tree, name: str, give_up: timedelta, log: Path) -> tuple[Wo
 
 
 def stop_guarded(tree: Tree, guard: Guard | None, limits: TakeLimits, times: PauseTimes) -> Tree:
-    """Begin a pause: set the guard's deadlines and stop the tree, in several tries if necessary."""
+    """Begin a pause: set the guard's deadlines and stop the tree. All tries share one time limit."""
     if guard is None or not guard.alive():
         raise NoGuardError(why="it has exited")
-    tries_left = limits.stop_tries
+    deadline = time.monotonic() + limits.stop.total_seconds()
     while True:
         if limits.pause is not None:
             guard.set_deadlines(limits.pause, limits.pause + 2 * limits.give_up)
         times.begin = time.monotonic()
+        time_left = timedelta(seconds=deadline - times.begin)
         try:
-            stopped = trees.stop(tree, limits.stop, guard.record_stopped_before, guard.record_orphan)
-        except trees.StopTimeoutError:
+            stopped = trees.stop(tree, time_left, guard.record_stopped_before, guard.record_orphan)
+        except trees.StopTimeoutError as error:
             guard.raise_if_took_over()
-            tries_left -= 1
-            if not tries_left:
-                raise
-            time.sleep(limits.stop.total_seconds())
+            has_time_for_another = time.monotonic() + 2 * trees.PATIENCE.total_seconds() < deadline
+            if not (error.may_need_others and has_time_for_another):
+                limit_ms = limits.stop.total_seconds() * 1e3
+                raise trees.StopTimeoutError(limit_ms=limit_ms, evidence=error.evidence) from None
+            time.sleep(trees.PATIENCE.total_seconds())
         else:
             times.mark("stopped")
             return stopped

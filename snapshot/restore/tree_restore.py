@@ -8,7 +8,7 @@
     skeleton      criu rebuilds the tree below a new cw-init and waits in post-restore; packets are dropped
     unlock        TCP packets pass again, once the connections' other ends exist
     sinks, fill   pages are written into the stopped processes
-    go            criu detaches and leaves the processes stopped; we send SIGCONT
+    go            criu detaches and leaves the processes stopped; cw-resume lets them run
     release       only if GPUs were used: the job's threads and GPU calls resume
 
 A *sink* is an object into which the caller writes one of the snapshot's streams. To *stage* pages is to load
@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -54,6 +54,7 @@ from cw_snapshot.snapshot.images.metadata.describe import init_variables
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 from cw_snapshot.snapshot.kernel.pagemap import Runs
+from cw_snapshot.snapshot.kernel.resumer import Resumer
 from cw_snapshot.snapshot.kernel.timing import RestoreLimits
 from cw_snapshot.snapshot.kernel.work_folder import WorkFolder
 from cw_snapshot.snapshot.memory.pages import ProcessLayout, ProcessSink
@@ -512,6 +513,8 @@ class TreeRestore:
         restored = stopped_tree(self.launched, self.images, self._limits.go)
         self.notes += posix_locks.reacquire(self.images, restored.living, self._limits.go)
         self.notes += self.tuning.apply(self.launched.init, restored, self._limits.go)
+        with closing(Resumer(self.images)) as resumer:
+            resumer.repair(restored.living_pids, self._stopped_before(restored), is_restored=True)
         return restored
 
     def dismiss_guard(self) -> None:
@@ -538,10 +541,11 @@ class TreeRestore:
         """
 
     def _resume(self, restored: tree.Tree) -> None:
-        stopped_before = {
-            member.pid for member in restored.living if member.ns_pid in self._metadata["stopped_before"]
-        }
-        tree.resume(restored.members, frozenset(stopped_before))
+        tree.resume(restored.members, self._stopped_before(restored))
+
+    def _stopped_before(self, restored: tree.Tree) -> frozenset[int]:
+        ns_pids = self._metadata["stopped_before"]
+        return frozenset(member.pid for member in restored.living if member.ns_pid in ns_pids)
 
     def end(self) -> None:
         """Remove the restore's work files, and leave the job as it is. Until this is called, the guard would

@@ -191,12 +191,7 @@ class GpuTreeTake(TreeTake):
 
             findings += gpu_findings.check_driver()
             findings += self._choose_storage(cuda_pids, contexts)
-            # Without a limit on the pause, the job does not run on, so it writes no page that a shadow
-            # shares.
-            rewritable_bytes = 0 if self._limits.pause is None else job.private_bytes
-            findings += gpu_findings.findings(
-                processes, self._job_gpus, rewritable_bytes, arenas=self.arena_gpus > 0
-            )
+            findings += gpu_findings.findings(processes, self._job_gpus, arenas=self.arena_gpus > 0)
         return sorted(findings, key=lambda finding: -finding.severity)
 
     def _choose_storage(self, cuda_pids: Sequence[int], contexts: Sequence[GpuContext]) -> list[Finding]:
@@ -340,6 +335,8 @@ class GpuTreeTake(TreeTake):
         """
         # The driver frees its copy of the GPU memory, which then lives on in the shadows alone.
         self._shrinking = frozenset(map(int, self._driver.pids))
+        if self._driver.pids:  # a thread has only one tracer
+            self._repair_calls()
         # Let cw-gpu hold the threads again. If that fails, a thread may crash before the GPU memory is back,
         # but the job must resume all the same.
         with suppress(GpuStepFailedError):

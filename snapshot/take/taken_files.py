@@ -69,6 +69,8 @@ _MOST_ENVIRONMENTS = 8
 """How many processes' environments are read. The root's is not enough: a launch script may set variables."""
 _HANDLERS_CARRY_SIZE = 256 << 20
 """The least `carry_size` of a save. The job stays paused anyway."""
+_MIGRATIONS_CARRY_SIZE = 256 << 20
+"""A migration carries large written files too, but only temporary ones. Its target shares all others."""
 
 
 class TakenFiles:
@@ -97,7 +99,11 @@ class TakenFiles:
             carry_size = max(carry_size or 0, _HANDLERS_CARRY_SIZE)
 
         # Each of these handles one kind of file.
-        self._large_files = LargeFiles(root, carry_size or 0)
+        self._large_files = (
+            LargeFiles(root, _MIGRATIONS_CARRY_SIZE, only_temporary=True)
+            if self._migrates
+            else LargeFiles(root, carry_size or 0)
+        )
         self._inputs: OwnInputs | None = None
         """Chooses the inputs that are carried; None in a migration."""
         self._temporary: TemporaryFiles | None = None
@@ -272,7 +278,7 @@ class TakenFiles:
         :param pids: the processes that have the job's memory as it was in the pause.
         """
         temporary = self.temporary
-        streams = temporary.capture(images, pids, in_pause=in_pause)
+        streams = temporary.capture(images, pids, in_pause=in_pause, is_stopped=not self._goes_on)
         needed = required_paths.from_images(images, self._root)
         places = temporary.with_places(needed, self._captured.records)
         self.places = [

@@ -7,7 +7,7 @@ The order keeps the pause short and the snapshot consistent:
     skeleton  criu dumps all but the private pages and waits in post-dump
     shadow    our plugin, a library inside criu, forks a shadow of every process before criu detaches
               (if shadows could exceed a memory limit and harm the job, storing begins here)
-    go        SIGCONT, leaf-first: the pause is over
+    go        cw-resume undoes the stop: the pause is over
     streams   what the repository has to store
     end       shadows and work files are removed
 
@@ -39,11 +39,12 @@ from cw_snapshot.snapshot.files.libraries.budget import BUDGET
 from cw_snapshot.snapshot.files.libraries.take import LibrarySource
 from cw_snapshot.snapshot.files.special import lost_state
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.images.edits import repairs, skeleton
+from cw_snapshot.snapshot.images.edits import repairs
 from cw_snapshot.snapshot.images.metadata import describe
 from cw_snapshot.snapshot.kernel import process_info, procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
+from cw_snapshot.snapshot.kernel.resumer import Resumer
 from cw_snapshot.snapshot.kernel.timing import PauseTimes, TakeLimits
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.kernel.work_folder import WorkFolder
@@ -57,6 +58,7 @@ from cw_snapshot.snapshot.memory.shadows.journal import (
 from cw_snapshot.snapshot.memory.shadows.memory_watch import MemoryWatch
 from cw_snapshot.snapshot.memory.shadows.shadow_pages import ShadowPages, TakeStream, shadow_host_pids
 from cw_snapshot.snapshot.memory.shadows.sources import FileBytes
+from cw_snapshot.snapshot.network import bound_ports
 from cw_snapshot.snapshot.network.tcp.drain import AcceptQueueDrain
 from cw_snapshot.snapshot.network.translation import real_addresses
 from cw_snapshot.snapshot.preflight import restorability
@@ -68,6 +70,7 @@ from cw_snapshot.snapshot.process.guard import Guard, claim_tree, repair_job, st
 from cw_snapshot.snapshot.take.dump_session import DumpSession
 from cw_snapshot.snapshot.take.errors import PauseExceededError, ShadowMakerFailedError, TreeChangedError
 from cw_snapshot.snapshot.take.held_namespaces import HeldNamespaces, container_of, hold_namespaces
+from cw_snapshot.snapshot.take.huge_pages import HugePages
 from cw_snapshot.snapshot.take.taken_files import TakenFiles
 from cw_snapshot.snapshot.take.taken_memory import TakenMemory
 
@@ -136,6 +139,7 @@ class TreeTake:
         # What we begin to read about the job while it still runs.
         self._preflight_codes: set[str] = set()
         self._memory = TakenMemory()
+        self._huge_pages = HugePages()
         self._processes: list[ProcessJson] = []
         self._root_facts: describe.RootProcessInfo | None = None
         goes_on = limits.pause is not None
@@ -151,13 +155,12 @@ class TreeTake:
         self._journal: ShadowJournal | None = None
         self._session: DumpSession | None = None
         self._watch: MemoryWatch | None = None
+        self._resumer: Resumer | None = None
         self.drain = AcceptQueueDrain(self._drain_for, name, limits.open, alone=alone)
         """Holds back new TCP connections, so that the job empties its accept queues: criu can't dump them."""
 
         # The pause.
         self._stopped = False
-        self._threads: list[tuple[int, int]] = []
-        """(pid, tid) of the threads that we have stopped, whose interrupted system calls are restarted."""
         self._plugin_left_changes = False
         self._resumed_by_others: frozenset[int] = frozenset()
         """The pids to which we send no SIGCONT at the end of the pause, because cw-gpu, our helper for the
@@ -210,10 +213,7 @@ class TreeTake:
         with suppress(CwError, PermissionError):  # the findings say why
             self._namespaces = hold_namespaces(self.tree, self.container)
         facts = process_info.gather(self.tree)
-        goes_on = self._limits.pause is not None
-        findings = preflight.check_job(
-            self.tree, facts, self._criu, job, goes_on=goes_on, container=self.container
-        )
+        findings = preflight.check_job(self.tree, facts, self._criu, job, container=self.container)
         self._preflight_codes = {finding.code for finding in findings}
         with suppress(procfs.ProcessGoneError, OSError):  # the findings say why
             self.large_file_bytes = self._files.estimate_copy_bytes(
@@ -238,6 +238,7 @@ class TreeTake:
         self.claim()
         self._pid_namespace = procfs.namespace(self.tree.root.pid, "pid")
         self._images.mkdir(mode=0o700)
+        self._resumer = Resumer(self._images)
         self._inspect_running_job()
         self._start_criu(self._namespaces)
 
@@ -245,6 +246,7 @@ class TreeTake:
         for member in self.tree.living:
             with suppress(procfs.ProcessGoneError):  # jobs have short-lived children
                 self._memory.inspect(member)
+                self._huge_pages.note(member.pid)
                 self._processes.append(describe.process_metadata(member))
         self._root_facts = describe.root_process_info(self.tree.root)
         self._tuning.read_before_pause(self.tree)
@@ -308,12 +310,13 @@ class TreeTake:
         session = self._running_session
         self._files.start_catch_up()
         orphans.write(self._images, self.tree)
+        self._running_resumer.note(self.tree.living_pids, self.tree.stopped_before)
         session.freeze(self._time_left(self._limits.skeleton))
         self.times.mark("frozen")
         self._after_freeze()
         session.dump(self._time_left(self._limits.skeleton))
         self.times.mark("dumped")
-        self._threads = _stopped_threads(self._images, self.tree)
+        _check_same_processes(self._images, self.tree)
         self.drain.check(self._images, self.tree.root.pid)
         self._tuning.read_cpus(self.tree)
         self._read_while_stopped()
@@ -338,6 +341,15 @@ class TreeTake:
         assert self._session is not None, "open() comes first"
         return self._session
 
+    @property
+    def _running_resumer(self) -> Resumer:
+        assert self._resumer is not None, "open() comes first"
+        return self._resumer
+
+    def _repair_calls(self) -> None:
+        """Put back the calls that criu has changed, in a tree that somebody else than :meth:`go` resumes."""
+        self._running_resumer.repair(self.tree.living_pids, self.tree.stopped_before)
+
     def _read_while_stopped(self) -> None:
         self._memory.read_unforked(self.tree, self._images)
         self.notes += repairs.while_stopped(self._images, self._root_dir, self.tree.living)
@@ -355,7 +367,7 @@ class TreeTake:
         # them frozen even if each has got its shadow.
         has_guessed_flags = self._memory.has_guesses
         pids = [member.ns_pid for member in self.tree.living]
-        journal.request_shadows(pids, self._threads, refuse=refusal_errno, hold=has_guessed_flags)
+        journal.request_shadows(pids, refuse=refusal_errno, hold=has_guessed_flags)
 
         def while_frozen() -> None:
             if has_guessed_flags:
@@ -435,7 +447,9 @@ class TreeTake:
         self._stopped = False
         assert guard is not None
         guard.raise_if_took_over()
-        trees.resume(self.tree.members, self.tree.stopped_before | self._resumed_by_others)
+        self._running_resumer.resume(
+            self.tree.living_pids, self.tree.stopped_before | self._resumed_by_others
+        )
         self.times.mark("went")
         self.drain.end()
         guard.record_resumed()
@@ -466,7 +480,6 @@ class TreeTake:
         memory_streams: list[TakeStream] = []
         if not memory_is_handed_out:
             memory_streams = pages.streams(self._memory.tasks, self._images, self._shrinking)
-        skeleton.restart_system_calls(self._images, self._journal.restarted_threads())
         self.notes += repairs.after_pause(self._images)
         self._use_real_addresses()
         return memory_streams + _file_streams(self._images, {**carried, **libraries})
@@ -511,6 +524,10 @@ class TreeTake:
         self.notes += self._files.complete(self._root_facts) + restorability.check_machine(self._criu)
         self.notes += orphan_findings.after_dump(self.tree, self._images)
         self.notes += image_findings.findings(self._images, self._preflight_codes)
+        freely_bound = describe.freely_bound_addresses(self._images)
+        if freely_bound:
+            with self._namespaces.network():
+                self.notes += bound_ports.missing_address_findings(freely_bound)
         metadata = describe.metadata(
             self._images,
             self.tree,
@@ -543,6 +560,9 @@ class TreeTake:
     def end(self) -> None:
         """Remove the shadows and the work files; the job is not touched."""
         self._close()
+        has_run_beside_shadows = self._pages is not None and not self._stopped
+        if has_run_beside_shadows:
+            self._huge_pages.rejoin_in_background()
         if self._work is not None:
             self._work.remove()
             self._work = None
@@ -572,10 +592,6 @@ class TreeTake:
     def _abort_criu(self) -> None:
         if self._session is None or self._guard is None:
             return
-        # Without entries, shadow() has not yet asked the plugin to restart interrupted system calls.
-        # An abort needs that too: some programs, such as script(1), exit at an EINTR.
-        if self._journal is not None and not self._journal.entries():
-            self._journal.request_restarts(self._threads)
         self._session.abort(self._limits.give_up, self._guard.raise_if_took_over)
 
     def _needs_repair(self) -> bool:
@@ -605,7 +621,7 @@ class TreeTake:
     def _close(self) -> None:
         self._namespaces = None
         self._files.close()
-        for part in (self._session, self._pages, self._journal):
+        for part in (self._resumer, self._session, self._pages, self._journal):
             if part is not None:
                 part.close()
         self.drain.end()
@@ -635,16 +651,10 @@ def _file_streams(folder: Path, contents: Mapping[str, FileContents | LibrarySou
     return [TakeStream(name, source, "meta", source.size) for name, source in sources.items()]
 
 
-def _stopped_threads(folder: Path, tree: Tree) -> list[tuple[int, int]]:
-    """Return (pid, tid) of each thread in criu's images, except in processes that were already stopped before
-    the take.
-
-    :raises TreeChangedError: criu has dumped other processes than those that we stopped.
-    """
+def _check_same_processes(folder: Path, tree: Tree) -> None:
+    """:raises TreeChangedError: criu has dumped other processes than those that we stopped."""
     tasks = images.tasks(folder)
     dumped = {task.ns_pid for task in tasks}
     stopped = {member.ns_pid for member in tree.members}
     if dumped != stopped:
         raise TreeChangedError(evidence=[f"stopped: {sorted(stopped)}", f"dumped: {sorted(dumped)}"])
-    stopped_by_us = tree.stopped_by_us
-    return [(task.ns_pid, tid) for task in tasks if task.ns_pid in stopped_by_us for tid in task.threads]

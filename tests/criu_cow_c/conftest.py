@@ -40,7 +40,14 @@ def drivers(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
         "lock": build(
             "lock_driver", folder, "base/nft_tables.c", "base/env.c", options=(*SANITIZERS, *AS_IN_CRIU)
         ),
-        "rewind": build("rewind_driver", folder, "base/rewind.c", "base/journal.c"),
+        "resume": build(
+            "dying",
+            folder,
+            "tools/resume_stopped.c",
+            "base/tasks.c",
+            *(f"resume/{source.name}" for source in (SOURCES / "resume").glob("*.c")),
+            options=(*SANITIZERS, "-Wl,--wrap=ptrace,--wrap=syscall,--wrap=waitid"),
+        ),
         "trap": build("trap_driver", folder, "dump_fixes/pending_trap.c"),
         "vmflags": build(
             "vmflags_driver",

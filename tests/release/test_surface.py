@@ -14,7 +14,10 @@ from tests.support.release.todays_surface import facts
 
 ON_PURPOSE: dict[str, str] = {
     "commands: cw-snapshot recover: --files defaults to rewind": "jobs died at their own later checkpoints",
+    "findings: gpu-memory-tight": "the pause is longer instead, with the warning memory-limit",
+    "findings: memory-headroom": "the same",
     "findings: several-users": "such jobs are taken now",
+    "native: cw-rewind": "only the same build has started it; cw-resume does its work",
     "settings: max_pause defaults to 0:00:05": "it still does for every job that a release could take",
 }
 """What a release had and we do not, with the reason."""

@@ -186,33 +186,6 @@ print(libc.syscall(208, context, 1, 1, ctypes.create_string_buffer(32), None), d
     assert rest(engine) == ["1 ELF"]
 
 
-TRANSFERS = """
-(a, b), (c, d), (_, large), (_, small) = socket.socketpair(), socket.socketpair(), os.pipe(), os.pipe()
-b.send(b'abc'); os.write(small, bytes(libc.fcntl(small, 1032)))
-calls = [
-    lambda: len(a.recv(8, socket.MSG_WAITALL)) < 8,
-    lambda: c.send(bytes(1 << 24)) < 1 << 24,
-    lambda: os.write(large, bytes(1 << 20)) < 1 << 20,
-    lambda: b.recv(8),
-    lambda: os.write(small, b'atomic'),
-]
-short = []
-threads = [threading.Thread(target=lambda call=call: short.append(call()), daemon=True) for call in calls]
-for thread in threads: thread.start()
-"""
-
-
-@pytest.mark.slow
-def test_transfers_that_end_short_are_reported(engine: Engine) -> None:
-    start(engine, TRANSFERS, "for thread in threads[:3]: thread.join()\nprint(short)")
-    root = engine.root("job")
-    eventually("all wait", lambda: sum(call[0] in (1, 44, 45) for _, call in procfs.blocked_calls(root)) == 5)
-    told = evidence(engine.take("job"), "short-transfer")
-    calls = sorted(line.partition(" in ")[2].partition(" ->")[0] for line in told)
-    assert calls == ["recv with MSG_WAITALL on fd 3", "send on fd 5", "write on fd 8"]
-    assert rest(engine) == ["[True, True, True]"]
-
-
 @pytest.fixture
 def overlay(tmp_path: Path) -> Iterator[Path]:
     """An overlay at `an overlay`, whose layers are on a tmpfs at `layers`."""

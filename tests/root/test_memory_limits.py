@@ -6,7 +6,7 @@ import os
 import sys
 import threading
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from pathlib import Path
 
@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.host.thread_priority import yield_to_job
 from cw_snapshot.coordinator.node.phases.take_errors import SnapshotLostError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.memory.shadows.memory_watch import MemoryWatch
+from cw_snapshot.snapshot.preflight.prediction import rewrites
 from tests.support.engine import Engine, alive, eventually, shadows_of
 from tests.support.groups import control_group, inside, limit_memory, memory_used, oom_kills
 from tests.support.take_here import after, take_here
@@ -70,11 +71,61 @@ def read_when_the_shadows_are_gone(monkeypatch: pytest.MonkeyPatch, engine: Engi
     after(monkeypatch, "streams", gone)
 
 
+def expect_no_rewrites(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rewrites, "expected_bytes", lambda *_: 0)
+
+
 def goes_on(engine: Engine) -> None:
     lines = engine.wait_lines("writer", 3)
     assert lines == [str(n) for n in range(len(lines))]
     assert engine.ok("list", "--json").json["snapshots"] == []
     engine.assert_clean()
+
+
+def test_a_job_that_rewrites_its_memory_gets_its_snapshot_well_below_its_limit(
+    engine: Engine, group: Path
+) -> None:
+    writer_at_its_limit(engine, group, 0.6)
+    limit = int(memory_used(group) * 1.6)
+    most_used = 0
+    with ThreadPoolExecutor(1) as pool:
+        take = pool.submit(engine.take, "writer")
+        while not wait([take], 0.005).done:
+            most_used = max(most_used, memory_used(group))
+    (finding,) = (finding for finding in take.result()["findings"] if finding["code"] == "memory-limit")
+    assert str(group) in finding["evidence"]
+    assert most_used < 0.92 * limit
+
+
+def test_a_job_that_rewrites_little_keeps_its_short_pause(engine: Engine, group: Path) -> None:
+    reader = "import os, time; data = os.urandom(160 << 20); print('on', flush=True); time.sleep(600)"
+    engine.job("reader", inside(group, [sys.executable, "-c", reader]))
+    eventually("it has its memory", lambda: engine.log("reader"))
+    limit_memory(group, int(memory_used(group) * 1.25))
+    report = engine.take("reader")
+    assert not report["predicted"].get("read_in_pause_bytes")
+    assert "memory-limit" not in [finding["code"] for finding in report["findings"]]
+
+
+WORKERS = """
+import os, time
+data = bytearray(os.urandom(40 << 20))
+for _ in range(8):
+    if not os.fork(): time.sleep(600)
+data[::4096] = bytes(len(data) // 4096)
+print("on", flush=True)
+time.sleep(600)
+"""
+
+
+def test_stop_spares_a_job_whose_restore_would_exceed_its_limit(engine: Engine, group: Path) -> None:
+    engine.job("workers", inside(group, [sys.executable, "-c", WORKERS]))
+    eventually("it has its workers", lambda: engine.log("workers"))
+    limit_memory(group, 300 * MIB)
+    done = engine.run("take", "workers", "--stop", "--json")
+    assert done.json["code"] == "not-ended"
+    assert "would run out of memory" in done.json["evidence"][0]
+    assert engine.running() == ["workers"]
 
 
 @pytest.mark.slow
@@ -83,9 +134,7 @@ def test_shadows_are_dropped_before_memory_runs_out(
 ) -> None:
     writer_at_its_limit(engine, group)
     read_when_the_shadows_are_gone(monkeypatch, engine)
-    (finding,) = engine.findings("writer")
-    assert (finding["code"], finding["severity"]) == ("memory-headroom", "warning")
-    assert str(group) in finding["evidence"]
+    expect_no_rewrites(monkeypatch)
     slowly = engine.folder / "slowly"
     slowly.touch()  # who watches needs time on a busy machine
     with pytest.raises(SnapshotLostError, match="close to its memory limit") as caught:
@@ -158,6 +207,7 @@ def test_the_kernel_kills_the_shadow_and_not_the_job(
     slowly.touch()  # the job already runs when the watch starts, and the shadow must live until then
     root = engine.root("writer")
     read_when_the_shadows_are_gone(monkeypatch, engine)
+    expect_no_rewrites(monkeypatch)
     monkeypatch.setattr(MemoryWatch, "start", in_place_of_the_watch)
     lost = pytest.raises(SnapshotLostError, match="the kernel killed a shadow")
     with ThreadPoolExecutor(1) as pool, lost as caught:

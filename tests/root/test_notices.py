@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import signal
-import subprocess
 import sys
 import time
 from collections import Counter
@@ -24,17 +23,13 @@ PAGE = Path(__file__).parents[2] / "docs/reference/what-a-job-notices.md"
 WHO = ("leader", "thread")
 
 
-def documented() -> dict[str, str]:
-    """What the page says of each call of tests/support/jobs/blocked.c, by its name there."""
-    found = {}
-    for row in re.findall(r"^\| [^|]+ \| (`[^|]+`) \| ([^|]+) \|$", PAGE.read_text(), re.MULTILINE):
-        for name in re.findall(r"`([^`]+)`", row[0]):
-            found[name] = row[1]
-    return found
+LONG_TIMEOUTS = {"epoll_wait-timed": "epoll_wait", "sigtimedwait": "sigtimedwait", "semtimedop": "semtimedop"}
+"""The calls of tests/support/jobs/blocked.c that end with EINTR, each with its name on the page."""
 
 
-def called(meaning: str) -> set[str]:
-    return {name for name, sees in documented().items() if meaning in sees}
+def test_the_page_names_the_calls_that_are_interrupted() -> None:
+    (row,) = (line for line in PAGE.read_text().splitlines() if "with a timeout above 1 s | EINTR" in line)
+    assert set(LONG_TIMEOUTS.values()) <= set(re.findall(r"`(\w+)`", row))
 
 
 class Return:
@@ -104,13 +99,7 @@ def assert_as_documented(found: list[Return], times: int) -> None:
     """Each call that the page says so of has returned EINTR at each of these times, and no other call
     has; nothing else has returned but what has waited for as long as it wanted to."""
     interrupted = Counter((r.name, r.who) for r in found if r.error == "EINTR")
-    expected = {(name, who) for name in called("EINTR") for who in WHO}
-    assert set(interrupted) <= expected
-    missed = expected - set(interrupted)
-    # Between two short calls there is none: once may have hit that.
-    assert [name for name, _ in missed if times > 1 or not name.endswith("-short")] == []
-    assert {call: n for call, n in interrupted.items() if n != times and "-short" not in call[0]} == {}
-    assert all(n <= times for n in interrupted.values())
+    assert interrupted == {(name, who): times for name in LONG_TIMEOUTS for who in WHO}
     assert [r.name for r in found if r.handlers] == []
     others = [r for r in found if r.error != "EINTR"]
     assert [r.name for r in others if not r.short or not r.timed_out] == []
@@ -122,8 +111,6 @@ def assert_as_documented(found: list[Return], times: int) -> None:
 @pytest.mark.slow
 def test_calls(engine: Engine, built: dict[str, Path]) -> None:
     takes = 100
-    listed = subprocess.run([built["blocked"], "list"], capture_output=True, text=True, check=True)
-    assert sorted(documented()) == sorted(listed.stdout.split())
     calls = Calls(engine, built["blocked"])
     for _ in range(takes):
         calls.take()
@@ -144,30 +131,47 @@ def test_a_take_that_is_aborted_after_the_dump_interrupts_no_more_calls(engine, 
     after(monkeypatch, "skeleton", fail)
     with pytest.raises(Exception, match="after the dump"):
         take_here(engine, "calls")
-    interrupted = {call.name for call in calls.new() if call.error == "EINTR"}
-    assert interrupted and interrupted <= called("EINTR")
+    assert_as_documented(calls.new(), 1)
 
 
 @pytest.mark.slow
-def test_a_handler_of_sigcont(engine: Engine, built: dict[str, Path]) -> None:
-    """It runs once in each process, and what would have been entered anew returns."""
+def test_a_handler_of_sigcont_does_not_run(engine: Engine, built: dict[str, Path]) -> None:
     calls = Calls(engine, built["blocked"], "handler")
-    due = called("EINTR") | called("entered anew")
-    long = {name for name in due if not name.endswith("-short")}
-
-    def assert_due(found: list[Return]) -> None:
-        interrupted = [r for r in found if r.error == "EINTR" and r.name in long]
-        assert {r.name for r in interrupted} == long
-        leaders = Counter(r.name for r in interrupted if r.who == "leader" and r.handlers == 1)
-        assert leaders == dict.fromkeys(long, 1)
-
     calls.new()
     calls.take()
-    assert_due(calls.new())
+    assert_as_documented(calls.new(), 1)
     engine.stop("calls")
     calls.seen = len(engine.log("calls"))
     engine.restore("latest:calls")
-    assert_due(calls.new())
+    assert_as_documented(calls.new(), 1)
+
+
+SLEEPER = """
+import ctypes, sys, time
+libc = ctypes.CDLL(None)
+print("on", flush=True)
+began = time.monotonic()
+result = libc.sleep(8) if sys.argv[1] == "sleep" else libc.poll(None, 0, 8000)
+print(result, time.monotonic() - began, flush=True)
+time.sleep(600)
+"""
+
+
+@pytest.mark.parametrize(("call", "is_restored"), [("poll", False), ("sleep", True)])
+def test_a_main_threads_wait_keeps_its_remaining_time(engine: Engine, call: str, is_restored: bool) -> None:
+    engine.job("sleeper", [sys.executable, "-c", SLEEPER, call])
+    eventually("it waits", lambda: engine.log("sleeper") == ["on"])
+    time.sleep(3)
+    began = time.monotonic()
+    engine.take("sleeper")
+    if is_restored:  # of a wait that the first take has turned into restart_syscall
+        engine.take("sleeper", "--stop")
+        engine.restore("latest:sleeper")
+    our_seconds = time.monotonic() - began
+    eventually("it returns", lambda: len(engine.log("sleeper")) > 1)
+    result, seconds = engine.log("sleeper")[1].split()
+    assert result == "0"
+    assert 8 <= float(seconds) < 8 + 2.5 + (our_seconds if is_restored or our_seconds > 5 else 0)
 
 
 def one_call(engine: Engine, program: Path, name: str, *words: str) -> int:
@@ -186,19 +190,16 @@ def wait_blocked(pid: int, number: str) -> None:
 
 @pytest.mark.slow
 def test_a_parent_in_the_job(engine: Engine, built: dict[str, Path]) -> None:
-    """It is stopped first, so a SIGCHLD waits for it: its handler runs, and its EINTR is due."""
+    """It hears nothing of its child's stop, so only a signal from elsewhere ends its call."""
     one_call(engine, built["blocked"], "epoll_wait", "child")
-    for _ in range(2):
-        before = len(engine.log("one"))
-        engine.take("one")
-        eventually("it returns", lambda before=before: len(engine.log("one")) > before)
-        last = Return(engine.log("one")[-1])
-        assert (last.error, last.handlers > 0) == ("EINTR", True)
+    engine.take("one")
     engine.stop("one")
-    before = len(engine.log("one"))
     engine.restore("latest:one")
-    eventually("it returns", lambda: len(engine.log("one")) > before)
-    assert Return(engine.log("one")[before]).error == "EINTR"
+    wait_blocked(engine.root("one"), "232")
+    assert engine.log("one") == []
+    os.kill(engine.root("one"), signal.SIGUSR1)
+    eventually("it returns", lambda: engine.log("one"))
+    assert [(call.error, call.handlers) for call in returns(engine.log("one"))] == [("EINTR", 1)]
 
 
 @pytest.mark.slow

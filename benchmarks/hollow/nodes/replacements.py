@@ -106,7 +106,12 @@ def _healthy_readings(*_: object) -> dict[str, object]:
 
 def _stand_ins() -> dict[str, object]:
     enough_memory = SimpleNamespace(
-        findings=no_findings, fits_whole=returning(True), read_in_pause_bytes=0, spare_bytes=0
+        findings=no_findings,
+        restore_findings=no_findings,
+        note_shadow_cost=nothing,
+        fits_whole=returning(True),
+        read_in_pause_bytes=0,
+        spare_bytes=0,
     )
     return {
         # What a real node has once, and this process for each node.

@@ -185,7 +185,7 @@ class LateWriter:
 class HollowUpload:
     """Stands in for `TreeUpload`."""
 
-    total = PAGE_SIZE
+    total = page_bytes = PAGE_SIZE
     close = nothing
 
     def __init__(self, take: HollowTake, writer: LateWriter, *_: object) -> None:

@@ -71,6 +71,7 @@ from cw_snapshot.snapshot.criu.session import CriuDiedError
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
+from cw_snapshot.snapshot.memory.shadows.memory_watch import MemoryShortError, ShadowKilledForMemoryError
 from cw_snapshot.snapshot.network.tcp.in_transit import InTransitEnd
 from cw_snapshot.snapshot.preflight import restorability
 from cw_snapshot.snapshot.preflight.job.job_checks import PreflightRefusedError
@@ -80,6 +81,7 @@ from cw_snapshot.snapshot.preflight.prediction.predict import Prediction, TreeSi
 from cw_snapshot.snapshot.preflight.restorability import NEEDS_NODE
 from cw_snapshot.snapshot.take.tree_take import TreeTake
 from cw_snapshot.snapshot.tree_metadata import as_tree_metadata
+from cw_snapshot.storage.format.manifest import ManifestRef
 
 _log = logging.getLogger(__name__)
 
@@ -180,8 +182,6 @@ class TakeParticipant(Participant):
             stop=request.stop,
             gpu_seconds_per_byte=gpu_seconds_per_byte,
         )
-        if self._is_in_cluster:
-            limits = replace(limits, stop_tries=deadlines.stop_tries_in_cluster(self._settings.pause_limit))
         tree_take = self._kind(
             tree,
             criu=find_criu(),
@@ -417,7 +417,7 @@ class TakeParticipant(Participant):
         self._context.stage("pages")
         started_at = runtime.monotonic()
         reported_note_count = len(tree_take.notes)
-        manifest = storage.finish()
+        manifest = self._store_rest(storage)
         tree_take.notes += storage.findings()
         report.findings += tree_take.notes
         report.stats = storage.writer.stats
@@ -434,6 +434,22 @@ class TakeParticipant(Participant):
         if self._sends_outline:
             result["outline"] = self._connections.outline(as_tree_metadata(storage.upload.metadata))
         return result
+
+    def _store_rest(self, storage: TakeStorage) -> ManifestRef:
+        """Store what the pause has not, and learn from that what the job's memory costs."""
+        assert self._budget is not None
+        tree_take = self._tree_take
+        try:
+            manifest = storage.finish()
+        except (MemoryShortError, ShadowKilledForMemoryError):
+            self._budget.note_shadow_cost(None)
+            raise
+        has_run_beside_shadows = not (self._request.stop or self._store_seconds_in_pause)
+        if has_run_beside_shadows:
+            self._budget.note_shadow_cost(tree_take.extra_memory_bytes)
+        page_bytes = storage.upload.page_bytes - storage.writer.stats.zero_bytes
+        tree_take.notes += self._budget.restore_findings(page_bytes)
+        return manifest
 
     def _drain_cache(self) -> take_messages.PacksChecked:
         assert self._storage is not None

@@ -160,6 +160,8 @@ class TreeUpload:
         self._reads: list[Future[None]] = []
         self.metadata: TreeMetadata
         """The tree's, once it is stored."""
+        self.page_bytes = 0
+        """Of :attr:`total`, the bytes of the job's memory."""
         self.total = 0
         """The bytes of memory and files that this take has queued for storing so far; the total for the
         progress display.
@@ -214,6 +216,9 @@ class TreeUpload:
     def _add(self, streams: Sequence[TakeStream]) -> None:
         sizes = [sum(size for _, size in stream.source.runs()) for stream in streams]
         self.total += sum(sizes)
+        self.page_bytes += sum(
+            size for size, stream in zip(sizes, streams, strict=True) if stream.lane != "meta"
+        )
         self._writer.expect((stream.name, stream.source) for stream in streams)
         add = self._writer.add_stream
         for stream, begin in zip(streams, read_offsets(sizes, self._tree), strict=True):

@@ -12,10 +12,22 @@
 #include <sys/uio.h>
 #include <sys/user.h>
 
+/* So many bytes below the stack pointer may be in use. A signal's frame may overwrite the rest at any time. */
+#define CW_RED_ZONE 128
+
+/* The first and last of the kernel's restart codes (include/linux/errno.h), and the one that we give to calls. */
+#define CW_ERESTARTSYS           512
+#define CW_ERESTARTNOHAND        514
+#define CW_ERESTART_RESTARTBLOCK 516
+
 #if defined(__x86_64__)
 
 #define CW_PC(r)     ((r).rip)
+#define CW_SP(r)     ((r).rsp)
 #define CW_RESULT(r) ((r).rax)
+
+/* The ucontext_t of a signal handler that is about to run. */
+#define CW_HANDLERS_CONTEXT(r) ((r).rdx)
 
 /* A word of text with the stub of inject.h at its start: syscall; jmp . */
 #define CW_STUB(word) (((word) & ~0xffffffffull) | 0xfeeb050full)
@@ -82,7 +94,10 @@ static inline long cw_enter_kernel(long number, const long a[6])
 #elif defined(__aarch64__)
 
 #define CW_PC(r)     ((r).pc)
+#define CW_SP(r)     ((r).sp)
 #define CW_RESULT(r) ((r).regs[0])
+
+#define CW_HANDLERS_CONTEXT(r) ((r).sp + sizeof(siginfo_t))
 
 #define CW_STUB(word) 0x14000000d4000001ull /* svc #0; b . */
 

@@ -29,8 +29,6 @@ int cw_journal_map(int fd, struct cw_journal *journal)
 	journal->entry = (struct cw_journal_entry *)(head + 1);
 	journal->bytes = bytes;
 	journal->room = head->room;
-	journal->thread = (struct cw_journal_thread *)(journal->entry + journal->room);
-	journal->thread_room = (bytes - sizeof(*head) - entries) / sizeof(struct cw_journal_thread);
 	return 0;
 }
 
@@ -40,6 +38,5 @@ void cw_journal_unmap(struct cw_journal *journal)
 		munmap(journal->head, journal->bytes);
 	journal->head = NULL;
 	journal->entry = NULL;
-	journal->thread = NULL;
 	journal->bytes = 0;
 }

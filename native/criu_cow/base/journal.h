@@ -49,12 +49,6 @@ enum cw_step {
 	CW_STEP_RESTORE = 6, /* text, mask and registers restored */
 };
 
-/* What has been done to one thread. */
-enum cw_thread_state {
-	CW_THREAD_LEFT = 0,
-	CW_THREAD_ANEW = 1, /* it restarts its system call (rewind.h) */
-};
-
 struct cw_journal_header {
 	uint64_t magic;
 	uint32_t version;
@@ -64,7 +58,7 @@ struct cw_journal_header {
 	uint32_t hold_ms;    /* longest time the plugin may hold the tasks for direct reading */
 	uint32_t fault_step; /* test switch: fail at this step ... */
 	int32_t fault_errno; /* ... with this errno; 0 in production */
-	uint32_t room; /* capacity in entries; the threads follow them */
+	uint32_t room; /* capacity in entries */
 	uint64_t begin_ns; /* CLOCK_MONOTONIC when the plugin began and ended */
 	uint64_t end_ns;
 	uint32_t smaps_made; /* mappings lists given to criu without a page walk ... */
@@ -74,8 +68,7 @@ struct cw_journal_header {
 	char criu_run_id[40]; /* in the name of criu's nftables table; empty = unknown */
 	uint32_t reads_answered; /* the same for reads of the pagemap file, before Linux 6.7 */
 	uint32_t reads_walked;
-	uint32_t threads; /* in use */
-	uint32_t reserved;
+	uint64_t reserved;
 };
 
 struct cw_journal_entry {
@@ -90,27 +83,18 @@ struct cw_journal_entry {
 	uint64_t sigmask;
 	uint64_t clone_ns; /* duration of the copying clone */
 	struct user_regs_struct regs;
-	uint8_t reserved[456 - sizeof(struct user_regs_struct)];
-};
-
-struct cw_journal_thread {
-	int32_t pid; /* its process; both as seen in criu's pid namespace */
-	int32_t tid;
-	int32_t state;
-	uint32_t reserved;
+	uint32_t is_subreaper; /* set before the task gives up that role, which a dirty one must get back */
+	uint8_t reserved[452 - sizeof(struct user_regs_struct)];
 };
 
 _Static_assert(sizeof(struct cw_journal_header) == 136, "journal header layout");
 _Static_assert(sizeof(struct cw_journal_entry) == 512, "journal entry layout");
-_Static_assert(sizeof(struct cw_journal_thread) == 16, "journal thread layout");
 
 struct cw_journal {
 	struct cw_journal_header *head;
 	struct cw_journal_entry *entry;
-	struct cw_journal_thread *thread;
 	size_t bytes;
-	size_t room; /* entries and threads that the file has room for */
-	size_t thread_room;
+	size_t room; /* entries that the file has room for */
 };
 
 /* Map the journal behind fd. Returns 0, or a negative errno: -EINVAL when the file is not a

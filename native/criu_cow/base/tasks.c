@@ -130,7 +130,7 @@ void cw_pids_free(struct cw_pids *list)
 }
 
 /* Children are listed by the thread that made them (proc_pid_children(5)). */
-static int add_children(pid_t pid, struct cw_pids *tree)
+int cw_children(pid_t pid, struct cw_pids *tree)
 {
 	char path[300];
 	int err = 0;
@@ -161,7 +161,7 @@ int cw_tree(pid_t root, struct cw_pids *tree)
 	int err = cw_pids_add(tree, root);
 
 	for (size_t i = 0; !err && i < tree->count; i++)
-		err = add_children(tree->pid[i], tree);
+		err = cw_children(tree->pid[i], tree);
 	return err;
 }
 

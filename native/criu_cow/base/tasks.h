@@ -37,6 +37,9 @@ int cw_pids_add(struct cw_pids *list, pid_t pid);
 int cw_pids_has(const struct cw_pids *list, pid_t pid);
 void cw_pids_free(struct cw_pids *list);
 
+/* Add the children of a process to a list. Returns 0 or -ENOMEM. */
+int cw_children(pid_t pid, struct cw_pids *tree);
+
 /* List root and its descendants, parents before children. Returns 0 or -ENOMEM. */
 int cw_tree(pid_t root, struct cw_pids *tree);
 

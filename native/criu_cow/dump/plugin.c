@@ -1,4 +1,4 @@
-/* The CRIU plugin: its exit hook rewinds interrupted calls and makes the shadows.
+/* The CRIU plugin: its exit hook makes the shadows.
  *
  * criu calls the exit hook after it has answered post-dump and right before it releases the tasks
  * (criu/cr-dump.c, cr_dump_finish): every thread is still seized with its own registers, so nothing can have
@@ -16,7 +16,6 @@
 #include "../base/journal.h"
 #include "mask.h"
 #include "plugin.h"
-#include "../base/rewind.h"
 #include "shadow.h"
 #include "vmflags.h"
 
@@ -82,11 +81,8 @@ static void plugin_exit(int stage, int ret)
 		return;
 	if (!ret && journal.head->decision != CW_DECISION_NONE) {
 		journal.head->phase = CW_PHASE_MAKING;
-		cw_rewind(&journal);
 		if (cw_shadows_make(&journal) || journal.head->decision == CW_DECISION_MAKE_AND_HOLD)
 			hold_for_reading();
-	} else if (!ret) {
-		cw_rewind(&journal); /* a refused dump has interrupted the same calls */
 	}
 	journal.head->smaps_made = cw_vmflags_stats.made;
 	journal.head->smaps_real = cw_vmflags_stats.real;

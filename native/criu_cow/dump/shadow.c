@@ -8,6 +8,7 @@
  *    and the name cw-shadow. From outside: oom_score_adj 1000.
  * 4. In the middle exit, and in the task wait4(middle, __WALL). No child and no zombie is left, and the
  *    shadow has become a child of cw-init.
+ *    A subreaper in the job would adopt it instead, and see it die. So each gives up that role until step 5.
  * 5. The task's text, registers and mask are put back, and the shadow's text.
  */
 #define _GNU_SOURCE
@@ -136,9 +137,39 @@ static int prepare(struct cw_journal_entry *e)
 	return ptrace(PTRACE_POKETEXT, e->pid, e->stub_addr, stub) ? errno : 0;
 }
 
+static int prctl_in_task(const struct cw_journal_entry *e, uint64_t option, uint64_t argument)
+{
+	struct cw_call call = { .pid = e->pid, .nr = SYS_prctl, .arg = { option, argument } };
+	int err = cw_call_run(&call, &e->regs, e->stub_addr);
+
+	return err ? -err : (int)-call.ret;
+}
+
+/* Only the task itself can tell whether it is a subreaper, and only through its memory. */
+static int suspend_subreaper(struct cw_journal_entry *e)
+{
+	uint64_t scratch = (CW_SP(e->regs) - CW_RED_ZONE - sizeof(long)) & -sizeof(long);
+
+	errno = 0;
+	long word = ptrace(PTRACE_PEEKDATA, e->pid, scratch, NULL);
+	if (errno || prctl_in_task(e, PR_GET_CHILD_SUBREAPER, scratch))
+		return 0; /* its stack is full; a shadow is worth more than that doubt */
+	int is_subreaper = (int)ptrace(PTRACE_PEEKDATA, e->pid, scratch, NULL) == 1;
+	ptrace(PTRACE_POKEDATA, e->pid, scratch, word);
+	if (!is_subreaper)
+		return 0;
+	__atomic_store_n(&e->is_subreaper, 1, __ATOMIC_RELEASE);
+	return prctl_in_task(e, PR_SET_CHILD_SUBREAPER, 0);
+}
+
 static void restore_task(struct cw_journal_entry *e)
 {
 	if (e->state == CW_STATE_DIRTY) {
+		int err = e->is_subreaper ? prctl_in_task(e, PR_SET_CHILD_SUBREAPER, 1) : 0;
+		if (err && err != ESRCH) {
+			fail(e, CW_STEP_RESTORE, err);
+			return;
+		}
 		/* A task killed meanwhile needs no repair. */
 		if ((ptrace(PTRACE_POKETEXT, e->pid, e->stub_addr, e->text_word) && errno != ESRCH) ||
 		    (cw_set_regs(e->pid, &e->regs) && errno != ESRCH) ||
@@ -292,6 +323,8 @@ unsigned cw_shadows_make(struct cw_journal *j)
 	FOR_EACH (w)
 		if (proceed(j, w, CW_STEP_PREPARE)) {
 			int err = prepare(w->e);
+			if (!err)
+				err = suspend_subreaper(w->e);
 			if (err)
 				fail(w->e, CW_STEP_PREPARE, err);
 			else if (w->e->pid == 1)

@@ -24,8 +24,8 @@
  * 2. It locks the work folder, so that nobody else repairs at the same time.
  * 3. In a take, it waits until criu has aborted. After `give-up` it kills criu, and the job may be harmed.
  * 4. It kills the shadows, and repairs the modified tasks from the journal (base/journal.h).
- * 5. It deletes `inet CRIU-<id>`, takes sockets out of repair mode, removes `link_remap.*`, and sends SIGCONT, leaves
- *    first.
+ * 5. It deletes `inet CRIU-<id>`, takes sockets out of repair mode, removes `link_remap.*`, and resumes the tree
+ *    (resume/resume.h).
  * 6. In a restore, unless `went`, it kills the new cw-init. In a migration the tree's sockets close without a packet.
  * 7. Only now does it write to disk, since the disk may be what hangs. criu's log and `guard.log` go to the
  *    operation's folder.
@@ -35,6 +35,7 @@
 #include "operation_log.h"
 #include "repair.h"
 #include "../base/nft_tables.h"
+#include "../resume/resume.h"
 
 #include <errno.h>
 #include <fcntl.h>
@@ -50,6 +51,7 @@
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
+#include <sys/wait.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -61,6 +63,7 @@ enum owner_state { DONE, GONE, LATE, SILENT };
 /* Timing of the checks on the owner process during an overlong pause. A brief stop may only mean that it is being
  * traced. */
 enum { POLL_MS = 50, STOPPED_MS = 200, SILENT_MS = 1000 };
+enum { RESUME_SECONDS = 10 };
 
 static int64_t now_ms(void)
 {
@@ -243,16 +246,37 @@ static void delete_table(const struct cw_operation *op, const char *id)
 		delete_named(op, name);
 }
 
-static void resume_tree(const struct cw_operation *op, const struct cw_pids *tree)
+/* In a child, which may be killed or may hang without ending the repair. Returns whether it has succeeded. */
+static int resume_in_child(const char *folder, const struct cw_operation *op, const struct cw_pids *tree)
+{
+	char notes[PATH_MAX], journals[PATH_MAX];
+	struct cw_resume_order order = { CW_RESUME_CONTINUE, *tree, op->stopped_before, notes, journals };
+	int status;
+
+	snprintf(notes, sizeof(notes), "%s/images/calls.img", folder);
+	snprintf(journals, sizeof(journals), "%s/..", folder);
+	pid_t child = fork();
+	if (!child) {
+		alarm(RESUME_SECONDS);
+		_exit(cw_resume(&order) ? FAILED : OK);
+	}
+	return child > 0 && waitpid(child, &status, 0) == child && !status;
+}
+
+static void resume_tree(const char *folder, const struct cw_operation *op, const struct cw_pids *tree)
 {
 	struct cw_stat stat;
 
-	for (size_t i = tree->count; i-- > 0;) {
-		if (cw_operation_stopped_before(op, tree->pid[i]) || cw_stat(tree->pid[i], &stat))
-			continue;
-		if (stat.state == 'T' && !kill(tree->pid[i], SIGCONT))
+	for (size_t i = tree->count; i-- > 0;)
+		if (!cw_operation_stopped_before(op, tree->pid[i]) && !cw_stat(tree->pid[i], &stat) && stat.state == 'T')
 			printf("continued %d\n", tree->pid[i]);
-	}
+	/* The second try repairs what the death of the first has left. */
+	if (resume_in_child(folder, op, tree) || resume_in_child(folder, op, tree))
+		return;
+	printf("could not hide the stop from the job; sending SIGCONT\n");
+	for (size_t i = tree->count; i-- > 0;)
+		if (!cw_operation_stopped_before(op, tree->pid[i]))
+			kill(tree->pid[i], SIGCONT);
 }
 
 /* Returns whether a task could not be repaired. */
@@ -291,7 +315,7 @@ static int repair_take(const char *folder, struct cw_operation *op)
 			harmed = 1;
 		harmed |= cw_repair_sve(folder, &tree) < 0;
 		cw_remove_link_remaps(&tree);
-		resume_tree(op, &tree);
+		resume_tree(folder, op, &tree);
 	}
 	cw_pids_free(&tree);
 	return harmed && lives ? HARMED : OK;

@@ -12,6 +12,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/prctl.h>
 #include <sys/ptrace.h>
 #include <sys/syscall.h>
 #include <sys/wait.h>
@@ -141,18 +142,23 @@ static void kill_copies(struct copy_search *search)
 
 /* -- tasks ----------------------------------------------------------------------------- */
 
-static int reap(pid_t pid, const struct cw_journal_entry *entry, pid_t child)
+static int call_in_task(const struct cw_journal_entry *entry, struct cw_call call)
 {
 	uint64_t all = ~0ull, stub = CW_STUB(entry->text_word);
-	struct cw_call call = { .pid = pid, .nr = SYS_wait4, .arg = { (uint64_t)child, 0, __WALL | WNOHANG } };
+	pid_t pid = call.pid;
 
-	if (!child)
-		return 0;
 	if (ptrace(PTRACE_SETOPTIONS, pid, NULL, CW_INJECT_OPTIONS) ||
 	    ptrace(PTRACE_SETSIGMASK, pid, (void *)sizeof(all), &all) ||
 	    ptrace(PTRACE_POKEDATA, pid, (void *)entry->stub_addr, (void *)stub))
 		return -errno;
 	return cw_call_run(&call, &entry->regs, entry->stub_addr);
+}
+
+static int reap(pid_t pid, const struct cw_journal_entry *entry, pid_t child)
+{
+	struct cw_call call = { .pid = pid, .nr = SYS_wait4, .arg = { (uint64_t)child, 0, __WALL | WNOHANG } };
+
+	return child ? call_in_task(entry, call) : 0;
 }
 
 /* Let a task reap the dead copies, for which the job would never wait: its middle, and as pid 1 of a container
@@ -176,8 +182,11 @@ static int hold(pid_t pid)
 
 static int restore_task(pid_t pid, struct cw_journal_entry *entry, const struct copy_search *search)
 {
+	struct cw_call adopt_orphans = { .pid = pid, .nr = SYS_prctl, .arg = { PR_SET_CHILD_SUBREAPER, 1 } };
 	int err = reap_copies(pid, entry, search);
 
+	if (!err && entry->is_subreaper)
+		err = call_in_task(entry, adopt_orphans);
 	if (ptrace(PTRACE_POKEDATA, pid, (void *)entry->stub_addr, (void *)entry->text_word) ||
 	    cw_set_regs(pid, &entry->regs) ||
 	    ptrace(PTRACE_SETSIGMASK, pid, (void *)sizeof(entry->sigmask), &entry->sigmask))

@@ -1,7 +1,8 @@
-"""Repairs the timer descriptors in criu's images that criu would restore incorrectly."""
+"""Repairs the timers in criu's images that criu would restore incorrectly."""
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
@@ -11,18 +12,37 @@ from cw_snapshot.snapshot.findings import Finding
 # linux/timerfd.h
 _ABSOLUTE = 1
 _CANCEL_ON_SET = 2
+# asm-generic/siginfo.h
+_SIGEV_NONE = 1
+_SIGEV_THREAD_ID = 4
 
 
 def patch_images(folder: Path) -> list[Finding]:
     """Repair the timerfds in criu's images in `folder` that would be restored disarmed or would fire early;
-    see :func:`patch_timer`. The list of findings that it returns is always empty.
+    see :func:`patch_timer`. Also repair POSIX timers of ended threads.
+    The list of findings that it returns is always empty.
     """
     path = folder / "files.img"
     entries = images.load(path, "fdinfo", "file_entry")
     patched = [patch_timer(entry.tfd) for entry in entries if entry.HasField("tfd")]
     if any(patched):
         images.store(path, entries)
+    for task in images.tasks(folder):
+        _silence_orphaned_timers(folder / f"core-{task.ns_pid}.img", task.threads)
     return []
+
+
+def _silence_orphaned_timers(path: Path, threads: Collection[int]) -> None:
+    """A timer whose thread has ended still counts, but signals nobody. criu names that thread all the same,
+    and its restore then fails in timer_create (criu issue 2996).
+    """
+    (core,) = images.load(path, "core", "core_entry")
+    timers = (timer for timer in core.tc.timers.posix if timer.it_sigev_notify & _SIGEV_THREAD_ID)
+    orphaned = [timer for timer in timers if timer.notify_thread_id not in threads]
+    for timer in orphaned:
+        timer.it_sigev_notify = _SIGEV_NONE
+    if orphaned:
+        images.store(path, [core])
 
 
 def patch_timer(timer: Any) -> bool:

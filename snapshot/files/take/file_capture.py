@@ -4,7 +4,8 @@ A restore needs a copy of a file to put it back, and a digest to tell whether it
 be short, so a take has three steps. A file gets the first of these treatments that fits it:
 
 1. :func:`capture_in_pause` copies the files that the job can write: all on a tmpfs, and others within size
-   limits (:mod:`.copy_selection`).
+   limits (:mod:`.copy_selection`). It also copies those of step 2 that are on a tmpfs, where no mtime can
+   prove a later copy current.
 2. :func:`capture_after_pause` runs right after the pause.
    - It copies what may be gone at a restore: our own binaries, temporary files, and read-only files that the
      job may delete (its "own inputs", :mod:`.own_inputs`).
@@ -195,7 +196,13 @@ def capture_in_pause(
     large = large or LargeFiles(root)
     records = files.records_with_stat()
     tmpfs_devices = tmpfs_below(root)
-    for record in copy_selection.small_files(records, tmpfs_devices) + large.choose(records, tmpfs_devices):
+    to_copy = copy_selection.small_files(records, tmpfs_devices) + large.choose(records, tmpfs_devices)
+    written = {record.path for record in records if record.writable}
+    read_only = [record for record in records if record.path not in written]
+    if any(record.dev in tmpfs_devices for record in read_only):
+        vanishing = copied_after_pause(read_only, inputs)
+        to_copy += [record for record in vanishing if _may_change_unnoticed(record, tmpfs_devices)]
+    for record in to_copy:
         check_deadline = partial(_check_deadline, left, record.path)
         check_deadline()
         with suppress(OSError), open_path(record.path, root) as file:  # on NFS root may be nobody
@@ -212,6 +219,11 @@ def capture_in_pause(
         to_copy_later = copied_after_pause(files.records_with_stat(), inputs)[:_HELD_FILES]
         held = _hold_open(to_copy_later, root, holding)
     return CapturedFiles(files.records(), files.copies, held)
+
+
+def _may_change_unnoticed(record: FileRecord, tmpfs_devices: Collection[int]) -> bool:
+    """On a tmpfs, a write through a mapping need not set the mtime. Nobody writes so to a loaded library."""
+    return record.dev in tmpfs_devices and not (record.build_id or record.is_own_binary)
 
 
 def _mark_settled(files: FileTable, large: LargeFiles) -> None:
@@ -307,7 +319,10 @@ def capture_after_pause(
 
 def _copy_vanishing(files: FileTable, root: Root, held: Mapping[str, Path], inputs: OwnInputs | None) -> None:
     """Copy the files that :func:`copied_after_pause` chooses, unless they change before or while we read."""
+    tmpfs_devices = tmpfs_below(root)
     for record in copied_after_pause(files.records(), inputs):
+        if _may_change_unnoticed(record, tmpfs_devices):
+            continue
         with suppress(OSError), ExitStack() as stack:
             path = held.get(record.path)
             if path is None:
@@ -332,7 +347,7 @@ def complete_from_precopy(
     unchanged_records = list[FileRecord]()
     for path, group in group_by_path(captured.records).items():
         current = primary_record(group)
-        previous = None if current.writable else precopied.get(path)
+        previous = None if current.writable or current.carried else precopied.get(path)
         if previous is not None and _version(current) == _version(previous):
             unchanged_records += (
                 replace(previous, id=record.id, flags=record.flags, pos=record.pos) for record in group

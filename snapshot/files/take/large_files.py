@@ -43,10 +43,12 @@ class LargeFiles:
     make that copy faster. Call the methods in the order they are defined.
 
     :param carry_size: the limit on their total size, in bytes.
+    :param only_temporary: leave out the files that are not in a temporary folder.
     """
 
-    def __init__(self, root: Root, carry_size: int = 0) -> None:
+    def __init__(self, root: Root, carry_size: int = 0, *, only_temporary: bool = False) -> None:
         self._root = root
+        self._only_temporary = only_temporary
         self._budget = copy_budget(carry_size) if carry_size else 0
         self._expected: list[FileRecord] = []
         self._buffers: dict[str, memoryview] = {}
@@ -93,6 +95,8 @@ class LargeFiles:
         """
         if not self._budget:
             return []
+        if self._only_temporary:
+            records = [record for record in records if record.volatile]
         return copy_selection.large_files_to_copy(records, in_memory, self.outputs, self._budget)
 
     def buffer_for(self, path: str) -> memoryview | None:

@@ -50,6 +50,10 @@ class TemporaryCopies:
         current = {entry.path: self._copies[entry.path] for entry in entries if self.has(entry)}
         self._copies = {path: copy for path, copy in current.items() if copy.is_settled}
 
+    def drop(self, paths: Iterable[str]) -> None:
+        for path in paths:
+            self._copies.pop(path, None)
+
     def read(self, entry: ListedEntry) -> bool:
         """Copy a file, unless it has changed since it was listed, and return whether that worked. Call it
         with its user's credentials.
@@ -67,9 +71,14 @@ class TemporaryCopies:
                     return False
                 contents = FileContents.read(file.path, entry.stat.st_size)
                 if _version(os.fstat(file.fd)) == version:
-                    self._copies[entry.path] = _TemporaryCopy(version, contents, is_settled)
+                    if not self._is_packed(entry, contents):  # or a migration would send it again
+                        self._copies[entry.path] = _TemporaryCopy(version, contents, is_settled)
                     return True
         return False
+
+    def _is_packed(self, entry: ListedEntry, contents: FileContents) -> bool:
+        record = self._copies[entry.path].record if self.has(entry) else None
+        return record is not None and record.digest == contents.digest()
 
     def pack(self, entries: Collection[ListedEntry]) -> tuple[list[FileRecord], dict[str, FileContents]]:
         """Put the copies of these files into streams (the named blobs of a snapshot). Returns the files'

@@ -1,4 +1,4 @@
-"""A take's warnings about temporary files that a restore may lack, or get with other contents."""
+"""A take's warnings about temporary files that a restore may lack."""
 
 from __future__ import annotations
 
@@ -13,8 +13,6 @@ from cw_snapshot.snapshot.files.temporary.listing import ListedEntry
 from cw_snapshot.snapshot.files.temporary.locations import SHARED_MEMORY
 from cw_snapshot.snapshot.files.temporary.ownership import TemporaryFileOwnership
 from cw_snapshot.snapshot.files.temporary.selection import (
-    IN_PAUSE_BYTES,
-    IN_PAUSE_FILES,
     MOST_BYTES,
     is_dispensable,
 )
@@ -34,13 +32,6 @@ _MAYBE_LACKING = replace(
     what="temporary files that may be the job's are left behind",
     fix="give the job a TMPDIR of its own: `export TMPDIR=$(mktemp -d)` in its script",
 )
-_MAYBE_STALE = replace(
-    _LACKING,
-    what="closed files in /dev/shm are copied outside the pause, so their copies are wrong if the job writes "
-    "them through a mapping during the take",
-    fix=f"the pause copies {IN_PAUSE_FILES} files and {IN_PAUSE_BYTES >> 20} MiB. Have the job keep such "
-    "files mapped, or keep them on a disk",
-)
 _NOT_REMADE = replace(
     _LACKING,
     what="the job's user could not make its TMPDIR again, so a restore needs that folder",
@@ -59,12 +50,6 @@ def left_behind(unstored: Iterable[ListedEntry], unfinished: dict[str, str]) -> 
         top: "not all could be listed" for path, top in unfinished.items() if not is_dispensable(path)
     }
     return [replace(_LACKING, evidence=f"{top}: {reasons[top]}") for top in sorted(reasons)[:_MOST_WARNINGS]]
-
-
-def maybe_stale(entries: Iterable[ListedEntry]) -> list[Finding]:
-    """Return a warning for each of the job's outermost entries that has one of these files."""
-    tops = {entry.top for entry in entries}
-    return [replace(_MAYBE_STALE, evidence=top) for top in sorted(tops)[:_MOST_WARNINGS]]
 
 
 def doubts(

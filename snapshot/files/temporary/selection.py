@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import stat
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
-from cw_snapshot.snapshot.files.records import is_within
 from cw_snapshot.snapshot.files.temporary.listing import ListedEntry
-from cw_snapshot.snapshot.files.temporary.locations import SHARED_MEMORY
 from cw_snapshot.snapshot.files.temporary.ownership import COMPILE_CACHE
 
 MOST_BYTES = 256 << 20
@@ -20,12 +18,12 @@ def is_dispensable(path: str) -> bool:
     return bool(COMPILE_CACHE.match(path)) and not path.endswith(".h")
 
 
-def may_change_unnoticed(entry: ListedEntry) -> bool:
-    """Return whether only a copy made in the pause is sure to be right. In /dev/shm, a write through a
-    mapping need not change a file's times.
+def may_change_unnoticed(entry: ListedEntry, tmpfs_devices: Container[int]) -> bool:
+    """Return whether only a copy made in the pause is sure to be right. On a tmpfs, a write through a mapping
+    need not change a file's times.
     """
     can_be_mapped = stat.S_ISREG(entry.stat.st_mode) and entry.stat.st_size > 0
-    return can_be_mapped and is_within(entry.path, SHARED_MEMORY)
+    return can_be_mapped and entry.stat.st_dev in tmpfs_devices
 
 
 def fitting_the_pause(entries: Iterable[ListedEntry]) -> list[ListedEntry]:

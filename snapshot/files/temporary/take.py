@@ -7,9 +7,11 @@ job's "own" (:mod:`.ownership`).
 
 1. While the job runs, `survey` finds its files, and `prefetch` copies them.
 2. In the pause, `start_listing` lists the folders again, beside criu's dump. `at_stop` then copies what has
-   changed, what is in /dev/shm, and the new candidates.
+   changed, what is on a tmpfs, and the new candidates.
 3. After the pause, `capture` searches the shadows, pipes and sockets for the names of those candidates. It
    packs the copies of the job's own files into streams, and omits the others.
+
+Invariant: a copy is stored only if it was made from the stopped job, or if the file's times prove it current.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 from cw_snapshot.snapshot.files.container import areas
 from cw_snapshot.snapshot.files.container.changes_format import SET_ID
-from cw_snapshot.snapshot.files.contents import FileContents
+from cw_snapshot.snapshot.files.contents import FileContents, tmpfs_below
 from cw_snapshot.snapshot.files.records import FileRecord, is_volatile, is_within
 from cw_snapshot.snapshot.files.take.file_capture import PauseSpentError
 from cw_snapshot.snapshot.files.take.large_files import copy_budget
@@ -42,7 +44,7 @@ from cw_snapshot.snapshot.files.take.required_paths import (
 )
 from cw_snapshot.snapshot.files.temporary import left_files, listing, memory_search
 from cw_snapshot.snapshot.files.temporary.copies import TemporaryCopies
-from cw_snapshot.snapshot.files.temporary.findings import doubts, left_behind, maybe_stale
+from cw_snapshot.snapshot.files.temporary.findings import doubts, left_behind
 from cw_snapshot.snapshot.files.temporary.listing import ListedEntry, TemporaryListing
 from cw_snapshot.snapshot.files.temporary.locations import environment_of, locations_of
 from cw_snapshot.snapshot.files.temporary.ownership import COMPILE_CACHE, TemporaryFileOwnership
@@ -99,6 +101,7 @@ class TemporaryFiles:
         self.tmpdirs = self._ownership.tmpdirs
         """The job's TMPDIRs, and after :meth:`add_scratch` its scratch files and folders."""
         self._copies = TemporaryCopies(root)
+        self._may_change_unnoticed = partial(may_change_unnoticed, tmpfs_devices=tmpfs_below(root))
         self._listing = TemporaryListing()
         self._listing_done: Future[None] | None = None
         self._read_in_pause: set[str] = set()
@@ -154,9 +157,7 @@ class TemporaryFiles:
         self.access.call(find_candidates)
         self._ownership.search(pids, memory_search.BUDGET_BYTES, is_stopped=False)
         self.access.call(self._update_listing)
-        chosen = self._choose_files()
-        expected_in_pause = fitting_the_pause(filter(may_change_unnoticed, chosen))
-        self._record_outcome(chosen, {entry.path for entry in expected_in_pause})
+        self._record_outcome(self._choose_files())
 
     def prefetch(self) -> None:
         self._copies.drop_outdated(self._listing.entries.values())
@@ -188,14 +189,19 @@ class TemporaryFiles:
         self._copies.drop_outdated(files)
         job_files = self._choose_files()
         candidates = [entry for entry in files if not self._ownership.is_own(entry.path)]
-        to_store = job_files + candidates
-        to_copy = [entry for entry in to_store if may_change_unnoticed(entry) or not self._copies.has(entry)]
+        # No later copy of these could be trusted, so the pause's limits don't apply to them.
+        on_tmpfs = list(filter(self._may_change_unnoticed, job_files))
+        urgent = {entry.path: entry for entry in on_tmpfs if not is_dispensable(entry.path)}
+        others = [
+            entry
+            for entry in job_files + candidates
+            if entry.path not in urgent and (self._may_change_unnoticed(entry) or not self._copies.has(entry))
+        ]
+        to_copy = [*urgent.values(), *fitting_the_pause(others)]
         self._read_in_pause = set()
 
         def copy() -> None:
-            # Files that have no copy yet come first.
-            by_urgency = sorted(to_copy, key=self._copies.has)
-            for entry in fitting_the_pause(by_urgency):
+            for entry in to_copy:
                 if not left():
                     raise PauseSpentError(path=entry.path)
                 if self._copies.read(entry):
@@ -206,11 +212,14 @@ class TemporaryFiles:
 
     # -- after the pause ----------------------------------------------------------------
 
-    def capture(self, images: Path, pids: Collection[int], *, in_pause: bool) -> dict[str, FileContents]:
+    def capture(
+        self, images: Path, pids: Collection[int], *, in_pause: bool, is_stopped: bool = False
+    ) -> dict[str, FileContents]:
         """Return the streams with the job's closed files, by their names.
 
         :param pids: the processes that have the job's memory as it was in the pause.
         :param in_pause: the job waits for this, as in a migration, so less is searched.
+        :param is_stopped: the job has not run since the pause began, as with `take --stop`.
         """
         for path in self._held:
             self._ownership.candidates.pop(path, None)
@@ -220,9 +229,11 @@ class TemporaryFiles:
             budget = _SEARCH_IN_PAUSE_BYTES if in_pause else memory_search.BUDGET_BYTES
             self._ownership.search(pids, budget, is_stopped=True, queued=queued)
         chosen = self._choose_files()
-        self._copy_missing(chosen)
+        unproven = {entry.path for entry in filter(self._may_change_unnoticed, chosen)} - self._read_in_pause
+        self._copies.drop(unproven)
+        self._copy_missing(entry for entry in chosen if in_pause or is_stopped or entry.path not in unproven)
         copied = list(filter(self._copies.has, chosen))
-        self._record_outcome(copied, self._read_in_pause)
+        self._record_outcome(copied)
         self._records, streams = self._copies.pack(copied)
         if copied:
             left_files.remember(self._uid, self._began_ms, (entry.stat for entry in copied))
@@ -313,7 +324,7 @@ class TemporaryFiles:
         if missing:
             self.access.call(read)
 
-    def _record_outcome(self, stored: Sequence[ListedEntry], read_in_pause: Collection[str]) -> None:
+    def _record_outcome(self, stored: Sequence[ListedEntry]) -> None:
         """Note the folders and the findings of a snapshot that has these closed files."""
         is_own = self._ownership.is_own
         self._stored = {entry.path for entry in stored}
@@ -325,11 +336,6 @@ class TemporaryFiles:
         self._places = find_places(
             self._ownership, self._listing.entries.values(), stored, lost_count, self._root
         )
-        unproven = [
-            entry for entry in stored if may_change_unnoticed(entry) and entry.path not in read_in_pause
-        ]
-        self.findings = (
-            left_behind(unstored, unfinished)
-            + maybe_stale(unproven)
-            + doubts(self._ownership, self._argument_paths, self._held, self.access)
+        self.findings = left_behind(unstored, unfinished) + doubts(
+            self._ownership, self._argument_paths, self._held, self.access
         )

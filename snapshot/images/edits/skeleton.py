@@ -4,7 +4,6 @@ dumped.
 
 from __future__ import annotations
 
-import errno
 import os
 import shutil
 from collections.abc import Collection, Mapping
@@ -14,7 +13,7 @@ from pathlib import Path
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Retry
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.criu.images import DumpedTask, ImageDamagedError
+from cw_snapshot.snapshot.criu.images import DumpedTask
 from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.memory import family_images
 from cw_snapshot.snapshot.memory.pages import PreservedRange, ProcessLayout
@@ -28,7 +27,6 @@ _PROCFS = 2
 """The `remap_type` by which criu's images mark an open /proc file of a process that has exited
 (criu/images/remap-file-path.proto).
 """
-_U64 = 1 << 64
 _RSEQ_BYTES = 32
 """How many bytes at the start of a thread's rseq area the kernel writes (linux/rseq.h)."""
 
@@ -171,25 +169,6 @@ def clear_death_signal(folder: Path) -> None:
     (core,) = images.load(path, "core", "core_entry")
     if core.thread_core.HasField("pdeath_sig"):
         core.thread_core.ClearField("pdeath_sig")
-        images.store(path, [core])
-
-
-def restart_system_calls(folder: Path, tids: Collection[int]) -> None:
-    """Edit the threads' images so that they restart the system call that the take interrupted.
-
-    Our plugin in criu has done the same to the live threads (native/criu_cow/base/rewind.h). x86_64 only,
-    where the `syscall` instruction has two bytes.
-    """
-    for tid in tids:
-        path = folder / f"core-{tid}.img"
-        (core,) = images.load(path, "core", "core_entry")
-        registers = core.thread_info.gpregs
-        if registers.ax != _U64 - errno.EINTR:  # -EINTR as an unsigned number
-            raise ImageDamagedError(
-                path=path, why="the thread's registers show no interrupted system call to restart"
-            )
-        registers.ax = registers.orig_ax
-        registers.ip -= 2
         images.store(path, [core])
 
 

@@ -275,6 +275,12 @@ def sockets(folder: Path) -> list[SocketEndsJson]:
     return descriptions
 
 
+def freely_bound_addresses(folder: Path) -> set[str]:
+    """Return the local addresses of the sockets in criu's images that have IP_FREEBIND."""
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    return {_address(entry.isk.src_addr) for entry in entries if entry.isk.ip_opts.freebind}
+
+
 def live_sockets(pid: int, links: Collection[str]) -> list[LiveSocketJson]:
     """Return the kind, state and endpoints of each TCP and UDP socket of a running tree, from /proc/PID/net
     (Documentation/networking/proc_net_tcp.rst). The format is that of :func:`sockets`, with `idle` added.

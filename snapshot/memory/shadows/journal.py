@@ -1,7 +1,6 @@
 """The shadow journal: a shared file in which we request shadows and our plugin in criu records its progress.
 
-The file has a header, an entry for each process, and then a row for each thread whose interrupted system call
-the plugin may restart.
+The file has a header, and an entry for each process.
 
 The C side is native/criu_cow/base/journal.h, and docs/internals/shadow-journal.md has the format.
 """
@@ -23,23 +22,15 @@ from cw_snapshot.errors.handling import Blame, Retry
 
 _MAGIC = b"CWJRNL01"
 _VERSION = 2
-_HEADER = struct.Struct("<8sIIIIIIiIQQIIQQ40sIIII")
+_HEADER = struct.Struct("<8sIIIIIIiIQQIIQQ40sIIQ")
 _HEADER_BYTES = _HEADER.size
 _ENTRY = struct.Struct("<iiiiiiQQQQ")
 """The start of `struct cw_journal_entry`: pid, state, step, errno, and six fields for the plugin."""
 _ENTRY_BYTES = 512
-_THREAD = struct.Struct("<iiiI")
-"""`struct cw_journal_thread`: pid, tid, state, and a reserved field."""
-_THREAD_ROOM = 1 << 17
-"""How many threads we can list in the journal file, through which we ask our plugin in criu to restart the
-system calls that the pause interrupted. Threads beyond this number do not have their calls restarted.
-"""
-_RESTARTED = 1
 # The offsets of the header's fields that are read or written singly.
 _COUNT_AT = 12
 _DECISION_AT = 16
 _PHASE_AT = 20
-_THREADS_AT = 128
 _U32 = struct.Struct("<I")
 
 
@@ -174,7 +165,6 @@ class _ShadowJournalHeader(NamedTuple):
     criu_run_id: bytes = b""
     reads_answered: int = 0
     reads_walked: int = 0
-    thread_count: int = 0
     reserved: int = 0
 
 
@@ -194,7 +184,7 @@ class ShadowJournal:
     ) -> None:
         self._path = path
         self._room = room
-        size = self._entry_offset(room) + _THREAD.size * _THREAD_ROOM
+        size = self._entry_offset(room)
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
             # Setting the size is not enough: on a full tmpfs, a store into a hole gives criu a SIGBUS.
@@ -214,15 +204,12 @@ class ShadowJournal:
     def request_shadows(
         self,
         ns_pids: Sequence[int],
-        threads: Sequence[tuple[int, int]] = (),
         *,
         refuse: int = 0,
         hold: bool = False,
     ) -> None:
         """Instruct our plugin in criu to make a shadow of each of these processes.
 
-        :param threads: (pid, tid) of the threads whose system calls the plugin may restart if the pause
-            interrupted them, grouped by process.
         :param refuse: if not 0, the plugin makes no shadow, reports this errno, and keeps the processes
             frozen so that we can copy their pages directly.
         :param hold: the plugin keeps the processes frozen even if each has got its shadow.
@@ -234,29 +221,11 @@ class ShadowJournal:
         for index, pid in enumerate(ns_pids):
             our_fields = (pid, ShadowState.PENDING, ShadowStep.NONE, refuse)
             _ENTRY.pack_into(self._map, self._entry_offset(index), *our_fields, *plugin_fields)
-        self.request_restarts(threads)
         _U32.pack_into(self._map, _COUNT_AT, len(ns_pids))
         _U32.pack_into(self._map, _DECISION_AT, JournalRequest.MAKE_AND_HOLD if hold else JournalRequest.MAKE)
 
-    def request_restarts(self, threads: Sequence[tuple[int, int]]) -> None:
-        """Let the plugin restart the interrupted calls of these threads, even if the dump is aborted."""
-        for index, (pid, tid) in enumerate(threads[:_THREAD_ROOM]):
-            _THREAD.pack_into(self._map, self._thread_offset(index), pid, tid, 0, 0)
-        _U32.pack_into(self._map, _THREADS_AT, min(len(threads), _THREAD_ROOM))
-
     def _entry_offset(self, index: int) -> int:
         return _HEADER_BYTES + _ENTRY_BYTES * index
-
-    def _thread_offset(self, index: int) -> int:
-        return self._entry_offset(self._room) + _THREAD.size * index
-
-    def restarted_threads(self) -> list[int]:
-        """Return the ids of the job's threads whose registers our plugin in criu has set back, so that they
-        repeat the system call that the pause interrupted.
-        """
-        count = _U32.unpack_from(self._map, _THREADS_AT)[0]
-        threads = [_THREAD.unpack_from(self._map, self._thread_offset(index)) for index in range(count)]
-        return [tid for _, tid, state, _ in threads if state == _RESTARTED]
 
     @property
     def fd(self) -> int:

@@ -2,9 +2,9 @@
 
 Each page that the job writes while it has shadows is copied, and so uses extra memory. If memory runs out,
 the kernel kills a shadow and not the job (oom_score_adj 1000), but it first slows the job down by reclaiming
-memory. So we kill the shadows a little earlier. Either way the snapshot is lost and the job survives. With
-memory.oom.group the kernel would kill the job too, so such a job is resumed only once its shadows are sure to
-fit (snapshot/preflight/job/shadow_budget.py).
+memory. And a monitor of the job's own may end it sooner still. So we kill the shadows earlier, which loses
+the snapshot. That is the last resort: a job is resumed only once its shadows are expected to fit
+(snapshot/preflight/job/shadow_budget.py).
 """
 
 from __future__ import annotations
@@ -19,14 +19,16 @@ from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup
 
 _RESERVE_PARTS = 32
-"""The divisor that gives a job's memory reserve from its memory limit. A take kills its shadows, to protect
-the job, when less than the reserve is free. The reserve also has a lower and an upper bound.
+"""The divisor that gives a job's memory reserve from its memory limit. The reserve also has a lower and an
+upper bound.
 """
 _LEAST_RESERVE = 16 << 20
 _LARGEST_RESERVE = 512 << 20
-"""The upper bound, in bytes, of a job's memory reserve: the amount of free memory below which a take kills
-its shadows to protect the job. The reserve is also at most half of what was free when the job was stopped.
+"""The upper bound, in bytes, of a job's memory reserve. It is also at most half of what was free when the
+job was stopped.
 """
+_MARGIN_PARTS = 12
+"""The divisor that gives the margin from a limit. Ray's monitor kills at 95 % of it, and earlyoom at 90 %."""
 _FASTEST_WRITER = 8 << 30
 """The highest rate, in bytes per second, at which we assume that a job's writes use up memory while it has
 shadows; it sets how often free memory is checked. A CPU copies on write at about 1 GiB/s.
@@ -60,9 +62,14 @@ class ShadowKilledForMemoryError(CwError):
 
 
 def reserve(at_stop: MemoryGroup) -> int:
-    """Return the job's free memory, in bytes, below which a take kills its shadows to protect the job."""
+    """Return how many bytes of a job's memory limit no part of a take may use."""
     usual = min(max(at_stop.limit // _RESERVE_PARTS, _LEAST_RESERVE), _LARGEST_RESERVE)
     return min(usual, at_stop.headroom // 2)
+
+
+def margin(with_shadows: MemoryGroup) -> int:
+    """Return the job's free memory, in bytes, below which a take kills its shadows to protect the job."""
+    return max(reserve(with_shadows), min(with_shadows.limit // _MARGIN_PARTS, with_shadows.headroom // 2))
 
 
 def wait_seconds(spare: int) -> float:
@@ -92,9 +99,7 @@ class MemoryWatch:
         return cgroups.memory_groups(self._folders)
 
     def spare(self) -> int:
-        """Return how many more bytes of memory the job and its shadows can use before we kill the shadows to
-        protect the job.
-        """
+        """Return how many bytes of memory are left for forking the shadows."""
         spare, _ = self._tightest()
         return spare
 
@@ -112,6 +117,8 @@ class MemoryWatch:
 
         :param drop: kills the shadows; called once, when usage nears a limit.
         """
+        # Only now, since the host's copy of GPU memory may have used most of what was free.
+        self._reserve = {group.place: margin(group) for group in self.read_limits()}
         self._thread = threading.Thread(target=self._watch, args=(drop,), name="memory watch", daemon=True)
         self._thread.start()
 

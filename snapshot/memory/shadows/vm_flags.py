@@ -18,6 +18,7 @@ The flags that decide something here are (proc(5)): `dc` don't copy on fork, `wf
 
 from __future__ import annotations
 
+import mmap
 import os
 import struct
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -232,6 +233,9 @@ def patch_from_shadow(folder: Path, ns_pid: int, shadow: Flags, saved: Collectio
             continue
         # criu moves the start of a stack down by its hidden guard page.
         text = shadow.get((vma.start, vma.end)) or shadow.get((vma.start + PAGE_SIZE, vma.end))
+        # The page in which a shadow sleeps may lie where the fork has left a mapping out.
+        if text and "ex" in text.split() and not vma.prot & mmap.PROT_EXEC:
+            text = None
         if text is None and (vma.start, vma.end) in saved:
             continue
         if text is None:

@@ -133,7 +133,9 @@ def _with_watched_children(tree: Tree, servers: Collection[TreeProcess]) -> list
     for member in tree.living:
         if member in servers or member.pid in watched:
             to_resume.append(member)
-            caught_signals = int(procfs.status(member.pid)["SigCgt"], 16)
+            status = procfs.status(member.pid)
+            # A reader of a signalfd blocks the signal instead.
+            caught_signals = int(status["SigCgt"], 16) | int(status["SigBlk"], 16)
             catches_sigchld = caught_signals & (1 << (signal.SIGCHLD - 1))
             if catches_sigchld or any(
                 number in _WAITS for _, (number, *_) in procfs.blocked_calls(member.pid)

@@ -60,12 +60,11 @@ and again in its shadow.
 
 
 def findings(
-    facts: Sequence[ProcessInfo], gpus: Sequence[GpuDevice], rewritable: int = 0, *, arenas: bool = False
+    facts: Sequence[ProcessInfo], gpus: Sequence[GpuDevice], *, arenas: bool = False
 ) -> list[Finding]:
     """Return findings about uses of GPUs that are known to break a take.
 
     :param gpus: the job's GPUs, each with the memory that the job uses on it.
-    :param rewritable: bytes of host memory that the job may rewrite while its snapshot is stored.
     :param arenas: GPU memory goes to arenas, and not into the job's processes.
     """
     pids = CudaBackend.find(facts)
@@ -96,11 +95,10 @@ def findings(
             )
         )
     if pids and gpu_bytes:
-        job_groups = cgroups.memory_of(pids)
         all_findings.append(
-            check_arena_memory(gpu_bytes, rewritable, cgroups.memory_of([os.getpid()]), job_groups)
+            check_arena_memory(gpu_bytes, cgroups.memory_of([os.getpid()]))
             if arenas
-            else check_host_memory(gpu_bytes, rewritable, job_groups)
+            else check_host_memory(gpu_bytes, cgroups.memory_of(pids))
         )
     all_findings.append(
         Finding(
@@ -314,20 +312,12 @@ def mps_server(
     return None
 
 
-def check_arena_memory(
-    gpu_bytes: int, rewritable: int, ours: Sequence[cgroups.MemoryGroup], jobs: Sequence[cgroups.MemoryGroup]
-) -> Finding:
+def check_arena_memory(gpu_bytes: int, ours: Sequence[cgroups.MemoryGroup]) -> Finding:
     """Return a finding on whether arenas for the job's GPU memory fit into host memory.
 
     :param ours: this process's memory cgroups. The arenas count there until the snapshot is stored.
-    :param jobs: the job's memory cgroups. Its `rewritable` bytes matter only in those that are ours too.
     """
-    shared = [group for group in ours if group.place in {job_group.place for job_group in jobs}]
-    worst = check_host_memory(gpu_bytes, rewritable=0, groups=ours)
-    if worst.severity is Severity.OK and shared:
-        with_rewrites = check_host_memory(gpu_bytes, rewritable, shared)
-        if with_rewrites.severity > worst.severity:
-            worst = with_rewrites
+    worst = check_host_memory(gpu_bytes, ours)
     fix = (
         "free memory, or raise the memory limit of this command or of the agent: the buffers for GPU "
         "memory count towards that limit"
@@ -335,7 +325,7 @@ def check_arena_memory(
     return worst if worst.severity is Severity.OK else replace(worst, fix=fix)
 
 
-def check_host_memory(gpu_bytes: int, rewritable: int, groups: Sequence[cgroups.MemoryGroup]) -> Finding:
+def check_host_memory(gpu_bytes: int, groups: Sequence[cgroups.MemoryGroup]) -> Finding:
     """Return a finding on whether a copy of the job's GPU memory fits into the host memory that its cgroups
     have left. In a take, the driver copies all GPU memory into the job's processes at once. Their shadows
     share that copy, and free it as it is stored.
@@ -348,12 +338,4 @@ def check_host_memory(gpu_bytes: int, rewritable: int, groups: Sequence[cgroups.
         what = "the job's GPU memory does not fit into the host memory that is left"
         return refusal("gpu-host-memory", what, evidence, fix)
     what = "the job's GPU memory fits into host memory"
-    # With memory.oom.group the pause is longer instead, and shadow_budget.py says so.
-    if any(needed + rewritable > group.headroom - reserve(group) for group in groups if not group.kills_all):
-        what += (
-            ", but the snapshot may be lost if the job rewrites its other memory faster than the take "
-            "stores that memory"
-        )
-        evidence += f"; other memory {rewritable >> 20} MiB"
-        return Finding("gpu-memory-tight", Severity.WARNING, what, evidence, fix)
     return Finding("gpu-memory-fits", Severity.OK, what, evidence)

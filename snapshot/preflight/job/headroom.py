@@ -107,34 +107,18 @@ def require_room_for_copies(pids: Iterable[int]) -> None:
         raise NoRoomToCopyError(needed=needed // _MIB, available=available // _MIB)
 
 
-def findings(tree: Tree, facts: TreeSize, *, goes_on: bool) -> Iterator[Finding]:
-    """Yield findings about memory, pids and tmpfs space that a take of this running tree would lack.
-
-    :param goes_on: the job keeps running while its shadows are read; false with `take --stop`.
-    """
+def findings(tree: Tree, facts: TreeSize) -> Iterator[Finding]:
+    """Yield findings about memory, pids and tmpfs space that a take of this running tree would lack."""
     pids = [member.pid for member in tree.living]
     need = overhead(facts)
-    yield from check_memory(need, cgroups.memory_of(pids), goes_on=goes_on)
+    yield from check_memory(need, cgroups.memory_of(pids))
     yield from check_pids(need, cgroups.pids_of(pids))
     yield from check_image_space(need, free_bytes(PARENT), procfs.meminfo()["MemAvailable"])
 
 
-def check_memory(need: TakeOverhead, groups: Sequence[MemoryGroup], *, goes_on: bool) -> Iterator[Finding]:
-    """Warn if the shadows may not fit into the job's memory limit. A shadow costs what the job rewrites while
-    it lives: at most the job's private memory. For groups with memory.oom.group, see :mod:`.shadow_budget`.
-    """
+def check_memory(need: TakeOverhead, groups: Sequence[MemoryGroup]) -> Iterator[Finding]:
+    """Warn if not even the forks fit into the job's memory limit. :mod:`.shadow_budget` has the rest."""
     tightest = min(groups, key=lambda group: group.headroom)
-    rewrite_exceeds_limit = not tightest.kills_all and tightest.headroom < need.rewritable
-    if goes_on and rewrite_exceeds_limit:
-        yield Finding(
-            "memory-headroom",
-            Severity.WARNING,
-            "if the job rewrote all its memory during the take, it would reach its memory limit. The take "
-            "would give up first, which loses the snapshot but not the job",
-            f"{tightest}; private memory {need.rewritable // _MIB} MiB",
-            "raise the limit, or take with `--stop`",
-        )
-    # The reserve is the free memory below which a take kills its shadows to protect the job.
     if any(group.headroom - reserve(group) < need.clone for group in groups):
         yield Finding(
             "clone-headroom",

@@ -80,13 +80,11 @@ def check_job(
     criu: Criu,
     job: TreeSize,
     *,
-    goes_on: bool = True,
     container: Container | None = None,
 ) -> list[Finding]:
     """Run every preflight check on a tree, and return the findings, the worst first.
 
     :param job: the tree's measured sizes, such as its memory and number of processes.
-    :param goes_on: the job keeps running while its shadows are read; false with `take --stop`.
     :param container: the container that the job runs in, if this process is outside of it.
     """
     findings = [*_check_root(tree), *_check_main_threads(tree)]
@@ -106,7 +104,7 @@ def check_job(
     findings += outside_writers.findings(facts)
     findings += terminals.findings(facts, stdio.output_terminals(container))
     findings += wall_clock_findings.findings(facts)
-    findings += headroom.findings(tree, job, goes_on=goes_on)
+    findings += headroom.findings(tree, job)
     return sorted(findings, key=lambda finding: -finding.severity)
 
 

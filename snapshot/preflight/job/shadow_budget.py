@@ -4,10 +4,11 @@ otherwise harm the running job.
 A shadow costs memory for each page that the running job overwrites. It unmaps the pages that are stored,
 so its worst cost falls as the take goes on. Two limits can keep the job stopped meanwhile:
 
-- Memory, in a cgroup with memory.oom.group. At that limit the kernel kills the whole job, and we can't be
-  sure to kill the shadows first. So the job stays stopped until the pages that are not yet stored fit into
-  the cgroup's :func:`room`. Pages that forked processes share are freed only with their last shadow, which
-  can make the pause longer than predicted.
+- Memory, of a cgroup or of the machine. The job stays stopped until the pages that are not yet stored fit
+  into the limit's :func:`room`, unless it is expected to rewrite so few that they fit anyway. With
+  memory.oom.group we rely on no expectation: at that limit the kernel kills the whole job, and we can't be
+  sure to kill the shadows first. Pages that forked processes share are freed only with their last shadow,
+  which can make the pause longer than predicted.
 - Tasks, in cgroup v2. A shadow must stay in the job's memory cgroup, and so counts in its pids.max too. If
   the shadows don't fit beside the most tasks that the job has had (pids.peak), its next fork could fail. So
   it stays stopped until all pages are stored. Shadows always count in RLIMIT_NPROC, which is not checked.
@@ -19,19 +20,23 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import cached_property
 
-from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup, PidsGroup
 from cw_snapshot.snapshot.kernel.tree import Tree
-from cw_snapshot.snapshot.memory.shadows.memory_watch import reserve
+from cw_snapshot.snapshot.memory.shadows.memory_watch import margin, reserve
 from cw_snapshot.snapshot.preflight.job import headroom
+from cw_snapshot.snapshot.preflight.prediction import rewrites
 from cw_snapshot.snapshot.preflight.prediction.predict import TreeSize
 from cw_snapshot.snapshot.preflight.prediction.tree_size import HUGE_BYTES
 
 _MIB = 1 << 20
+_LEAST_GROWTH = 1.1
+"""Less than this factor may be an error of the sampled size."""
 GROWN = Finding(
-    "oom-group",
+    "memory-limit",
     Severity.WARNING,
     "the pause is longer than predicted: the job's memory has grown, so the job stays paused until a copy "
     "of the pages that are not yet stored fits into its memory limit",
@@ -44,8 +49,8 @@ class MemoryDemand:
     """The memory that a take needs in one memory cgroup, in bytes."""
 
     rewritable: int
-    """The bytes of the job's private memory, which the shadows cost if the job overwrites all of it. The host
-    copy of GPU memory that a take makes is not included.
+    """The bytes of the job's private memory that it may overwrite while the shadows live, which those then
+    cost. The host copy of GPU memory that a take makes is not included.
     """
     coming: int
     """The bytes that the take will still add to the cgroup's present usage: the shadows' kernel memory, and
@@ -60,7 +65,7 @@ def room(group: MemoryGroup, ours: int) -> int:
     cw-snapshot's own buffers (`ours`) and two safety margins. One is the margin at which we kill the shadows
     to protect the job; the other is for a job that grows meanwhile.
     """
-    return group.headroom - ours - 2 * reserve(group)
+    return group.headroom - ours - margin(group) - max(reserve(group), margin(group) // 2)
 
 
 def excess(group: MemoryGroup, demand: MemoryDemand) -> int:
@@ -117,7 +122,9 @@ class ShadowBudget:
         self._size = replace(facts, gpu_bytes=facts.gpu_bytes - self._arena_bytes)
         self._overhead = headroom.overhead(facts)
         self._folders = cgroups.folders(pids, "memory")
-        self._oom_groups_at_start = self._read_oom_groups()
+        self._tree = tree
+        groups = cgroups.memory_groups(self._folders)
+        self._oom_groups_at_start = [group for group in groups if group.kills_all]
         # The cgroups that this process is in, and the bytes that it needs there.
         self._our_places = {group.place for group in cgroups.memory_of([os.getpid()])}
         to_store = facts.private_bytes + facts.gpu_bytes + facts.shared_bytes + facts.carried_bytes
@@ -125,12 +132,26 @@ class ShadowBudget:
         self._crowded_pids_groups = [
             group for group in _task_limits(pids) if tasks_to_add(group, facts.processes)
         ]
+        self._tight_groups = list(filter(self._is_tight, groups))
         self._gpu_copy = 0
         """The bytes of the shadows that are the host's copy of GPU memory. Set by :meth:`fits_whole`."""
 
-    def _read_oom_groups(self) -> list[MemoryGroup]:
-        """Read the present usage of the job's cgroups in which running out of memory kills the whole job."""
-        return [group for group in cgroups.memory_groups(self._folders) if group.kills_all]
+    @cached_property
+    def _expected_rewrites(self) -> int:
+        return rewrites.expected_bytes(self._tree, self._overhead.rewritable)
+
+    def _is_tight(self, group: MemoryGroup) -> bool:
+        """Return whether a limit could matter. No time of the pause is spent on reading the others."""
+        demand = self._demand(group)
+        return group.kills_all or bool(excess(group, replace(demand, rewritable=2 * demand.rewritable)))
+
+    def _expected_demand(self, group: MemoryGroup) -> MemoryDemand:
+        """As :meth:`_demand`, but the job rewrites only what it is expected to, if all would not fit."""
+        demand = self._demand(group)
+        if group.kills_all or not excess(group, demand):
+            return demand
+        expected = replace(demand, rewritable=self._expected_rewrites)
+        return demand if excess(group, expected) else expected
 
     def _own_bytes_in(self, group: MemoryGroup) -> int:
         return self._our_bytes if group.place in self._our_places else 0
@@ -150,7 +171,7 @@ class ShadowBudget:
         """
         everything = self._size.private_bytes + self._size.gpu_bytes
         largest_excess = max(
-            (excess(group, self._demand(group)) for group in self._oom_groups_at_start), default=0
+            (excess(group, self._expected_demand(group)) for group in self._tight_groups), default=0
         )
         return everything if self._crowded_pids_groups else min(largest_excess, everything)
 
@@ -172,9 +193,9 @@ class ShadowBudget:
         shadows don't fit. Yield a refusal if the take itself could exceed a memory limit and get the job
         killed.
         """
-        for group in self._oom_groups_at_start:
+        for group in self._tight_groups:
             needed = self._own_bytes_in(group) + headroom.CLONE_BYTES * self._size.processes
-            if group.headroom < needed:
+            if group.kills_all and group.headroom < needed:
                 yield Finding(
                     "oom-group",
                     Severity.REFUSAL,
@@ -185,14 +206,18 @@ class ShadowBudget:
                     "`--limit-memory`, needs less memory",
                 )
                 continue
-            increase = limit_to_add(group, self._demand(group)) if goes_on else 0
+            increase = limit_to_add(group, self._expected_demand(group)) if goes_on else 0
             if increase:
+                why = (
+                    "With memory.oom.group, running out of memory would kill the whole job"
+                    if group.kills_all
+                    else "The job rewrites much of its memory"
+                )
                 yield Finding(
-                    "oom-group",
+                    "oom-group" if group.kills_all else "memory-limit",
                     Severity.WARNING,
                     "the pause is longer: the job stays paused until a copy of the pages that are not yet "
-                    "stored fits into its memory limit. With memory.oom.group, running out of memory would "
-                    "kill the whole job",
+                    f"stored fits into its memory limit. {why}",
                     f"{group}; private memory {self._overhead.rewritable // _MIB} MiB",
                     f"for a short pause, raise that limit by at least {increase // _MIB} MiB",
                 )
@@ -236,7 +261,7 @@ class ShadowBudget:
 
         It also measures the host's copy of GPU memory, for later calls of :meth:`fits`.
         """
-        if not self._oom_groups_at_start:
+        if not self._tight_groups:
             return not self._crowded_pids_groups
         measured_bytes = self._size.small_pages * procfs.PAGE_SIZE + self._size.huge_pages * HUGE_BYTES
         present_bytes = 0
@@ -254,7 +279,48 @@ class ShadowBudget:
         still hold `held` bytes that are not stored yet. The host copy of GPU memory is not counted: the
         cgroup's usage includes it already, and the job frees it before it computes again.
         """
-        rooms = (room(group, self._own_bytes_in(group)) for group in self._read_oom_groups())
-        return not self._crowded_pids_groups and all(
-            held - self._gpu_copy <= free_bytes for free_bytes in rooms
-        )
+        if self._crowded_pids_groups:
+            return False
+        at_start = {group.place: group for group in self._tight_groups}
+        for group in cgroups.memory_groups(self._folders):
+            if group.place not in at_start:
+                continue
+            cost = held - self._gpu_copy
+            demand = self._expected_demand(at_start[group.place])
+            rewrites_little = demand.rewritable < self._overhead.rewritable
+            if (min(cost, demand.rewritable) if rewrites_little else cost) > room(group, demand.ours):
+                return False
+        return True
+
+    # -- after the pause ----------------------------------------------------------------
+
+    def note_shadow_cost(self, nbytes: int | None) -> None:
+        """Tell the tree's next takes what its shadows have cost while it ran; None if they did not fit."""
+        if self._tight_groups:
+            rewritten = self._overhead.rewritable if nbytes is None else max(0, nbytes - self._gpu_copy)
+            rewrites.remember(self._tree, rewritten)
+
+    def restore_findings(self, page_bytes: int) -> Iterator[Finding]:
+        """Yield a finding if the restored job would exceed the memory limit that it has now.
+
+        criu shares pages only between a process and its parent. So each worker gets a copy of its own of what
+        the workers still share, and their parent has since overwritten.
+
+        :param page_bytes: the size of the stored pages that are not all zeros.
+        """
+        needed = page_bytes - self._arena_bytes + self._size.shared_bytes
+        # A job that does not grow fits as it does now, even if swap or hugetlb put it beyond its limit.
+        present_bytes = self._size.private_bytes + self._size.carried_bytes + self._size.gpu_bytes
+        grows = page_bytes - self._arena_bytes > _LEAST_GROWTH * present_bytes
+        groups = cgroups.memory_groups(self._folders) if grows else []
+        for group in groups:
+            if needed > group.limit + cgroups.swap_left(self._folders):
+                yield Finding(
+                    NOT_RESTORABLE,
+                    Severity.WARNING,
+                    "a restore under the job's memory limit would run out of memory: its forked processes "
+                    "would no longer share the pages that their parent has overwritten",
+                    f"{group}; the restored job needs {needed // _MIB} MiB",
+                    "raise the limit, or start the workers with `spawn` or `forkserver`",
+                )
+                return

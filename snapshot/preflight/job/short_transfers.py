@@ -1,7 +1,8 @@
 """Preflight check for threads in a blocking read or write that the pause would cut short.
 
 A call that has moved some bytes when a signal arrives returns that count, even for SIGSTOP (signal(7),
-"Interruption of system calls"). Restarting it would move them twice, so all we can do is warn.
+"Interruption of system calls"). On x86_64, cw-resume finishes it. On aarch64 the count has overwritten the
+descriptor's number, so all we can do is warn.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from collections.abc import Iterator
 
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.architecture import call_number
+from cw_snapshot.snapshot.kernel.architecture import ARM, call_number
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 
 _SENDS = {
@@ -39,7 +40,7 @@ def findings(process: ProcessInfo) -> Iterator[Finding]:
         for descriptor in process.descriptors
         if descriptor.target.startswith(("socket:[", "pipe:["))
     }
-    if not streams:
+    if not (ARM and streams):
         return
     for tid, (number, *arguments) in procfs.blocked_calls(pid):
         fd = arguments[0] & 0xFFFFFFFF  # an int is the low half of its register

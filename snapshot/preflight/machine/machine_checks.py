@@ -267,7 +267,7 @@ def check_forced_writes() -> Finding:
             "forced-writes",
             "the kernel refuses forced writes to /proc/PID/mem: memory can't be restored",
             f"pwrite to a read-only page: {error.strerror}",
-            "boot with proc_mem.force_override=ptrace or =always",
+            "boot with proc_mem.force_override=always; `ptrace` is not enough",
         )
     finally:
         os.close(fd)

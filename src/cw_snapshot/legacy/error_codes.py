@@ -16,7 +16,6 @@ _CODES_BY_RETRY = {
         "not-accepted",
         "pid-taken",
         "shared-file-missed",
-        "stop-timeout",
         "too-many-processes",
         "tree-changed",
         "untraceable-connection",
@@ -48,6 +47,7 @@ _CODES_BY_RETRY = {
         "part-of-job",
         "pod-node-silent",
         "restore-unsure",
+        "stop-timeout",
     ),
 }
 _CODES_BY_BLAME = {
@@ -70,6 +70,7 @@ _CODES_BY_BLAME = {
         "part-of-job",
         "pod-node-silent",
         "restore-unsure",
+        "stop-timeout",
     ),
     "node": (
         "container-too-small",

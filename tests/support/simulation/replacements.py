@@ -203,7 +203,12 @@ def _stand_ins() -> dict[str, object]:
     from tests.support.simulation import kernel, repository, trees
 
     no_limit = SimpleNamespace(
-        findings=_no_findings, fits_whole=_returning(True), read_in_pause_bytes=0, spare_bytes=0
+        findings=_no_findings,
+        restore_findings=_no_findings,
+        note_shadow_cost=_nothing,
+        fits_whole=_returning(True),
+        read_in_pause_bytes=0,
+        spare_bytes=0,
     )
     return {
         # Trees and criu.

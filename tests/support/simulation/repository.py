@@ -119,7 +119,7 @@ class Writer:
 class Upload:
     """Stands in for `TreeUpload`."""
 
-    total = 0
+    total = page_bytes = 0
 
     def __init__(self, take: Any, writer: Writer, *_: object) -> None:
         self._backend = writer.backend

@@ -43,6 +43,6 @@ def test_any_vote_of_the_pause_may_use_up_its_budget() -> None:
         assert min(limits.values()) > 50 * SECOND
 
 
-def test_a_task_that_never_stops_costs_the_other_nodes_seconds() -> None:
-    for max_pause, most in ((5, 3), (600, 6)):
-        assert deadlines.stop_tries_in_cluster(max_pause * SECOND) * 2 * deadlines.STOP_TRY <= most * SECOND
+def test_the_wait_for_a_task_that_never_stops_ends_before_the_pause_does() -> None:
+    for max_pause, seconds in ((1, 0.5), (5, 3), (600, 598)):
+        assert deadlines.stop_limit(max_pause * SECOND) == seconds * SECOND

@@ -137,7 +137,7 @@ def test_some_values_make_no_tmpdir(tmpdir):
 
 
 @pytest.mark.parametrize("exceeded", [None, "IN_PAUSE_BYTES", "IN_PAUSE_FILES"])
-def test_shared_memory_is_stored_as_in_the_pause_or_gets_a_warning(tmp_path, knowing, monkeypatch, exceeded):
+def test_shared_memory_is_stored_as_in_the_pause(tmp_path, knowing, monkeypatch, exceeded):
     if exceeded:
         monkeypatch.setattr(selection, exceeded, 0)
     began = begin()
@@ -147,7 +147,6 @@ def test_shared_memory_is_stored_as_in_the_pause_or_gets_a_warning(tmp_path, kno
         pids = [knowing(block.name)]
         files = take.TemporaryFiles(ROOT, pids, os.getuid(), began, ())
         files.survey(pids, ())
-        predicted = [finding for finding in files.findings if block.name in finding.evidence]
         files.prefetch()
         with mmap.mmap(block.fileno(), 0) as mapping:
             assert mapping[:] == b"old"  # after this read, the write causes no fault and sets no time
@@ -156,7 +155,5 @@ def test_shared_memory_is_stored_as_in_the_pause_or_gets_a_warning(tmp_path, kno
         files.at_stop((), lambda: timedelta.max)
         streams = files.capture(tmp_path, pids, in_pause=False)
     stored = [bytes(part) for stream in streams.values() for _, part in stream.parts]
-    warnings = [finding for finding in files.findings if block.name in finding.evidence]
-    assert b"new" in stored or warnings
-    assert len(warnings) == (1 if exceeded else 0)
-    assert warnings == predicted
+    assert b"new" in stored and b"old" not in stored
+    assert not [finding for finding in files.findings if block.name in finding.evidence]

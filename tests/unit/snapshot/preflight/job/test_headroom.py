@@ -93,19 +93,14 @@ GROUP = MemoryGroup("/job", GIB, 600 * MIB, 0, 0, False)
 
 
 @pytest.mark.parametrize(
-    ("group", "goes_on", "expected"),
+    ("group", "expected"),
     [
-        (GROUP, True, []),
-        (replace(GROUP, usage=800 * MIB), True, ["memory-headroom"]),
-        (replace(GROUP, usage=800 * MIB), False, []),
-        (replace(GROUP, usage=800 * MIB, kills_all=True), True, []),
-        (replace(GROUP, usage=800 * MIB, kills_all=True), False, []),
-        (replace(GROUP, kills_all=True), True, []),
-        (replace(GROUP, usage=GIB - 3 * MIB), False, ["clone-headroom"]),
+        (replace(GROUP, usage=800 * MIB), []),
+        (replace(GROUP, usage=GIB - 3 * MIB), ["clone-headroom"]),
     ],
 )
-def test_memory(group: MemoryGroup, goes_on: bool, expected: list[str]) -> None:
-    found = list(headroom.check_memory(NEED, [group], goes_on=goes_on))
+def test_memory(group: MemoryGroup, expected: list[str]) -> None:
+    found = list(headroom.check_memory(NEED, [group]))
     assert [f.code for f in found] == expected
     for finding in found:
         assert finding.severity is Severity.WARNING

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import secrets
 from dataclasses import replace
 from pathlib import Path
 
@@ -14,7 +15,6 @@ from cw_snapshot.coordinator.node.phases.upload import default_memory
 from cw_snapshot.snapshot.findings import Severity
 from cw_snapshot.snapshot.kernel import cgroups, tree
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup, PidsGroup
-from cw_snapshot.snapshot.preflight.gpu import gpu_findings
 from cw_snapshot.snapshot.preflight.job.shadow_budget import (
     MemoryDemand,
     ShadowBudget,
@@ -22,6 +22,7 @@ from cw_snapshot.snapshot.preflight.job.shadow_budget import (
     limit_to_add,
     tasks_to_add,
 )
+from cw_snapshot.snapshot.preflight.prediction import rewrites
 from cw_snapshot.snapshot.preflight.prediction.predict import Calibration, MeasuredRates, TreeSize, predict
 
 MIB, GIB = 1 << 20, 1 << 30
@@ -40,11 +41,10 @@ def budget(monkeypatch: pytest.MonkeyPatch, group: MemoryGroup, facts: TreeSize,
     ("group", "gpu_gib", "inside", "read_gib"),
     [
         (POD, 0, False, 0),
-        (POD, 640, False, 41),
-        (replace(POD, usage=900 * GIB), 0, False, 101),
-        (replace(POD, usage=900 * GIB), 0, True, 111),
+        (POD, 640, False, 160),
+        (replace(POD, usage=900 * GIB), 0, False, 175),
+        (replace(POD, usage=900 * GIB), 0, True, 185),
         (replace(POD, usage=900 * GIB, reclaimable=700 * GIB), 0, False, 0),
-        (replace(POD, usage=900 * GIB, kills_all=False), 0, False, 0),
     ],
 )
 def test_only_what_does_not_fit_is_read_in_the_pause(
@@ -57,7 +57,7 @@ def test_only_what_does_not_fit_is_read_in_the_pause(
     assert not list(found.findings(goes_on=False))
 
 
-@pytest.mark.parametrize(("gpu_gib", "spare_gib"), [(0, 294), (640, 0)])
+@pytest.mark.parametrize(("gpu_gib", "spare_gib"), [(0, 232), (640, 0)])
 def test_buffers_may_grow_into_half_of_what_the_shadows_leave(
     gpu_gib: int, spare_gib: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -84,13 +84,30 @@ def test_the_proposed_limit_is_enough_and_little_more(limit: int, used: float, g
     demand = MemoryDemand(group.usage, int(group.headroom * gpu), ours)
     more = limit_to_add(group, demand)
     assert excess(replace(group, limit=limit + more), demand) == 0
-    assert more <= max(0, demand.rewritable + demand.coming + ours - group.headroom + GIB + MIB)
+    margins = max(48 * MIB, (limit + more) // 8)
+    assert more <= max(0, demand.rewritable + demand.coming + ours - group.headroom + margins + 2 * MIB)
 
 
-def test_no_loss_of_a_gpu_jobs_snapshot_is_announced_where_the_pause_prevents_it() -> None:
-    groups = (POD, replace(POD, kills_all=False))
-    codes = [gpu_findings.check_host_memory(640 * GIB, 200 * GIB, [group]).code for group in groups]
-    assert codes == ["gpu-memory-fits", "gpu-memory-tight"]
+@pytest.mark.parametrize(("rewritten_gib", "read_gib"), [(10, 0), (30, 175), (200, 175)])
+def test_without_oom_group_a_job_that_rewrites_little_keeps_its_short_pause(
+    monkeypatch, rewritten_gib, read_gib
+):
+    monkeypatch.setattr(rewrites, "expected_bytes", lambda *_: rewritten_gib * GIB)
+    found = budget(monkeypatch, replace(POD, usage=900 * GIB, kills_all=False), FACTS)
+    assert found.read_in_pause_bytes // GIB == read_gib
+    assert [finding.code for finding in found.findings(goes_on=True)] == ["memory-limit"] * bool(read_gib)
+    assert found.fits(200 * GIB) == (not read_gib)
+    assert not list(found.migration_findings())
+
+
+def test_the_next_take_learns_of_shadows_that_did_not_fit(monkeypatch):
+    monkeypatch.setattr(rewrites, "_changing_share", lambda *_: 0.0)
+    name = secrets.token_hex(8)
+    monkeypatch.setattr(rewrites, "_name_of", lambda _: name)
+    tight = replace(POD, usage=900 * GIB, kills_all=False)
+    for cost, is_long in ((GIB, False), (None, True)):
+        budget(monkeypatch, tight, FACTS).note_shadow_cost(cost)
+        assert bool(budget(monkeypatch, tight, FACTS).read_in_pause_bytes) == is_long
 
 
 def test_tasks() -> None:
