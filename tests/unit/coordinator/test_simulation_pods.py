@@ -11,6 +11,7 @@ FAILED_ONCE = {
     328: "an edited run started from the top while its evicted pod's handler still ran",
     685: "the abort of a late save took half a second of the handler's half of 3 s",
     1114: "a job that had finished while its signal was held was resumed, and finished again",
+    1858: "such a job runs again all the same if its Job counts a deleted pod as failed",
 }
 """Each seed that has failed, and what it has shown."""
 

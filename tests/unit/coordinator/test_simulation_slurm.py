@@ -8,6 +8,7 @@ from tests.support.tiers.selection import in_merge_tier
 FAILED_ONCE = {
     127: "a SIGTERM stayed held for 10 s after the agent's death, beyond the grace time",
     149: "after a node's death, a stale snapshot won over a newer checkpoint",
+    160: "a handler that needs all of KillWait had finished in the twin only by the model's whole seconds",
     326: "a batch script that had handled its SIGTERM kept its node until KillWait was over",
     407: "Slurm requeued a job whose exit was withheld, although it had submitted its successor",
     478: "a script was killed without its SIGTERM, since its agent was away when its handler was asked for",

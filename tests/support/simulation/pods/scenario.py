@@ -88,6 +88,7 @@ class PodScenario(TwinScenario):
         if attempt.copy in self._ours:
             self.struck[notice.name.lower()] += 1
             interruption.added_grace = plan.save_seconds if notice is Notice.EVICTION else 0
+            interruption.is_failed_at_once = plan.spec.replacement_policy == "TerminatingOrFailed"
         for pod in [pod for pod in plane.pods if pod.runs and pod.machine in machines]:
             if notice is Notice.SHUTDOWN:
                 plane.shut_down(pod.machine, episode.grace)

@@ -76,6 +76,8 @@ class Interruption:
     at: float
     added_grace: float = 0.0
     """The seconds by which we have lengthened its grace time, as admission does with `saveSeconds`."""
+    is_failed_at_once: bool = False
+    """Whether the scheduler counts the attempt as failed before it has ended."""
     was_protected: bool = False
     """What the product's status said just before."""
     asked_at: float = 0.0

@@ -146,10 +146,21 @@ def _signal(own: Interruption, twins: Interruption) -> Iterator[str]:
         yield f"P15 signal: {attempt} handles SIGTERM, and has never got it"
     elif held > grace / 2 + own.added_grace:
         yield f"P15 signal: {attempt} has got its SIGTERM {held:.1f} s late, of a grace time of {grace} s"
-    elif (
-        twins.attempt.has_handled_signal and not attempt.has_handled_signal and not _needs_more_than_half(own)
-    ):
+    elif twins.attempt.has_handled_signal and not attempt.has_handled_signal and not _may_be_cut(own, twins):
         yield f"P15 signal: {attempt} was ended in its handler, which its twin has finished"
+
+
+def _may_be_cut(own: Interruption, twins: Interruption) -> bool:
+    """Return whether a handler that was ended needs more time than we must leave it, or than its twin had.
+
+    A twin's handler of 2 s may finish in a `KillWait` of 2 s only because the job acts once a second.
+    """
+    attempt = own.attempt
+    twins_delay = _signal_delay(twins)
+    if attempt.signalled_at is None or attempt.has_handled_signal or twins_delay is None:
+        return False
+    twins_time = attempt.ended_at - (own.at + twins_delay)
+    return _needs_more_than_half(own) or round(twins_time, 1) <= attempt.copy.kind.handler_seconds
 
 
 def _needs_more_than_half(interruption: Interruption) -> bool:
@@ -164,7 +175,7 @@ def _work(own: Interruption, twins: Interruption) -> Iterator[str]:
     # A job that has worked on through a held notice may repeat more, and yet be no further back. One that
     # was saved early in its grace time may be further back, and yet repeat nothing.
     excess = min(_lost_steps(own) - _lost_steps(twins), _goes_on_from(twins) - _goes_on_from(own))
-    if excess <= 0 or _needs_more_than_half(own) or _has_lost_only_since_a_fresh_snapshot(own):
+    if excess <= 0 or _may_be_cut(own, twins) or _has_lost_only_since_a_fresh_snapshot(own):
         return
     if _was_paused_over_a_checkpoint(own, twins) or _has_fallen_back_after_an_early_save(own, twins):
         return
@@ -220,7 +231,10 @@ def _output_and_files(ours: JobCopy, twin: JobCopy) -> Iterator[str]:
     missing = set(twin.output) - set(ours.output)
     if missing:
         yield f"P15 output: {ours.name} lacks {len(missing)} lines of its twin's, such as {min(missing)!r}"
-    if ours.output.count("done") != twin.output.count("done"):
+    # A scheduler that has given up an attempt starts the next, whatever becomes of the first.
+    given_up = [one.attempt for one in ours.interruptions if one.is_failed_at_once]
+    uncounted = sum(attempt.memory.step >= ours.plan.length for attempt in given_up)
+    if not 0 <= ours.output.count("done") - twin.output.count("done") <= uncounted:
         yield f"P15 output: {ours.name} has finished {ours.output.count('done')} times"
     own_files = _lasting_files(ours)
     for name, content in _lasting_files(twin).items():
