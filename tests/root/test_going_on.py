@@ -92,3 +92,25 @@ def test_a_kernel_that_cannot_restore_is_found_by_the_take(engine, monkeypatch):
     engine.counter()
     findings = take_here(engine, "counter").to_json()["findings"]
     assert ("not-restorable", refused.what) in [(finding["code"], finding["what"]) for finding in findings]
+
+
+STOPPED_CHILD = """
+import os, signal, subprocess, time
+child = subprocess.Popen(["sleep", "600"])
+child.send_signal(signal.SIGSTOP)
+os.waitpid(child.pid, os.WUNTRACED)
+time.sleep(0.2)
+signals = []
+signal.signal(signal.SIGCHLD, lambda *_: signals.append(1))
+while True:
+    print(len(signals), open(f"/proc/{child.pid}/stat").read().split()[2])
+    time.sleep(0.1)
+"""
+
+
+def test_a_restore_sends_no_sigchld_for_a_child_that_was_stopped_already(engine):
+    start(engine, STOPPED_CHILD)
+    engine.take("job", "--stop")
+    lines_before = len(engine.log("job"))
+    engine.restore("latest:job")
+    assert set(engine.wait_lines("job", lines_before + 3)) == {"0 T"}

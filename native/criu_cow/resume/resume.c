@@ -105,9 +105,12 @@ static int undo_stop(const struct cw_resume_order *order, struct cw_held_process
 		cw_repair_mask(&held[i], order->journals);
 		continue_calls(&held[i], notes, order->step == CW_RESUME_RESTORED);
 	}
+	/* A restore has stopped even those anew that somebody else had stopped, and their parents know of that stop. */
+	const struct cw_pids none = { 0 };
+	const struct cw_pids *stopped_by_others = order->step == CW_RESUME_RESTORED ? &none : &order->stopped_before;
 	/* Children first: continuing one gives its parent a SIGCHLD. Nothing runs before all are done. */
 	for (size_t i = count; !err && i-- > 0;) {
-		cw_drop_sigchld(&held[i], &order->stopped_before, order->journals);
+		cw_drop_sigchld(&held[i], stopped_by_others, order->journals);
 		if (order->step == CW_RESUME_CONTINUE)
 			cw_continue(&held[i]);
 	}
