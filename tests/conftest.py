@@ -11,6 +11,7 @@ import sys
 import tempfile
 import threading
 from collections.abc import Iterator
+from contextlib import ExitStack
 from functools import cache
 from pathlib import Path
 
@@ -215,11 +216,17 @@ def etcd(etcd_server: LabEtcd, tmp_path: Path) -> Iterator[EmptyEtcd]:
         etcd_server.revive()
 
 
+@pytest.fixture(autouse=True)
+def last_cleanup() -> Iterator[ExitStack]:
+    """Closed after the fixtures that a test has asked for, and so after its jobs have ended."""
+    with ExitStack() as stack:
+        yield stack
+
+
 @pytest.fixture
-def lasting() -> Iterator[Path]:
+def lasting(last_cleanup: ExitStack) -> Path:
     """A folder whose files a snapshot expects to stay, unlike those in /tmp."""
-    with tempfile.TemporaryDirectory(prefix="cw-test-", dir="/var/tmp") as made:
-        yield Path(made)
+    return Path(last_cleanup.enter_context(tempfile.TemporaryDirectory(prefix="cw-test-", dir="/var/tmp")))
 
 
 @pytest.fixture(scope="session")
