@@ -155,12 +155,14 @@ def _may_be_cut(own: Interruption, twins: Interruption) -> bool:
 
     A twin's handler of 2 s may finish in a `KillWait` of 2 s only because the job acts once a second.
     """
+    if _needs_more_than_half(own):
+        return True
     attempt = own.attempt
     twins_delay = _signal_delay(twins)
     if attempt.signalled_at is None or attempt.has_handled_signal or twins_delay is None:
         return False
     twins_time = attempt.ended_at - (own.at + twins_delay)
-    return _needs_more_than_half(own) or round(twins_time, 1) <= attempt.copy.kind.handler_seconds
+    return round(twins_time, 1) <= attempt.copy.kind.handler_seconds
 
 
 def _needs_more_than_half(interruption: Interruption) -> bool:
