@@ -12,11 +12,15 @@ from functools import partial
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.policy.jobs.documents import cluster_documents
+from cw_snapshot.coordinator.policy.jobs.state import read_stats
 from cw_snapshot.coordinator.policy.slurm.notices import ask_for_saves, preemption_notice
 from cw_snapshot.coordinator.protocol.lifecycle.notice import (
     BEGINS_WITHIN,
+    SaveStage,
     SaveState,
     StopNotice,
+    fits,
     holds_signal,
 )
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import JobOutcome, OutcomeCause
@@ -31,6 +35,7 @@ from cw_snapshot.coordinator.standby.slurm.caller import CallingTask, SingleFlig
 from cw_snapshot.coordinator.standby.slurm.handlers import has_handler, sessions_of
 from cw_snapshot.coordinator.standby.slurm.on_exit import OVERTIME_SECONDS
 from cw_snapshot.coordinator.standby.slurm.saver_start import keep_saver
+from cw_snapshot.errors import CwError
 from cw_snapshot.legacy.slurm_saves import state_of_runners_save
 
 _log = logging.getLogger(__name__)
@@ -159,6 +164,22 @@ def _follow(caller: CallingTask, record: SlurmJobRecord, notice: StopNotice) -> 
     if caller.facts.rank == 0 and notice.has_handler and not save.sessions:
         _note_sessions(caller, record)
     keep_saver(caller, record, caller.documents)
+    return _unless_too_short(caller, record, state)
+
+
+def _unless_too_short(caller: CallingTask, record: SlurmJobRecord, state: SaveState) -> SaveState:
+    """Return the save as given up if the job's takes show that it can't fit.
+
+    The saver finds the same, and records it. But it needs time to start, and may die with this agent, while
+    a handler may need all of the grace time.
+    """
+    step = record.running_step(caller.step.step)
+    if step is None or state.stage is not SaveStage.ASKED:
+        return state
+    with dropping(CwError):
+        cost = read_stats(cluster_documents(caller.settings), step.id).save_cost()
+        if cost and not fits(state.notice, cost, runtime.time()):
+            return state.given_up(OutcomeCause.SHORT_NOTICE)
     return state
 
 

@@ -15,6 +15,7 @@ FAILED_ONCE = {
     695: "a saved job's handler completed it, since the agent was away for 10 s",
     904: "an agent died just as the SIGTERM came, and the job's end was not counted",
     1071: "a batch script was preempted while no runner was alive, and that was not counted",
+    1919: "a SIGTERM was held for a save that could not fit, since the saver had died with its agent",
 }
 """Each seed that has failed, and what it has shown."""
 
