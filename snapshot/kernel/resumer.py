@@ -29,7 +29,7 @@ _TRIES = 2
 """The second try also repairs what the death of the first has left."""
 
 
-class Resumer:
+class TreeResumer:
     """A running cw-resume. Make it before the pause, which its start would lengthen, and close it afterwards.
 
     The methods take the pids of a tree's living processes, parents first. Those in `stopped_before` were

@@ -382,17 +382,17 @@ def stop(
 
 
 def resume(members: Iterable[TreeProcess], stopped_before: frozenset[int] = frozenset()) -> None:
-    """Resume processes that criu has not touched since their stop, or that a `Resumer` has repaired.
+    """Resume processes that criu has not touched since their stop, or that a `TreeResumer` has repaired.
 
     :param members: parents first.
     :param stopped_before: the pids that were stopped before we stopped the tree. They stay so.
     """
     # Late: the command that asks agents for a restore resumes nothing, and its start is the job's downtime.
-    from cw_snapshot.snapshot.kernel.resumer import Resumer
+    from cw_snapshot.snapshot.kernel.resumer import TreeResumer
 
     pids = [member.pid for member in members if not member.zombie]
     if pids:
-        with closing(Resumer()) as resumer:
+        with closing(TreeResumer()) as resumer:
             resumer.resume(pids, stopped_before)
 
 

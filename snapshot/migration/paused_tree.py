@@ -31,7 +31,7 @@ from cw_snapshot.snapshot.kernel.access.credentials import Credentials
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root, as_its_user
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
-from cw_snapshot.snapshot.kernel.resumer import Resumer
+from cw_snapshot.snapshot.kernel.resumer import TreeResumer
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.migration import file_changes
 from cw_snapshot.snapshot.migration.file_changes import CreatedPath
@@ -270,7 +270,7 @@ class PausedTree:
         if not self._same_boot():
             return
         stopped_before = {process.pid for process in self.processes if process.stays_stopped}
-        with closing(Resumer()) as resumer:
+        with closing(TreeResumer()) as resumer:
             resumer.resume(self._living_pids(), stopped_before)
 
     def commit_files(self) -> None:

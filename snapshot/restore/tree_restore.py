@@ -54,7 +54,7 @@ from cw_snapshot.snapshot.images.metadata.describe import init_variables
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 from cw_snapshot.snapshot.kernel.pagemap import Runs
-from cw_snapshot.snapshot.kernel.resumer import Resumer
+from cw_snapshot.snapshot.kernel.resumer import TreeResumer
 from cw_snapshot.snapshot.kernel.timing import RestoreLimits
 from cw_snapshot.snapshot.kernel.work_folder import WorkFolder
 from cw_snapshot.snapshot.memory.pages import ProcessLayout, ProcessSink
@@ -513,7 +513,7 @@ class TreeRestore:
         restored = stopped_tree(self.launched, self.images, self._limits.go)
         self.notes += posix_locks.reacquire(self.images, restored.living, self._limits.go)
         self.notes += self.tuning.apply(self.launched.init, restored, self._limits.go)
-        with closing(Resumer(self.images)) as resumer:
+        with closing(TreeResumer(self.images)) as resumer:
             resumer.repair(restored.living_pids, self._stopped_before(restored), is_restored=True)
         return restored
 

@@ -44,7 +44,7 @@ from cw_snapshot.snapshot.images.metadata import describe
 from cw_snapshot.snapshot.kernel import process_info, procfs
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
-from cw_snapshot.snapshot.kernel.resumer import Resumer
+from cw_snapshot.snapshot.kernel.resumer import TreeResumer
 from cw_snapshot.snapshot.kernel.timing import PauseTimes, TakeLimits
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.kernel.work_folder import WorkFolder
@@ -70,7 +70,7 @@ from cw_snapshot.snapshot.process.guard import Guard, claim_tree, repair_job, st
 from cw_snapshot.snapshot.take.dump_session import DumpSession
 from cw_snapshot.snapshot.take.errors import PauseExceededError, ShadowMakerFailedError, TreeChangedError
 from cw_snapshot.snapshot.take.held_namespaces import HeldNamespaces, container_of, hold_namespaces
-from cw_snapshot.snapshot.take.huge_pages import HugePages
+from cw_snapshot.snapshot.take.huge_pages import HugePageRanges
 from cw_snapshot.snapshot.take.taken_files import TakenFiles
 from cw_snapshot.snapshot.take.taken_memory import TakenMemory
 
@@ -139,7 +139,7 @@ class TreeTake:
         # What we begin to read about the job while it still runs.
         self._preflight_codes: set[str] = set()
         self._memory = TakenMemory()
-        self._huge_pages = HugePages()
+        self._huge_pages = HugePageRanges()
         self._processes: list[ProcessJson] = []
         self._root_facts: describe.RootProcessInfo | None = None
         goes_on = limits.pause is not None
@@ -155,7 +155,7 @@ class TreeTake:
         self._journal: ShadowJournal | None = None
         self._session: DumpSession | None = None
         self._watch: MemoryWatch | None = None
-        self._resumer: Resumer | None = None
+        self._resumer: TreeResumer | None = None
         self.drain = AcceptQueueDrain(self._drain_for, name, limits.open, alone=alone)
         """Holds back new TCP connections, so that the job empties its accept queues: criu can't dump them."""
 
@@ -238,7 +238,7 @@ class TreeTake:
         self.claim()
         self._pid_namespace = procfs.namespace(self.tree.root.pid, "pid")
         self._images.mkdir(mode=0o700)
-        self._resumer = Resumer(self._images)
+        self._resumer = TreeResumer(self._images)
         self._inspect_running_job()
         self._start_criu(self._namespaces)
 
@@ -342,7 +342,7 @@ class TreeTake:
         return self._session
 
     @property
-    def _running_resumer(self) -> Resumer:
+    def _running_resumer(self) -> TreeResumer:
         assert self._resumer is not None, "open() comes first"
         return self._resumer
 
@@ -562,7 +562,9 @@ class TreeTake:
         self._close()
         has_run_beside_shadows = self._pages is not None and not self._stopped
         if has_run_beside_shadows:
-            self._huge_pages.rejoin_in_background()
+            has_log = self._guard_log != Path(os.devnull)
+            log = self._guard_log.with_name("huge-pages.log") if has_log else self._guard_log
+            self._huge_pages.rejoin_in_background(log)
         if self._work is not None:
             self._work.remove()
             self._work = None

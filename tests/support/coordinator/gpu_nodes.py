@@ -48,7 +48,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.kernel import process_info, procfs, tree
-from cw_snapshot.snapshot.kernel.resumer import Resumer
+from cw_snapshot.snapshot.kernel.resumer import TreeResumer
 from cw_snapshot.snapshot.kernel.timing import PauseTimes
 from cw_snapshot.snapshot.native import program
 from cw_snapshot.snapshot.restore import gpu_restore
@@ -82,7 +82,7 @@ class WithoutCriu(TreeTake):
         pass
 
     def stop(self) -> None:
-        self._resumer = Resumer()
+        self._resumer = TreeResumer()
         self.times = PauseTimes(begin=time.monotonic())
         self.tree = tree.stop(self.tree, _STOP)
         self._stopped = True
