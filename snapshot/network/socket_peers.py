@@ -18,8 +18,10 @@ from cw_snapshot.snapshot.network.netns import network_of
 from cw_snapshot.snapshot.network.translation.real_addresses import AddressResolver
 from cw_snapshot.snapshot.network.translation.route_records import Flow
 
-_ESTABLISHED = {"01", "04", "05", "08"}
-"""States of /proc/net/tcp with a living other end: established, fin-wait-1 and -2, close-wait."""
+_ESTABLISHED = {"01", "04", "05", "08", "09", "0B"}
+"""States of /proc/net/tcp with a living other end: established, fin-wait-1 and -2, close-wait, last-ack and
+closing. In the last two, both ends have shut down, and bytes are still on their way.
+"""
 
 _LISTEN = "0A"
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import random
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -76,6 +77,33 @@ def test_it_dies_before_each_step(drivers, built, tmp_path, traits, step):
         if "h" not in traits:
             assert finish(process, tmp_path)["write-unread"] == ["600000"]
     assert not list(tmp_path.glob("signal-mask.*"))
+
+
+def test_damaged_notes_harm_neither_the_program_nor_the_job(drivers, built, tmp_path):
+    notes = tmp_path / "calls.img"
+    chance = random.Random(0)  # noqa: S311
+
+    def order(step: str) -> None:
+        command = [drivers["resume"], tmp_path, notes]
+        variables = os.environ | {"DIE_AT": "0"}
+        done = subprocess.run(
+            command, input=f"{step} {pids}\n", text=True, env=variables, capture_output=True
+        )
+        assert (done.returncode, done.stdout, done.stderr) == (0, "0\n", ""), notes.read_bytes()
+
+    with blocked_writer(built["drawn"], tmp_path, "b") as process:
+        pids = " ".join(map(str, tree.stop(tree.find(process.pid), LIMIT).living_pids))
+        order("note")
+        whole = notes.read_bytes()
+        assert len(whole) > 48, "the magic, and more than one note"
+        for _ in range(60):
+            damaged = bytearray(whole + whole[8:] * chance.choice([0, 0, 500]))
+            for _ in range(chance.randrange(8)):
+                damaged[chance.randrange(len(whole))] = chance.choice([0, 255, chance.randrange(256)])
+            notes.write_bytes(damaged[: chance.choice([len(damaged), chance.randrange(len(whole))])])
+            order(chance.choice(["repair", "restored"]))
+        order("continue")
+        assert finish(process, tmp_path)["write-unread"] == ["600000"]
 
 
 def test_a_signal_ends_a_continued_write_with_the_bytes_so_far(built, tmp_path):

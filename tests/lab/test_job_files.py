@@ -32,6 +32,21 @@ for n in itertools.count():
     assert (spill / "last").read_text() == str(n); (spill / "last").write_text(str(n + 1))
     print("step", flush=True); time.sleep(0.1)
 """
+SHARES_A_SEGMENT = """
+import mmap, os, tempfile, time
+path = tempfile.mkdtemp() + "/segment"
+with open(path, "w+b") as file:
+    file.truncate(4 << 20); segment = mmap.mmap(file.fileno(), 0)
+if os.fork():
+    while True: segment[-1] = (segment[-1] + 1) % 256; time.sleep(0.05)
+segment.close()
+with open(path, "rb") as file: segment = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+while True:
+    seen = segment[-1]
+    while segment[-1] == seen: time.sleep(0.02)
+    print("step", flush=True)
+"""
+"""As Open MPI 4 does, a launcher writes a mapped temporary file, which its rank maps read-only."""
 STREAMS = """
 import socket, time
 server = socket.create_server(("::", 8080), family=socket.AF_INET6, dualstack_ipv6=True)
@@ -76,6 +91,16 @@ def test_temporary_files_migrate_and_the_rest_is_a_warning_before_the_pause(clus
     assert f"1 file(s) with {1 << 30} bytes" in moved.err.partition("before the pause")[2].splitlines()[0]
     wait_for(cluster, "step", count(cluster, "step") + 3)
     cluster.migrate("n2", "n1")  # where its older files still are
+    wait_for(cluster, "step", count(cluster, "step") + 3)
+
+
+def test_a_large_temporary_file_that_one_process_writes_and_another_maps_migrates(cluster, lasting):
+    scratch = lasting / "scratch"
+    scratch.mkdir()
+    separate(cluster.lab, scratch)
+    start(cluster, lasting, "n1", "env", f"TMPDIR={scratch}", sys.executable, "-c", SHARES_A_SEGMENT)
+    wait_for(cluster, "step")
+    cluster.engine.ok(*MIGRATE)
     wait_for(cluster, "step", count(cluster, "step") + 3)
 
 

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
 
 if TYPE_CHECKING:
     from cw_snapshot.snapshot.tree_metadata import TreeMetadata
@@ -118,11 +118,14 @@ def needed_by_images(folder: Path, owner: int) -> list[str]:
         lines += _needed_by_tasks(_uids(creds), owner)
         if permitted & ~_HARMLESS:
             lines.append(f"a process has the capabilities {permitted:#x}")
+    return sorted({*lines, *_needed_by_deleted_files(folder)})
+
+
+def _needed_by_deleted_files(folder: Path) -> Iterator[str]:
     for path in folder.glob("ghost-file-*.img"):
         mode = images.head(path, "ghost_file", "ghost_file_entry").mode
         if stat.S_ISREG(mode) and mode & (stat.S_ISUID | stat.S_ISGID):
-            lines.append(f"a deleted file would be made setuid or setgid ({stat.S_IMODE(mode):o})")
-    return sorted(set(lines))
+            yield f"a deleted file would be made setuid or setgid ({stat.S_IMODE(mode):o})"
 
 
 def findings(folder: Path, carried: Sequence[FileRecord], owner: int) -> list[Finding]:
@@ -131,4 +134,9 @@ def findings(folder: Path, carried: Sequence[FileRecord], owner: int) -> list[Fi
         "the job has more privileges than its owner, or has other users' files: a restore may need `--trust`"
     )
     lines = [*needed_by_images(folder, owner), *needed_by_files(carried, owner)]
-    return [Finding("needs-trust", Severity.WARNING, what, line, "use `restore --trust`") for line in lines]
+    trust = [Finding("needs-trust", Severity.WARNING, what, line, "use `restore --trust`") for line in lines]
+    # Other files need consent only if they are missing. A deleted one always is, so `take --stop` must know.
+    refused = "every restore of this snapshot without `--trust` would be refused"
+    fix = "make the job close the file, or clear its bit with `chmod ug-s /proc/PID/fd/FD`"
+    deleted = sorted(set(_needed_by_deleted_files(folder)))
+    return trust + [Finding(NOT_RESTORABLE, Severity.WARNING, refused, line, fix) for line in deleted]
