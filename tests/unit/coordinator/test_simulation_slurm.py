@@ -14,6 +14,7 @@ FAILED_ONCE = {
     478: "a script was killed without its SIGTERM, since its agent was away when its handler was asked for",
     695: "a saved job's handler completed it, since the agent was away for 10 s",
     904: "an agent died just as the SIGTERM came, and the job's end was not counted",
+    1063: "the driver asked for no cause, since the status had answered only after the job's new start",
     1071: "a batch script was preempted while no runner was alive, and that was not counted",
     1919: "a SIGTERM was held for a save that could not fit, since the saver had died with its agent",
 }

@@ -81,6 +81,8 @@ class Interruption:
     was_protected: bool = False
     """What the product's status said just before."""
     asked_at: float = 0.0
+    has_status: bool = False
+    """Whether the status has answered yet."""
     explanation: str = ""
     """The cause that the product's status gives afterwards, if the job was not resumed."""
 

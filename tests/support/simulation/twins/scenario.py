@@ -176,7 +176,9 @@ class TwinScenario(ABC):
             self._apply_troubles()
         is_resumed = successor and successor.is_resumed
         self.struck["resumed" if is_resumed else "started anew" if successor else "ended"] += 1
-        if interruption.was_protected and not (is_resumed or interruption.attempt.has_submitted_successor):
+        # A status that waits for a dead node may answer only after the job has started again.
+        may_be_protected = interruption.was_protected or not interruption.has_status
+        if may_be_protected and not (is_resumed or interruption.attempt.has_submitted_successor):
             self._in_background(partial(self._ask_for_explanation, interruption))
 
     # -- the product's status -----------------------------------------------------------
@@ -203,6 +205,7 @@ class TwinScenario(ABC):
             copy = interruption.attempt.copy
             job = self._listed_job(self._status(), copy)
             interruption.was_protected = job is not None and not job["code"]
+            interruption.has_status = True
             self.struck["called protected"] += interruption.was_protected
             scheduler.note(
                 f"{copy.name} is {(job['code'] or 'protected') if job else 'not listed'}", "status"
