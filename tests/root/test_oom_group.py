@@ -25,8 +25,9 @@ from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.reports import TakeReport
 from cw_snapshot.coordinator.operations.requests import TakeRequest
 from cw_snapshot.coordinator.operations.take import take
-from cw_snapshot.snapshot.kernel import cgroups, tree
+from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup, PidsGroup
+from cw_snapshot.snapshot.kernel.resumer import TreeResumer
 from cw_snapshot.snapshot.kernel.vm_io import ProcessMemory
 from cw_snapshot.snapshot.memory.shadows.keeper import ShadowKeeper
 from cw_snapshot.snapshot.preflight.job.shadow_budget import GROWN
@@ -125,7 +126,7 @@ def test_a_job_that_rewrites_all_at_once_gets_its_snapshot(
     engine: Engine, group: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limit = start_writer(engine, group, 130)
-    rewritten, read, go, sizes = threading.Event(), ProcessMemory.read_into, tree.resume, []
+    rewritten, read, go, sizes = threading.Event(), ProcessMemory.read_into, TreeResumer.resume, []
 
     def the_last_quarter_waits(memory: ProcessMemory, address: int, buffer: memoryview) -> None:
         sizes.append(len(buffer))
@@ -142,7 +143,7 @@ def test_a_job_that_rewrites_all_at_once_gets_its_snapshot(
 
     with monkeypatch.context() as patch:
         patch.setattr(ProcessMemory, "read_into", the_last_quarter_waits)
-        patch.setattr(tree, "resume", go_and_rewrite)
+        patch.setattr(TreeResumer, "resume", go_and_rewrite)
         report = take_job(engine)
     (finding,) = (one for one in report.findings if one.code == "oom-group")
     assert "the pause is longer" in finding.what
@@ -166,7 +167,7 @@ def test_max_pause_is_honoured(engine: Engine, group: Path, monkeypatch: pytest.
         take_job(engine, 1)
     assert "raise that limit by at least" in refused.value.evidence[0]
 
-    resumed, shadows, go, stop = threading.Event(), [], tree.resume, TreeTake.page_streams
+    resumed, shadows, go, stop = threading.Event(), [], TreeResumer.resume, TreeTake.page_streams
 
     def time_is_up(node: TreeTake) -> object:
         monkeypatch.setattr(ProcessMemory, "read_into", lambda *_: resumed.wait())
@@ -179,7 +180,7 @@ def test_max_pause_is_honoured(engine: Engine, group: Path, monkeypatch: pytest.
         resumed.set()
 
     monkeypatch.setattr(TreeTake, "page_streams", time_is_up)
-    monkeypatch.setattr(tree, "resume", note_shadows)
+    monkeypatch.setattr(TreeResumer, "resume", note_shadows)
     with pytest.raises(ShadowsDoNotFitError) as aborted:
         take_job(engine)
     assert "raise that limit by at least" in str(aborted.value)
