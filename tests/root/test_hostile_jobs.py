@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import random
 import signal
 import subprocess
 import sys
 import time
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from tests.support.engine import Engine, consecutive, eventually, shadows_of, states
+from tests.support.take_here import after, take_here
 
 pytestmark = pytest.mark.root
 
@@ -26,7 +29,7 @@ for n in itertools.count():
 
 CRASHES = """
 import os, signal, time
-signal.signal(signal.SIGCONT, lambda *_: os._exit(42))
+signal.signal(signal.SIGUSR1, lambda *_: os._exit(42))
 x = bytearray(range(256)) * (1 << 18)
 print(1, flush=True)
 while True: time.sleep(0.01)
@@ -64,7 +67,9 @@ def test_a_job_that_crashes_right_after_the_pause(engine: Engine) -> None:
     for n in range(4):
         engine.job(f"crash{n}", [sys.executable, "-c", CRASHES])
         eventually("it began", lambda n=n: engine.log(f"crash{n}") == ["1"])
-        engine.take(f"crash{n}")
+        with pytest.MonkeyPatch.context() as patch:
+            after(patch, "shadow", partial(os.kill, engine.root(f"crash{n}"), signal.SIGUSR1))
+            take_here(engine, f"crash{n}")
         assert engine.run("wait", f"crash{n}").code == 42
         engine.ok("verify", f"latest:crash{n}")
     engine.assert_clean()
