@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from cw_snapshot.snapshot.findings import Finding
@@ -16,7 +17,7 @@ from cw_snapshot.snapshot.gpu import arenas
 from cw_snapshot.snapshot.gpu.arenas import Arena
 from cw_snapshot.snapshot.gpu.backend import DriverFeature, GpuBackend
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
-from cw_snapshot.snapshot.gpu.inventory import GpuContext
+from cw_snapshot.snapshot.gpu.inventory import GpuContext, GpuDevice
 from cw_snapshot.snapshot.memory.shadows.shadow_pages import TakeStream
 from cw_snapshot.snapshot.memory.shadows.sources import FileBytes
 from cw_snapshot.snapshot.preflight.gpu import gpu_findings
@@ -41,6 +42,8 @@ class ArenaTreeTake(GpuTreeTake):
     _expected_sizes: Mapping[tuple[int, str], int] = {}
     """The bytes to pin, by pid and GPU."""
     _arenas: Sequence[Arena] = ()
+    _pinned_bytes: Mapping[str, int] = {}
+    """By each GPU's UUID."""
     _ns_pids: Mapping[int, int] = {}
     """For each GPU process, by the pid that we see, its pid in its own pid namespace."""
 
@@ -69,6 +72,11 @@ class ArenaTreeTake(GpuTreeTake):
             ns_pids = (process["pid"] for process in self._driver_threads)
             self._ns_pids = dict(zip(map(int, self._driver.pids), ns_pids, strict=True))
             self._driver.pin(self._copy_limit)
+            self._pinned_bytes = self.bytes_by_gpu
+            self._reserve_host_memory()  # those bytes count in our cgroups' usage now
+
+    def _without_pinned_bytes(self, gpus: Sequence[GpuDevice]) -> Sequence[GpuDevice]:
+        return [replace(gpu, used=max(0, gpu.used - self._pinned_bytes.get(gpu.uuid, 0))) for gpu in gpus]
 
     def hold(self) -> None:
         # cw-gpu is our helper that calls the driver. If it dies with us from now on, the guard finds the GPU

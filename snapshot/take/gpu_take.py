@@ -5,8 +5,8 @@ take (tree_take.py), and back after it. We call the driver through our helper pr
 job could crash without its GPU memory, so meanwhile cw-gpu *holds* the job's threads: it keeps them from
 running, while the driver's own thread runs on. Each phase begins once all nodes have finished the one before:
 
-    prepare   while the job runs: start cw-gpu, NVML and criu, and inspect the processes
-    lock      block the GPU calls of all processes: the pause begins
+    prepare   while the job runs: reserve host memory; start cw-gpu, NVML and criu; inspect the processes
+    lock      block the GPU calls of all processes: the pause begins. Reserve what the job has by now
     hold      hold the threads, move GPU memory to the host, and note the mappings that have changed
     open      as without GPUs
     stop      after SIGSTOP, cw-gpu lets go of the threads (`_driver.open`), so that criu can attach
@@ -17,6 +17,7 @@ running, while the driver's own thread runs on. Each phase begins once all nodes
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
@@ -29,7 +30,7 @@ from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import access as gpu_access
-from cw_snapshot.snapshot.gpu import forks, job_memory, pending_memory, rdma
+from cw_snapshot.snapshot.gpu import forks, host_memory, job_memory, pending_memory, rdma
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu.backend import (
     AmdBackend,
@@ -111,6 +112,8 @@ class GpuTreeTake(TreeTake):
     arena_gpus = 0
     """How many GPUs' memory goes to arenas (arena_take.py); 0 if it goes into the job's processes."""
     _cuda_processes = 0
+    _is_forced_to_fit = False
+    """Preflight has found too little host memory. If the take goes on, `--force` has overridden that."""
     _network_needs = NetworkNeeds()
 
     # What the job's ranks have done for this take.
@@ -192,6 +195,7 @@ class GpuTreeTake(TreeTake):
             findings += gpu_findings.check_driver()
             findings += self._choose_storage(cuda_pids, contexts)
             findings += gpu_findings.findings(processes, self._job_gpus, arenas=self.arena_gpus > 0)
+            self._is_forced_to_fit = any(finding.code == gpu_findings.HOST_MEMORY for finding in findings)
         return sorted(findings, key=lambda finding: -finding.severity)
 
     def _choose_storage(self, cuda_pids: Sequence[int], contexts: Sequence[GpuContext]) -> list[Finding]:
@@ -232,6 +236,7 @@ class GpuTreeTake(TreeTake):
         all else that needs no pause, too. The processes keep running.
 
         :raises TreeBusyError: another take is working on them.
+        :raises PreflightRefusedError: host memory is too short for this tree together with others.
         """
         _, guard = self.claim()
         processes = self._monitors.try_out(forks.wait_for_forked_children(self.tree))
@@ -244,10 +249,33 @@ class GpuTreeTake(TreeTake):
                 self._driver.prepare(PREPARE)
         self._driver_threads = self._driver.restore_info()
         if self._driver.pids:
+            shortage = self._reserve_host_memory()
+            if shortage:
+                raise preflight.PreflightRefusedError([shortage])
             self._inventory.start()
             self._prepare_storage()
         self.tree = trees.find(self.tree.root.pid)
         self.open_ahead()  # last, so that little changes before the pause
+
+    def _reserve_host_memory(self) -> Finding | None:
+        """Reserve host memory for the GPU memory that was last measured. Return a refusal if that is too
+        much. It lasts until the end of :meth:`hold`.
+        """
+        work, _ = self.claim()
+        gpus = self._without_pinned_bytes(self._job_gpus)
+        if not any(gpu.used for gpu in gpus):
+            host_memory.end_reservation(work.path)
+            return None
+        arenas = self.arena_gpus > 0
+        charged_pids = [os.getpid()] if arenas else [int(pid) for pid in self._driver.pids]
+        balance = host_memory.reserve_for(work.path, gpus, charged_pids)
+        if balance.fits or self._is_forced_to_fit:
+            return None
+        return gpu_findings.check_host_memory(balance, arenas=arenas)
+
+    def _without_pinned_bytes(self, gpus: Sequence[GpuDevice]) -> Sequence[GpuDevice]:
+        """A hook for leaving out the GPU memory that has its place in host memory already."""
+        return gpus
 
     def _prepare_storage(self) -> None:
         """A hook for preparing the place that GPU memory goes to."""
@@ -275,6 +303,9 @@ class GpuTreeTake(TreeTake):
         # NCCL's ranks wait only for a limited time, so it must hold their threads at once.
         if self._driver.pids:
             self._measure([int(pid) for pid in self._driver.pids])
+            shortage = self._reserve_host_memory()
+            if shortage:
+                raise host_memory.GpuMemoryGrewError(evidence=[shortage.evidence])
         self._copy_limit = self._time_to_copy()
 
     def _measure(self, pids: Sequence[int]) -> None:
@@ -297,6 +328,8 @@ class GpuTreeTake(TreeTake):
         """Copy GPU memory into host memory, and close the job's GPU devices."""
         self._monitors.before_checkpoint()
         self._driver.checkpoint(self._copy_limit)
+        work, _ = self.claim()
+        host_memory.end_reservation(work.path)
         processes = forks.wait_for_forked_children(self.tree)
         device_holders = self._driver.find(self._monitors.close_devices(processes))
         if device_holders:

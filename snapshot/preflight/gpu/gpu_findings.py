@@ -24,11 +24,11 @@ from cw_snapshot.snapshot.gpu.access import may_open
 from cw_snapshot.snapshot.gpu.backend import DriverFeature
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu.environment import settings_that_break_restore
+from cw_snapshot.snapshot.gpu.host_memory import HostMemoryBalance, HostMemoryReservation, balance_of
 from cw_snapshot.snapshot.gpu.inventory import GpuDevice
 from cw_snapshot.snapshot.gpu.nccl.control import initial_environment
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
-from cw_snapshot.snapshot.memory.shadows.memory_watch import reserve
 from cw_snapshot.snapshot.preflight.gpu import sharing_findings
 
 _NCCL_THREADS = ("pt_nccl", "NCCL")
@@ -53,10 +53,7 @@ _COPY_BYTES_PER_SECOND = 1e9
 """The rate of copying GPU memory to the host that we assume when we predict a pause: the slowest that users
 of NVIDIA's cuda-checkpoint report.
 """
-_BYTES_PER_TABLE_BYTE = 512
-"""The bytes of memory that one byte of page table maps: a 4 KiB page has an entry of 8 bytes, in the process
-and again in its shadow.
-"""
+HOST_MEMORY = "gpu-host-memory"
 
 
 def findings(
@@ -95,11 +92,9 @@ def findings(
             )
         )
     if pids and gpu_bytes:
-        all_findings.append(
-            check_arena_memory(gpu_bytes, cgroups.memory_of([os.getpid()]))
-            if arenas
-            else check_host_memory(gpu_bytes, cgroups.memory_of(pids))
-        )
+        groups = cgroups.memory_of([os.getpid()] if arenas else pids)
+        balance = balance_of([HostMemoryReservation.of(gpus, groups)], groups)
+        all_findings.append(check_host_memory(balance, arenas=arenas))
     all_findings.append(
         Finding(
             "gpu-untested",
@@ -312,30 +307,21 @@ def mps_server(
     return None
 
 
-def check_arena_memory(gpu_bytes: int, ours: Sequence[cgroups.MemoryGroup]) -> Finding:
-    """Return a finding on whether arenas for the job's GPU memory fit into host memory.
+def check_host_memory(balance: HostMemoryBalance, *, arenas: bool) -> Finding:
+    """Return a finding on whether a copy of the job's GPU memory fits into host memory.
 
-    :param ours: this process's memory cgroups. The arenas count there until the snapshot is stored.
+    :param arenas: the copy goes to arenas, which count in our own cgroups until the snapshot is stored.
+        Otherwise it goes into the job's processes. Their shadows share it, and free it as it is stored.
     """
-    worst = check_host_memory(gpu_bytes, ours)
-    fix = (
-        "free memory, or raise the memory limit of this command or of the agent: the buffers for GPU "
-        "memory count towards that limit"
-    )
-    return worst if worst.severity is Severity.OK else replace(worst, fix=fix)
-
-
-def check_host_memory(gpu_bytes: int, groups: Sequence[cgroups.MemoryGroup]) -> Finding:
-    """Return a finding on whether a copy of the job's GPU memory fits into the host memory that its cgroups
-    have left. In a take, the driver copies all GPU memory into the job's processes at once. Their shadows
-    share that copy, and free it as it is stored.
-    """
-    needed = gpu_bytes + 2 * gpu_bytes // _BYTES_PER_TABLE_BYTE
-    available = min(group.headroom - reserve(group) for group in groups)
-    evidence = f"up to {needed >> 20} MiB are needed, {available >> 20} MiB are left"
+    if balance.fits:
+        return Finding(
+            "gpu-memory-fits", Severity.OK, "the job's GPU memory fits into host memory", str(balance)
+        )
     fix = "raise the job's memory limit, or free memory elsewhere"
-    if needed > available:
-        what = "the job's GPU memory does not fit into the host memory that is left"
-        return refusal("gpu-host-memory", what, evidence, fix)
-    what = "the job's GPU memory fits into host memory"
-    return Finding("gpu-memory-fits", Severity.OK, what, evidence)
+    if arenas:
+        fix = (
+            "free memory, or raise the memory limit of this command or of the agent: the buffers for GPU "
+            "memory count towards that limit"
+        )
+    what = "the job's GPU memory does not fit into the host memory that is left"
+    return refusal(HOST_MEMORY, what, str(balance), fix)

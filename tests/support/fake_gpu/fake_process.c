@@ -13,6 +13,9 @@
  * No device of a machine without a GPU can be mapped, so regular files play that part (tests/support/fake_gpu/__init__.py, `mapped`).
  * Unless FAKE_CUDA_MAPPED names them, the process has one descriptor, no socket, and maps no device.
  *
+ * GPU memory is a memfd, and so counts in the process's cgroup. Real GPU memory counts in none. For that, FAKE_CUDA_MEMORY
+ * names a file on a tmpfs that somebody else has filled.
+ *
  * Shared GPU memory fails as gVisor's authors measured on driver 610, and a user on 595. The lock always succeeds.
  *
  *   an export                                    does no harm
@@ -120,7 +123,8 @@ static void close_devices(void)
 
 static void take_gpu(void)
 {
-	int memory = memfd_create("gpu", MFD_CLOEXEC);
+	const char *file = getenv("FAKE_CUDA_MEMORY");
+	int memory = file ? open(file, O_RDWR | O_CLOEXEC) : memfd_create("gpu", MFD_CLOEXEC);
 
 	if (numbered) /* the driver opens the file of the GPU that it has now */
 		snprintf(numbered_device, sizeof(numbered_device), "/dev/nvidia%d", self->gpu[15] - 1);
@@ -140,6 +144,8 @@ static int checkpoint(void)
 	if (getenv("FAKE_CUDA_COPY_ADVICE"))
 		must(!madvise(host_copy, self->bytes, atoi(getenv("FAKE_CUDA_COPY_ADVICE"))), "madvise");
 	memcpy(host_copy, GPU_MEMORY, self->bytes);
+	if (getenv("FAKE_CUDA_MEMORY")) /* or a restore that copies nothing would pass */
+		memset(GPU_MEMORY, 0xdd, self->bytes);
 	reserve_addresses(GPU_MEMORY, self->bytes);
 	close_devices();
 	return CU_PROCESS_STATE_CHECKPOINTED;
