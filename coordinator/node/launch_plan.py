@@ -20,7 +20,7 @@ from pathlib import Path
 from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.node.same_step.injection import with_hooks, zone_variables
 from cw_snapshot.snapshot import wall_clock
-from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, with_libraries
+from cw_snapshot.snapshot.gpu.environment import OFFERED_JOB, WANTS_LIBRARIES, offered, with_libraries
 from cw_snapshot.snapshot.kernel import rseq
 
 
@@ -39,6 +39,8 @@ class LaunchOptions:
     zone: str = ""
     connects_early: bool = True
     """False if another tree's agent is too old to have NCCL connect the ranks at start-up."""
+    is_unchanged: bool = False
+    """Whether an administrator has protected the job, not its owner. NCCL's variables are then offered."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +61,9 @@ def plan_launch(options: LaunchOptions, environment: Mapping[str, str]) -> dict[
         plan.setdefault(wall_clock.VARIABLE, "jaxlib")
     if not options.gpu:
         return plan
+    if options.is_unchanged:
+        offer = offered(f"{options.job}-{options.tree}", plan)
+        return {**plan, **offer, OFFERED_JOB: options.job, WANTS_LIBRARIES: "1"}
     gpu_variables = choice.job_variables(options.job, options.tree, plan, options.labels)
     if not options.connects_early:
         gpu_variables.pop("NCCL_RUNTIME_CONNECT", None)
@@ -67,8 +72,7 @@ def plan_launch(options: LaunchOptions, environment: Mapping[str, str]) -> dict[
 
 def shared_variables(*, gpu: bool) -> dict[str, str]:
     """Return the variables that the plans of all trees of all unchanged jobs add."""
-    plan = plan_launch(LaunchOptions(job="", tree=0, gpu=gpu), {})
-    return {name: text for name, text in plan.items() if name not in ("NCCL_HOSTID", WANTS_LIBRARIES)}
+    return offered(host="", environment={}) if gpu else {}
 
 
 def apply_plan(

@@ -6,6 +6,7 @@
 #include "gate.h"
 #include "network/choice.h"
 #include "network/named_config.h"
+#include "network/offer.h"
 #include "rescue.h"
 
 namespace cwsnap {
@@ -34,6 +35,8 @@ bool wraps_handles(Call& call, size_t comms) {
   auto& refusals = call.self.refusals;
   for (const auto& name : call.run(unknown_imports))
     refusals.insert(name + ", which is unknown (see CWSNAP_NCCL_UNUSED)");
+  // snapshot/gpu/nccl/control.py knows these words.
+  if (const std::string why = network::offer::why_declined(); !why.empty()) refusals.insert("its own settings: " + why);
   const bool reachable = call.run(start_control);
   if (!reachable || !call.self.has_room(comms)) refusals.insert("a communicator that could not be tracked");
   return refusals.empty();
@@ -152,7 +155,7 @@ CW_EXPORT Result ncclCommInitRankScalable(Handle* out, int size, int rank, int c
 CW_EXPORT Result ncclCommInitAll(Handle* out, int count, const int* devices) {
   const auto function = [&] { return REAL(ncclCommInitAll)(out, count, devices); };
   if (inside_nccl) return function();
-  network::choose_alone();  // takes no configuration, and needs no network
+  network::choose_within_process(count);
   Call call(nullptr, Call::uncounted);
   std::vector<Context> contexts;
   call.result = call.run([&] {

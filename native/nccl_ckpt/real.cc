@@ -113,6 +113,13 @@ void cuda::find() {
   if (libcuda) is_capturing = real_dlsym(libcuda, "cuStreamIsCapturing");
 }
 
+int cuda::driver_version() {
+  int version = 0;
+  find();
+  call_driver("cuDriverGetVersion", &version);
+  return version;
+}
+
 Context cuda::current() {
   Context context = nullptr;
   call_driver("cuCtxGetCurrent", &context);

@@ -58,6 +58,7 @@ class Real<Returned(Arguments...)> {
 
 namespace cuda {
 void find();  // once NCCL has loaded the driver
+int driver_version();  // as cuDriverGetVersion numbers it; 0 if the job has not loaded the driver
 Context current();
 Context primary(int device);
 int use(Context);  // these two return a CUresult

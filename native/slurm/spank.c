@@ -7,6 +7,7 @@
  * Slurm itself which jobs it protects.
  */
 #define _GNU_SOURCE
+#include "added_variables.h"
 #include "io_uring_filter.h"
 
 #include <fcntl.h>
@@ -102,6 +103,22 @@ static const char *exception_in_streams(void)
 	return is_emptied && !is_log ? "output" : NULL;
 }
 
+/* A job passes on to its steps, and to a job that it submits, nothing that cw-task or our library has given it. */
+static void remove_ours(void)
+{
+	char kept[TEXT] = "", others[TEXT], *rest = others;
+
+	if (!getenv(CW_ADDED_VARIABLE))
+		return;
+	cw_remove_added("");
+	if (!getenv("LD_PRELOAD") || snprintf(others, sizeof(others), "%s", getenv("LD_PRELOAD")) >= TEXT)
+		return;
+	for (char *library; (library = strsep(&rest, ": "));)
+		if (*library && fnmatch("*/libcwnccl.so", library, 0))
+			strcat(*kept ? strcat(kept, ":") : kept, library);
+	*kept ? setenv("LD_PRELOAD", kept, 1) : unsetenv("LD_PRELOAD");
+}
+
 /* In sbatch, salloc and srun. Slurm tells nobody else of a job's --signal. */
 int slurm_spank_init_post_opt(spank_t spank, int argc, char **argv)
 {
@@ -109,6 +126,7 @@ int slurm_spank_init_post_opt(spank_t spank, int argc, char **argv)
 
 	if (!submits && spank_context() != S_CTX_LOCAL)
 		return 0;
+	remove_ours();
 	const char *reason = exception_in("/proc/self/cmdline", '\0');
 	if (!reason && submits && getenv("SBATCH_SIGNAL") && !asks_for_ours())
 		reason = "own-signal";

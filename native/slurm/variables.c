@@ -4,6 +4,7 @@
 #include "task.h"
 
 #include "../standby/jax.h"
+#include "added_variables.h"
 
 #include <libgen.h>
 #include <limits.h>
@@ -13,7 +14,9 @@
 #include <sys/utsname.h>
 #include <unistd.h>
 
-#define GAP_VARIABLE "CWSNAP_HIDE_GAP"
+#define GAP_VARIABLE   "CWSNAP_HIDE_GAP"
+#define OFFER_VARIABLE "CWSNAP_NCCL_OFFER"
+#define HOST_PREFIX    "cw-slurm-"
 
 const char *cw_variable(const char *name)
 {
@@ -50,6 +53,21 @@ static void avoid_rseq(void)
 		setenv("GLIBC_TUNABLES", list, 1);
 }
 
+/* Add to the offer what only this task knows (docs/internals/nccl-offer.md). */
+static void complete_offer(const struct task *task, const char *offer, const char *host)
+{
+	const char *step_nodes = cw_variable("SLURM_STEP_NUM_NODES");
+	char *whole_offer, *job;
+
+	if (asprintf(&whole_offer, "%s,NCCL_HOSTID=%s", offer, host) < 0 ||
+	    asprintf(&job, "%s.%s", cw_variable("SLURM_JOB_ID"), task->is_batch ? "batch" : cw_variable("SLURM_STEP_ID")) < 0)
+		return;
+	cw_add_variable(OFFER_VARIABLE, whole_offer);
+	cw_add_variable("CWSNAP_NCCL_JOB", job);
+	if (!task->is_batch && strcmp(step_nodes, cw_variable("SLURM_JOB_NUM_NODES")))
+		cw_add_variable("CWSNAP_NCCL_PARTIAL", "1");
+}
+
 int cw_set_variables(const struct task *task)
 {
 	char host[128];
@@ -59,19 +77,27 @@ int cw_set_variables(const struct task *task)
 		setenv(GAP_VARIABLE, "jaxlib", 1);
 	if (*cw_variable(GAP_VARIABLE))
 		preload("libcwclock.so", 1);
-	/* Such a script is never taken itself, and would pass one node's NCCL_HOSTID on to all. */
+	/* A step inherits what its batch script was given, and a job of an older release passes its host on. */
+	cw_remove_added("");
+	if (!strncmp(cw_variable("NCCL_HOSTID"), HOST_PREFIX, strlen(HOST_PREFIX)))
+		unsetenv("NCCL_HOSTID");
+	/* Such a script is never taken itself. */
 	int spans_nodes = task->is_batch && atoi(cw_variable("SLURM_JOB_NUM_NODES")) > 1;
 	if (!*task->gpu_variables || spans_nodes)
 		return 0;
+	/* One for each node, so that its tasks still use NVLink. */
+	snprintf(host, sizeof(host), HOST_PREFIX "%s-%s", cw_variable("SLURM_JOB_ID"), cw_variable("SLURM_NODEID"));
 	char *rest = strdupa(task->gpu_variables);
 	for (char *value; (value = strsep(&rest, " "));) {
 		char *name = strsep(&value, "=");
-		if (value)
-			setenv(name, value, 0);
+		if (value && !strcmp(name, OFFER_VARIABLE))
+			complete_offer(task, value, host);
+		else if (value)
+			cw_add_variable(name, value);
 	}
-	/* One for each node, so that its tasks still use NVLink. A job that submits another passes its own on. */
-	snprintf(host, sizeof(host), "cw-slurm-%s-%s", cw_variable("SLURM_JOB_ID"), cw_variable("SLURM_NODEID"));
-	setenv("NCCL_HOSTID", host, !strncmp(cw_variable("NCCL_HOSTID"), host, strlen("cw-slurm-")));
+	/* An older runner publishes NCCL's variables themselves. */
+	if (!getenv(OFFER_VARIABLE))
+		cw_add_variable("NCCL_HOSTID", host);
 	/* Before an NCCL that the user preloads. But AddressSanitizer must be the first. */
 	preload("libcwnccl.so", strstr(cw_variable("LD_PRELOAD"), "asan") != NULL);
 	return 1;

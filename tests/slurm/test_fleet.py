@@ -92,6 +92,22 @@ def test_only_a_task_that_may_use_jax_gets_the_library_for_its_clock(site):
     assert site.output(job).split() == [":", ":", "jaxlib:libcwclock.so", "jaxlib:libcwclock.so"]
 
 
+def test_a_gpu_job_gets_no_variable_of_nccl_and_passes_nothing_on(site):
+    site.write_policy(gpu=True)
+    show = "env | grep -E '^(NCCL_|TORCH_|VLLM_|CWSNAP_|LD_PRELOAD)' | sort"
+    (site.home / "show").write_text(f"#!/bin/sh\n{show}\n")
+    own = "VLLM_ALLREDUCE_USE_SYMM_MEM=1 LD_PRELOAD=$LD_PRELOAD:libm.so.6"
+    script = f"sh show >given\n{own} sbatch -W --snapshot=off -o passed show"
+    assert site.finish(site.submit(script, "--gres=gpu:1")) == ("COMPLETED", "0:0")
+    given = (site.home / "given").read_text()
+    assert "libcwnccl.so" in given and "CWSNAP_NCCL_OFFER=" in given
+    assert not re.search("(?m)^(NCCL|TORCH)_", given)
+    assert (site.home / "passed").read_text().split() == [
+        "LD_PRELOAD=libm.so.6",
+        "VLLM_ALLREDUCE_USE_SYMM_MEM=1",
+    ]
+
+
 PRINTS_ENDED = """
 import os
 from cw_snapshot.coordinator.config.settings import load_settings

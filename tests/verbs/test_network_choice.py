@@ -1,4 +1,5 @@
 """Under `--gpu` and with no variable of the user's, all ranks of a communicator choose the same network.
+In a fleet's job, the same vote decides whether NCCL gets our variables at all.
 
 NCCL, our libraries and the vote are real. CUDA and libibverbs are stand-ins.
 """
@@ -13,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.gpu.environment import NEEDED, with_libraries
+from cw_snapshot.snapshot.gpu.environment import NEEDED, OFFERED_JOB, offered, with_libraries
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.snapshot.preflight.gpu import nccl_findings
 from tests.nccl_ckpt_c.conftest import Rank, each, take, until
@@ -42,19 +43,19 @@ class Hosts:
         self.folder = folder
         self.ranks: list[Rank] = []
         hosts = {"a": nics(), "b": nics(), "c": nics(), "fewer": nics(1), "roce": nics(link="roce")}
-        self.fabric = Fabric(folder / "fabric", hosts)
+        self.fabric = Fabric(folder / "fabric", hosts | {"single": nics(1)})
         self.libraries = real_nccl.libraries()[0].parent if real_nccl.there() else folder
         (folder / "nccl.conf").touch()
 
-    def start(self, host: str, *, preloaded: bool = True, **variables: str) -> Rank:
-        environment = {**NEEDED, **real_nccl.VARIABLES, **self.fabric.env(host)}
+    def start(self, host: str, *, preloaded: bool = True, in_fleet: bool = False, **variables: str) -> Rank:
+        ours = {**offered(host, {}), OFFERED_JOB: "job"} if in_fleet else {**NEEDED, "NCCL_HOSTID": host}
+        environment = {**ours, **real_nccl.VARIABLES, **self.fabric.env(host)}
         environment |= {
             "FAKE_NCCL_SHM_TAG": real_nccl.SHM_TAG,
             "LD_LIBRARY_PATH": f"{self.libraries}:{self.fabric.folder}/lib:{self.folder}",
             "NCCL_CONF_FILE": str(self.folder / "nccl.conf"),
             "NCCL_DEBUG": os.environ.get("NCCL_DEBUG", ""),
             "NCCL_DEBUG_FILE": "/dev/stderr",
-            "NCCL_HOSTID": host,
             "NCCL_SOCKET_IFNAME": "lo",
             "SYSFS_PATH": str(self.fabric.sysfs(host)),
         }
@@ -308,3 +309,98 @@ def test_an_nccl_of_the_future_gets_our_plugin(hosts: Hosts, tmp_path: Path, tex
     assert "through our net plugin" in line
     assert why in line
     assert not any(rank.tell()["verbs"] for rank in ranks)
+
+
+# -- a fleet's job --------------------------------------------------------------------------------
+
+GETENV = "ctypes.CFUNCTYPE(ctypes.c_char_p, ctypes.c_char_p)(('getenv', ctypes.CDLL(None)))"
+
+
+def our_variables(rank: Rank) -> dict[str, str]:
+    """Return those of the variables that we may set which a rank has by now."""
+    names = [name for name in NEEDED if name != "NCCL_SET_THREAD_NAME"] + ["NCCL_NET_PLUGIN"]
+    values = rank(f"[({GETENV}(name.encode()) or b'').decode() for name in {names}]")
+    return {name: value for name, value in zip(names, values, strict=True) if value}
+
+
+def why_declined(rank: Rank) -> str:
+    found = nccl_findings.before_teardown([], [{**rank.tell(), "pid": rank.process.pid}])
+    return "".join(finding.evidence for finding in found if finding.code == "nccl-feature")
+
+
+@real_nccl.needed
+@pytest.mark.parametrize(
+    ("places", "variables", "uses_rdma"),
+    [
+        (("a", "b"), {}, True),
+        (("a", "b"), {"NCCL_IB_DISABLE": "0"}, True),
+        (("a", "b"), {"NCCL_NET": "Socket"}, False),
+        (("a", "a"), {}, False),
+        (("without", "neither"), {}, False),
+    ],
+    ids=["infiniband", "default-named", "own-tcp", "one-host", "no-rdma"],
+)
+def test_a_fleets_job_that_can_be_taken_accepts_the_offer_in_silence(hosts, places, variables, uses_rdma):
+    ranks = [hosts.start(host, in_fleet=True, **variables) for host in places]
+    assert our_variables(ranks[0]).keys() <= variables.keys()
+    join(ranks)
+    join(ranks, "second")
+    take(ranks)
+    assert [hosts.uses_rdma(ranks, comm) for comm in ("world", "second")] == [uses_rdma] * 2
+    assert [rank.tell()["settings"]["NCCL_HOSTID"] for rank in ranks] == list(places)
+    assert our_variables(ranks[1])["NCCL_NVLS_ENABLE"] == "0"
+    assert "TORCH_NCCL_ENABLE_MONITORING" not in our_variables(ranks[1])
+    assert hosts.said() == []
+
+
+@real_nccl.needed
+@pytest.mark.parametrize(
+    ("first", "second", "cause"),
+    [
+        ({"NCCL_NET": "IB"}, {"NCCL_NET": "IB"}, "names with NCCL_NET=IB"),
+        ({}, {"preloaded": False}, "not all ranks took part"),
+        ({"preloaded": False}, {}, "not all ranks took part"),
+        ({"NCCL_IB_DISABLE": "0"}, {"NCCL_NVLS_ENABLE": "2"}, "NCCL_NVLS_ENABLE=2"),
+        ({}, {OFFERED_JOB: "other"}, "another step or job"),
+        ({"host": "a"}, {}, "differ in their RDMA ports"),
+    ],
+    ids=["own-infiniband", "no-library", "root-without-library", "own-nvls", "two-jobs", "other-ports"],
+)
+def test_in_doubt_a_fleets_job_keeps_infiniband_and_its_own_variables(hosts, first, second, cause):
+    topology = {
+        "NCCL_TOPO_FILE": real_nccl.write_rails(hosts.folder)
+    }  # NCCL's own transport needs the NICs' places
+    hosts.fabric.set("*", routed=1)  # NCCL may pair different rails
+    # Both hosts are this machine. Without a name for each, NCCL would use no network.
+    options = [{"host": "single"} | first, {"host": "fewer"} | second]
+    ranks = [
+        hosts.start(in_fleet=True, NCCL_HOSTID=option["host"], **topology, **option) for option in options
+    ]
+    before = [our_variables(rank) for rank in ranks]
+    join(ranks)
+    join(ranks, "second")
+    assert [hosts.uses_rdma(ranks, comm) for comm in ("world", "second")] == [True, True]
+    assert [our_variables(rank) for rank in ranks] == before
+    reasons = [
+        why_declined(rank)
+        for rank, option in zip(ranks, options, strict=True)
+        if option.get("preloaded", True)
+    ]
+    assert all(reasons)
+    assert cause in "".join(reasons)
+    assert hosts.said() == []
+
+
+@real_nccl.needed
+def test_a_step_on_some_nodes_needs_all_ranks_in_its_first_communicator(hosts):
+    ranks = [hosts.start("a", in_fleet=True, CWSNAP_NCCL_PARTIAL="1", WORLD_SIZE="4") for _ in range(2)]
+    join(ranks)
+    assert "only some of the ranks" in why_declined(ranks[1])
+
+
+@real_nccl.needed
+def test_a_rank_lists_all_that_it_has_set_so_that_sbatch_removes_it(hosts):
+    ranks = [hosts.start(host, in_fleet=True) for host in "ab"]
+    join(ranks)
+    listed = ranks[0](f"{GETENV}(b'CWSNAP_ADDED').decode()").split()
+    assert set(map("=".join, our_variables(ranks[0]).items())) | {"NCCL_HOSTID=a"} <= set(listed)

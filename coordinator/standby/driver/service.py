@@ -200,7 +200,9 @@ class PodDriver:
     ) -> dict[str, str]:
         """Return the job's environment with what takes need. It is the same whichever agents are away."""
         has_jax_peers = has_jax and record.run.size > 1
-        options = LaunchOptions(record.job, rank, record.run.gpus, has_jax_peers=has_jax_peers)
+        options = LaunchOptions(
+            record.job, rank, record.run.gpus, has_jax_peers=has_jax_peers, is_unchanged=True
+        )
         mounted = mounted_files(pid, Path(WRAPPED_POD_MOUNT), self.settings)
         return apply_plan(plan_launch(options, environment), options.labels, mounted)
 

@@ -4,6 +4,7 @@
 
 #include <cstdio>
 #include <cstdlib>
+#include <cstring>
 #include <functional>
 #include <memory>
 #include <mutex>
@@ -14,6 +15,7 @@
 #include "../verbs_calls.h"
 #include "host.h"
 #include "named_config.h"
+#include "offer.h"
 #include "variables.h"
 #include "vote.h"
 
@@ -24,12 +26,50 @@ using vote::Mark;
 using vote::Verdict;
 
 constexpr char kTcp[] = "Socket";
+constexpr char kNotAllVote[] =
+    "not all ranks took part in the choice: one lacks our library or can't be taken, or came late to a grouped or "
+    "non-blocking init";
+
+// Ballots of the second round, beside those of `ballot_for`.
+constexpr uint64_t kNoRdma = 0;
+constexpr uint64_t kUnusableDevices = 1ull << 62;
+constexpr uint64_t kOwnNetwork = 1ull << 63;
+
+uint64_t ballot_for(Way way, const rdma::ProbeResult& ports) {
+  // The plugin pairs the ports of two nodes by their numbers.
+  const uint64_t count = way == Way::plugin ? ports.ports : 0;
+  return count << 16 | ports.links << 8 | static_cast<int>(way);
+}
+
+const char* name_of(Way way) { return way == Way::plugin ? "cwsnap" : "IB"; }
+
+// Whether the job has asked for NCCL's own RDMA transport by name, and for nothing else.
+bool names_own_transport() {
+  const std::string net = variable("NCCL_NET"), plugin = variable("NCCL_NET_PLUGIN");
+  return is_our_ib_disable() && variable("CWSNAP_NET_TRANSPORT").empty() &&
+         (net.empty() || !strcasecmp(net.c_str(), "IB")) && (plugin.empty() || !strcasecmp(plugin.c_str(), "none"));
+}
+
+// Whether the network that the job has chosen leaves no RDMA device open in a take.
+bool own_network_can_be_taken() {
+  const std::string net = variable("NCCL_NET"), plugin = variable("NCCL_NET_PLUGIN");
+  if (!has_devices()) return true;
+  if (!net.empty()) return !strcasecmp(net.c_str(), kTcp) || !strcasecmp(net.c_str(), "cwsnap");
+  if (!plugin.empty() && strcasecmp(plugin.c_str(), "none")) return plugin.find("cwsnap") != std::string::npos;
+  return !is_our_ib_disable();  // the job has turned InfiniBand off
+}
 
 // NCCL reads its variables once, so a process has one way to RDMA. Each communicator uses that or TCP.
 class Chooser {
  public:
   Chooser() {
     REAL(ncclGetVersion)(&release_);
+    if (offer::state() == offer::State::open) {
+      offer::try_variables(release_);
+      plan_ = plan_for(release_);
+      automatic = left_to_us() || (plan_.way == Way::verbs && names_own_transport());
+      return;
+    }
     load_variables(release_);
     automatic = left_to_us();
     if (automatic)
@@ -50,12 +90,59 @@ class Chooser {
       if (has_devices()) warn("the node that made the communicator's id has no RDMA device");
       return settle(false) == Way::none ? nullptr : kTcp;
     }
-    const Verdict hosts = mark == Mark::counts_ballots ? vote(all, host_number()) : Verdict::unknown;
+    const Verdict hosts = first_round(all);
     if (hosts == Verdict::unknown) return after_failed_vote();
     return hosts == Verdict::same ? within_host() : between_hosts(all, rank);
   }
 
+  // Accepts or declines the offer. `all` is null if the communicator has no rank in another process.
+  const char* decide_offer(const vote::Electorate* all, int ranks) {
+    if (const std::string why = obstacle_to_offer(all, ranks); !why.empty()) return decline(why);
+    // A root of `--gpu` counts no ballots on a node without RDMA. Its ranks have the variables, and so must we.
+    const bool needs_no_vote = !all || (all->mark() == Mark::without_rdma && !has_devices());
+    const Verdict hosts = needs_no_vote ? Verdict::same : first_round(*all);
+    if (hosts == Verdict::unknown) return decline(kNotAllVote);
+    if (hosts == Verdict::same) return offer::accept() && automatic ? within_host() : nullptr;
+
+    // Nothing is changed before the verdict, since not all of it could be undone.
+    const rdma::ProbeResult ports = automatic ? probe_ports() : rdma::ProbeResult{};
+    const Way way = current_plan().way;
+    const uint64_t without_ports = !automatic ? kOwnNetwork : has_devices() ? kUnusableDevices : kNoRdma;
+    const uint64_t ballot = ports.links ? ballot_for(way, ports) : without_ports;
+    const Verdict verdict = vote(*all, ballot);
+    if (ballot == kUnusableDevices) return decline(ports.text);
+    if (verdict == Verdict::unknown) return decline(kNotAllVote);
+    if (verdict == Verdict::different) return decline("the ranks differ in their RDMA ports, NCCL or network");
+    if (!offer::accept() || !ports.links) return nullptr;
+    announce(ports, false);
+    return name_of(settle(true));
+  }
+
+  // For a process that has accepted the offer with a network of the job's own. A peer may have yet to decide.
+  void vote_for_own_network(const vote::Electorate& all) {
+    if (first_round(all) == Verdict::different) vote(all, kOwnNetwork);
+  }
+
+  const char* decline(const std::string& why) {
+    const bool was_accepted = offer::decline(why);
+    return was_accepted && automatic ? without_agreement() : nullptr;
+  }
+
  private:
+  std::string obstacle_to_offer(const vote::Electorate* all, int ranks) {
+    if (const std::string why = offer::obstacle(ranks); !why.empty()) return why;
+    if (all && all->has_root_of_other_job(offer::job())) return "it shares a communicator with another step or job";
+    const Plan plan = current_plan();
+    if (automatic) return has_devices() && plan.way == Way::none ? plan.why : "";
+    if (own_network_can_be_taken()) return "";
+    const char* name = variable("NCCL_NET").empty() ? "NCCL_NET_PLUGIN" : "NCCL_NET";
+    return "no take can close the network that the job names with " + std::string(name) + "=" + variable(name);
+  }
+
+  Verdict first_round(const vote::Electorate& all) {
+    return all.mark() == Mark::counts_ballots ? vote(all, host_number()) : Verdict::unknown;
+  }
+
   static uint64_t host_number() {
     char name[256] = "";
     gethostname(name, sizeof name - 1);
@@ -86,17 +173,16 @@ class Chooser {
     const rdma::ProbeResult ports = probe_ports();
     const Way way = settle(ports.links != 0);
     const bool usable = ports.links && way != Way::none;
-    // The plugin pairs the ports of two nodes by their numbers.
-    const uint64_t count = way == Way::plugin ? ports.ports : 0;
-    const Verdict verdict = vote(all, usable ? count << 16 | ports.links << 8 | static_cast<int>(way) : 0);
+    const Verdict verdict = vote(all, usable ? ballot_for(way, ports) : kNoRdma);
     if (verdict == Verdict::unknown) return after_failed_vote();
     if (verdict == Verdict::same && usable) {
-      announce(ports, rank == 0);
-      return way == Way::plugin ? "cwsnap" : "IB";
+      // The output of a fleet's job stays as it is without us.
+      announce(ports, rank == 0 && offer::state() == offer::State::none);
+      return name_of(way);
     }
     const std::string cause = ports.links ? current_plan().why : ports.text;
     if (verdict == Verdict::same) {
-      if (rank == 0) warn(cause);
+      if (rank == 0 && has_devices()) warn(cause);
       return without_agreement();
     }
     if (!usable)
@@ -126,6 +212,7 @@ class Chooser {
       plan_ = {Way::none, "the first communicator of this process could not use RDMA"};
     else if (!(needs_no_change ? verbs::offer() : prepare(plan_.way)))
       plan_ = {Way::none, "a library of cw-snapshot can't be loaded"};
+    offer::note_network_variables();
     return plan_.way;
   }
 
@@ -184,14 +271,34 @@ bool blocks(const ConfigStart& config) {
 }  // namespace
 
 const char* choose(const UniqueId* ids, int id_count, int size, int rank, const void* config, bool in_group) {
-  if (!chooser().automatic) return nullptr;
+  Chooser& only = chooser();
+  const offer::State offered = offer::state();
+  if (offered == offer::State::declined) return nullptr;
   const ConfigStart start = ConfigStart::of(config);
   // A call that NCCL will refuse must not wait for others first.
-  if (start.net_name || !start.valid() || rank < 0 || rank >= size) return chooser().without_agreement();
-  return chooser().choose({ids, id_count, size, !in_group && blocks(start)}, rank);
+  const bool may_vote = !start.net_name && start.valid() && rank >= 0 && rank < size;
+  const vote::Electorate all{ids, id_count, size, !in_group && blocks(start)};
+  if (offered == offer::State::open) {
+    if (!may_vote) return only.decline("its first communicator names a network, or is invalid");
+    return only.decide_offer(size > 1 ? &all : nullptr, size);
+  }
+  if (only.automatic) return may_vote ? only.choose(all, rank) : only.without_agreement();
+  if (offered == offer::State::accepted && may_vote && size > 1) only.vote_for_own_network(all);
+  return nullptr;
 }
 
-const char* choose_alone() { return chooser().automatic ? chooser().without_agreement() : nullptr; }
+const char* choose_alone() {
+  Chooser& only = chooser();
+  if (offer::state() != offer::State::none) return only.decline("it joins a communicator by ncclCommGrow");
+  return only.automatic ? only.without_agreement() : nullptr;
+}
+
+void choose_within_process(int ranks) {
+  if (offer::state() == offer::State::open)
+    chooser().decide_offer(nullptr, ranks);
+  else
+    choose_alone();
+}
 
 std::string why_no_rdma() { return first_cause ? *first_cause.load() : ""; }
 
@@ -200,12 +307,19 @@ std::string why_no_rdma() { return first_cause ? *first_cause.load() : ""; }
 namespace cwsnap {
 
 CW_EXPORT Result ncclGetUniqueId(UniqueId* id) {
+  using network::offer::State;
+  network::offer::name_threads();
   sockets::making_jobs_id = true;
   const Result result = REAL(ncclGetUniqueId)(id);
   sockets::making_jobs_id = false;
   // NCCL has read its configuration files by now. With NCCL_COMM_ID each rank makes the id, and all must be equal.
-  if (result || !id || inside_nccl || getenv("NCCL_COMM_ID") || !network::left_to_us()) return result;
-  vote::mark(*id, network::has_devices() ? vote::Mark::counts_ballots : vote::Mark::without_rdma);
+  if (result || !id || inside_nccl || getenv("NCCL_COMM_ID")) return result;
+  const State offered = network::offer::state();
+  // An offer needs a vote on every node. An id without a mark tells the ranks that its root has declined.
+  if (offered == State::open || offered == State::accepted)
+    vote::mark(*id, vote::Mark::counts_ballots, network::offer::job());
+  else if (offered == State::none && network::left_to_us())
+    vote::mark(*id, network::has_devices() ? vote::Mark::counts_ballots : vote::Mark::without_rdma, 0);
   return result;
 }
 

@@ -20,13 +20,6 @@ constexpr int kTrustsHome = 23003;  // older releases look the user up (NCCL's m
 
 std::atomic<bool> turned_off_in_file;  // our NCCL_IB_DISABLE hides the file's
 
-std::string variable(const char* name) {
-  const char* value = getenv(name);
-  return value ? value : "";
-}
-
-bool started_by_us() { return variable("NCCL_IB_DISABLE") == kOurOff || variable("NCCL_IB_DISABLE") == kOurOn; }
-
 std::string users_file(int release) {
   if (const std::string named = variable("NCCL_CONF_FILE"); !named.empty()) return named;
   if (release >= kTrustsHome) return variable("HOME") + "/.nccl.conf";
@@ -45,7 +38,8 @@ void load_file(const std::string& path) {
     *value++ = 0;
     setenv(line, value, 0);
     // A site's 0 is NCCL's default, and has never kept `--gpu` from turning InfiniBand off.
-    if (!strcmp(line, "NCCL_IB_DISABLE") && strtol(value, nullptr, 0)) turned_off_in_file = true;
+    const bool turns_off = !strcmp(line, "NCCL_IB_DISABLE") && strtol(value, nullptr, 0);
+    if (turns_off && is_our_ib_disable()) turned_off_in_file = true;
   }
   free(line);
   fclose(file);
@@ -57,17 +51,28 @@ bool plugin_is_ours() {
 
 }  // namespace
 
-void load_variables(int release) {
-  if (plugin_is_ours()) unsetenv("NCCL_NET_PLUGIN");
-  if (!started_by_us()) return;
-  if (variable("NCCL_IB_DISABLE") == kOurOn) setenv("NCCL_IB_DISABLE", kOurOff, 1);
+std::string variable(const char* name) {
+  const char* value = getenv(name);
+  return value ? value : "";
+}
+
+bool is_our_ib_disable() { return variable("NCCL_IB_DISABLE") == kOurOff || variable("NCCL_IB_DISABLE") == kOurOn; }
+
+void load_files(int release) {
   load_file(users_file(release));
   load_file("/etc/nccl.conf");
 }
 
+void load_variables(int release) {
+  if (plugin_is_ours()) unsetenv("NCCL_NET_PLUGIN");
+  if (!is_our_ib_disable()) return;
+  if (variable("NCCL_IB_DISABLE") == kOurOn) setenv("NCCL_IB_DISABLE", kOurOff, 1);
+  load_files(release);
+}
+
 bool left_to_us() {
   const bool names_plugin = !variable("NCCL_NET_PLUGIN").empty() && !plugin_is_ours();
-  return started_by_us() && !turned_off_in_file && !names_plugin && variable("NCCL_NET").empty() &&
+  return is_our_ib_disable() && !turned_off_in_file && !names_plugin && variable("NCCL_NET").empty() &&
          variable("CWSNAP_NET_TRANSPORT").empty();
 }
 

@@ -1,9 +1,20 @@
 // NCCL's variables that choose a network: what the user has set, and what we set.
 #pragma once
 
+#include <string>
+
 namespace cwsnap::network {
 
-// Adds NCCL's configuration files to the environment, as NCCL is about to. Takes back what a parent process has chosen.
+// Empty if it is unset.
+std::string variable(const char* name);
+
+// Whether NCCL_IB_DISABLE has one of our two spellings, and so is not the user's.
+bool is_our_ib_disable();
+
+// Adds NCCL's configuration files to the environment, as NCCL is about to.
+void load_files(int release);
+
+// Under `--gpu`, does `load_files`. Takes back what a parent process has chosen.
 void load_variables(int release);
 
 // Whether the job was started with `--gpu`, and its user has chosen no network. Needs `load_variables`.

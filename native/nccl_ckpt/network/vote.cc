@@ -22,6 +22,7 @@ namespace {
 constexpr char kTag[8] = {'c', 'w', 'v', 'o', 't', 'e', '0', '1'};
 constexpr size_t kMarkAt = sizeof(UniqueId) - 1;
 constexpr size_t kTagAt = kMarkAt - sizeof kTag;
+constexpr size_t kJobAt = kTagAt - sizeof(uint64_t);
 // Giving up is always safe: all ranks then get `unknown`.
 constexpr int64_t kFirstBytesMs = 10'000;
 constexpr int64_t kImpatientMs = 20'000;
@@ -153,9 +154,10 @@ Mark mark_of(const UniqueId& id) {
 
 }  // namespace
 
-void mark(UniqueId& id, Mark mark) {
+void mark(UniqueId& id, Mark mark, uint64_t job) {
   const Root root(id);
-  if (!root.is_ip() || std::any_of(id.bytes + kTagAt, std::end(id.bytes), [](auto byte) { return byte; })) return;
+  if (!root.is_ip() || std::any_of(id.bytes + kJobAt, std::end(id.bytes), [](auto byte) { return byte; })) return;
+  memcpy(id.bytes + kJobAt, &job, sizeof job);
   memcpy(id.bytes + kTagAt, kTag, sizeof kTag);
   id.bytes[kMarkAt] = static_cast<unsigned char>(mark);
   if (mark != Mark::counts_ballots) return;
@@ -174,6 +176,14 @@ Mark Electorate::mark() const {
     if (one != Mark::without_rdma && one != Mark::counts_ballots) return Mark::none;
   }
   return found;
+}
+
+bool Electorate::has_root_of_other_job(uint64_t job) const {
+  return std::any_of(ids, ids + id_count, [&](const UniqueId& id) {
+    uint64_t roots_job;
+    memcpy(&roots_job, id.bytes + kJobAt, sizeof roots_job);
+    return mark_of(id) != Mark::none && roots_job && roots_job != job;
+  });
 }
 
 Verdict Electorate::vote(uint64_t value) const {

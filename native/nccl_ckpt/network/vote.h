@@ -13,7 +13,8 @@ namespace cwsnap::vote {
 enum class Mark : unsigned char { none, counts_ballots, without_rdma };
 
 // Marks a new id, unless NCCL uses those bytes. With `counts_ballots`, this process begins to count.
-void mark(UniqueId&, Mark);
+// `job` identifies the root's job, or is 0.
+void mark(UniqueId&, Mark, uint64_t job);
 
 enum class Verdict : char { same = 's', different = 'd', unknown = 'u' };
 
@@ -25,6 +26,7 @@ struct Electorate {
   bool may_block;  // else this thread may have to start the other ranks too, and waits only for a short time
 
   Mark mark() const;
+  bool has_root_of_other_job(uint64_t job) const;
   // Waits for all ranks. They all get the same verdict, and may then vote again.
   Verdict vote(uint64_t value) const;
 };

@@ -14,7 +14,6 @@ import os
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 
 from cw_snapshot.snapshot.finding_variants import as_variant
@@ -23,13 +22,13 @@ from cw_snapshot.snapshot.gpu import forks, monitors
 from cw_snapshot.snapshot.gpu.access import may_open
 from cw_snapshot.snapshot.gpu.backend import DriverFeature
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
-from cw_snapshot.snapshot.gpu.environment import settings_that_break_restore
+from cw_snapshot.snapshot.gpu.environment import OFFER, settings_that_break_restore
 from cw_snapshot.snapshot.gpu.host_memory import HostMemoryBalance, HostMemoryReservation, balance_of
 from cw_snapshot.snapshot.gpu.inventory import GpuDevice
 from cw_snapshot.snapshot.gpu.nccl.control import initial_environment
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
-from cw_snapshot.snapshot.preflight.gpu import sharing_findings
+from cw_snapshot.snapshot.preflight.gpu import offer_findings, sharing_findings
 
 _NCCL_THREADS = ("pt_nccl", "NCCL")
 _UVM = "/dev/nvidia-uvm"
@@ -169,12 +168,12 @@ def check_non_cuda_processes(facts: Sequence[ProcessInfo], pids: Collection[int]
 
 def _check_process(process: ProcessInfo, gpus: Sequence[GpuDevice], gpu_bytes: int) -> Iterator[Finding]:
     """Yield the findings about one GPU process. `gpu_bytes` is the GPU memory of the whole tree."""
-    yield from _check_nccl(process, gpu_bytes)
+    yield from _check_nccl(process, gpus, gpu_bytes)
     yield from sharing_findings.findings(process)
     yield from _check_cuda_files(process, gpus)
 
 
-def _check_nccl(process: ProcessInfo, gpu_bytes: int) -> Iterator[Finding]:
+def _check_nccl(process: ProcessInfo, gpus: Sequence[GpuDevice], gpu_bytes: int) -> Iterator[Finding]:
     who = process.who
     thread_names = set()
     with suppress(procfs.ProcessGoneError):
@@ -195,6 +194,11 @@ def _check_nccl(process: ProcessInfo, gpu_bytes: int) -> Iterator[Finding]:
     if any(name.startswith("pt_nccl") for name in thread_names):
         yield from _check_watchdog(environment, who, gpu_bytes)
     has_nccl = any("/libnccl.so" in mapping.name for mapping in process.mappings)
+    if has_nccl and OFFER in environment:
+        yield from offer_findings.findings(
+            process, environment, gpus_in_use=sum(gpu.used > 0 for gpu in gpus)
+        )
+        return
     harmful_settings = settings_that_break_restore(environment) if has_nccl else []
     if harmful_settings:
         yield Finding(

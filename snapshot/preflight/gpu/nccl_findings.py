@@ -21,13 +21,18 @@ from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import forks, rdma
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
-from cw_snapshot.snapshot.gpu.nccl.control import GRAPHS, can_keep, refusals_of
+from cw_snapshot.snapshot.gpu.nccl.control import DECLINED, GRAPHS, can_keep, refusals_of
 from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
 from cw_snapshot.snapshot.images.metadata import describe
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.kernel.tree import Tree
-from cw_snapshot.snapshot.preflight.gpu import framework_switches, nccl_settings, network_findings
+from cw_snapshot.snapshot.preflight.gpu import (
+    framework_switches,
+    nccl_settings,
+    network_findings,
+    offer_findings,
+)
 from cw_snapshot.snapshot.preflight.job import socket_findings
 from cw_snapshot.snapshot.tree_metadata import RailRequirement
 
@@ -39,6 +44,7 @@ status has the variables as NCCL has read them.
 _ONLY_IF_DESTROYED = {"nccl-connect", "nccl-plugin"}
 """The codes of findings that don't concern a take which keeps the communicators."""
 _TOO_MANY_CONNECTIONS = "too-many-connections"
+_LONGEST_REASON = 300
 _RDMA_CODE = "uverbs"
 _IB_THREAD = "NCCL IbAsync"
 _SERVICE_THREAD = "NCCL Service"
@@ -83,6 +89,9 @@ def before_teardown(findings: Sequence[Finding], statuses: Sequence[NcclStatus])
     def is_resolved(finding: Finding) -> bool:
         if _is_about_rdma(finding):
             return finding.pid in closing_pids
+        # Once ranks have decided, a process without a communicator is one of their helpers.
+        if finding.code == offer_findings.UNDECIDED:
+            return bool(statuses)
         # NCCL's connections close with its communicators. after_teardown() counts the rest.
         if finding.code == _TOO_MANY_CONNECTIONS:
             return bool(statuses)
@@ -123,6 +132,11 @@ def predict_not_kept(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
 def _feature_refusal(status: NcclStatus, feature: str) -> Finding:
     """Return the refusal for a feature of NCCL that a rank uses. `feature` is the wrapper's name for it."""
     pid = status["pid"]
+    if feature.startswith(DECLINED):
+        what = "NCCL runs as it would without us, and no take can recreate its communicators"
+        evidence = f"pid {pid}: {feature.removeprefix(DECLINED)[:_LONGEST_REASON]}"
+        fix = "remove that cause, and submit the job again; docs/reference/gpu.md lists the causes"
+        return as_variant(DECLINED, Finding("nccl-feature", Severity.REFUSAL, what, evidence, fix))
     evidence = f"pid {pid} {feature[:100]}"
     fix = (
         "run the job without symmetric memory (in Megatron, `--use-nccl-ub`) and NCCL's device API; "

@@ -120,7 +120,7 @@ def test_all_ranks_get_the_same_variables_for_nccl_without_any_agent(labelled) -
     team = labelled("gpus")
     team.cluster.offer_gpus()
     template = team.template(
-        script=f"[ -e $LD_PRELOAD ] && echo $NCCL_RUNTIME_CONNECT $LD_PRELOAD "
+        script=f"[ -e $LD_PRELOAD ] && echo $LD_PRELOAD $CWSNAP_NCCL_JOB ${{CWSNAP_NCCL_OFFER%,*}} "
         f">/data/$JOB_COMPLETION_INDEX; {IDLE}"
     )
     (training,) = template["spec"]["containers"]
@@ -130,7 +130,8 @@ def test_all_ranks_get_the_same_variables_for_nccl_without_any_agent(labelled) -
     with team.site.agents_away(*NODES):
         team.submit("job", template, 2)
         assert team.written("0") == team.written("1")
-        assert team.written("0").startswith("0 /.cw-snapshot/builds/")
+        assert team.written("0").startswith("/.cw-snapshot/builds/")
+        assert "NCCL_NVLS_ENABLE=0" in team.written("0")
         until("the driver says why", lambda: "no working agent" in team.events("Unprotected"))
     team.wait_for_adoption()
 

@@ -8,6 +8,7 @@ import subprocess
 import pytest
 
 from cw_snapshot.coordinator.node.launch_plan import LaunchOptions, apply_plan, plan_launch, shared_variables
+from cw_snapshot.snapshot.gpu.environment import OFFER, OFFERED_JOB
 from cw_snapshot.snapshot.kernel import rseq
 from cw_snapshot.snapshot.native import native_dir
 
@@ -42,7 +43,12 @@ def test_a_slurm_task_starts_as_any_other_tree(given, gpu, is_old_kernel, monkey
     if is_old_kernel:
         monkeypatch.setattr(rseq, "kernel_too_old", lambda: True)
     published = " ".join(map("=".join, shared_variables(gpu=gpu).items()))
-    of_slurm = {"SLURM_JOB_ID": "7", "SLURM_NODEID": "3", "SLURM_CW_SNAPSHOT": f"7 default 1 {published}"}
+    of_slurm = {
+        "SLURM_JOB_ID": "7",
+        "SLURM_STEP_ID": "2",
+        "SLURM_NODEID": "3",
+        "SLURM_CW_SNAPSHOT": f"7 default 1 {published}",
+    }
     # With this personality, uname(2) says Linux 2.6.
     launcher = ["setarch", os.uname().machine, "--uname-2.6"] if is_old_kernel else []
     printed = subprocess.run(
@@ -52,5 +58,37 @@ def test_a_slurm_task_starts_as_any_other_tree(given, gpu, is_old_kernel, monkey
         text=True,
         check=True,
     ).stdout
-    plan = plan_launch(LaunchOptions("cw-slurm-7", 3, gpu), given | of_slurm)
-    assert dict(line.split("=", 1) for line in printed.splitlines()) == apply_plan(plan, {})
+    plan = plan_launch(LaunchOptions("cw-slurm-7", 3, gpu, is_unchanged=True), given | of_slurm)
+    started_with = dict(line.split("=", 1) for line in printed.splitlines())
+    started_with.pop("CWSNAP_ADDED", None)
+    assert started_with == apply_plan(plan, {}) | ({OFFERED_JOB: "7.2"} if gpu else {})
+
+
+def test_a_fleets_job_gets_no_variable_of_nccl_or_torch():
+    plan = plan_launch(LaunchOptions("job", 1, gpu=True, is_unchanged=True), {})
+    assert not [name for name in plan if name.startswith(("NCCL_", "TORCH_"))]
+    assert "NCCL_HOSTID=job-1" in plan[OFFER].split(",")
+
+
+def task_variables(published, **inherited):
+    of_slurm = {"SLURM_JOB_ID": "7", "SLURM_NODEID": "3", "SLURM_CW_SNAPSHOT": f"7 default 1 {published}"}
+    variables = {**inherited, **of_slurm, "SLURM_CW_SNAPSHOT_TASK": "0 3 4 /usr/bin/env"}
+    printed = subprocess.check_output([native_dir() / "cw-task"], env=variables, text=True)
+    return dict(line.split("=", 1) for line in printed.splitlines())
+
+
+def test_a_step_replaces_what_its_script_was_given_but_not_what_the_script_has_set():
+    published = f"{OFFER}=NCCL_RAS_ENABLE=0 ONE=0 TWO=0"
+    inherited = task_variables(published, SLURM_STEP_ID="0") | {"TWO": "1", "SLURM_STEP_ID": "1"}
+    step = task_variables(published, **inherited, SLURM_JOB_NUM_NODES="2", SLURM_STEP_NUM_NODES="1")
+    assert [step[name] for name in (OFFERED_JOB, "CWSNAP_NCCL_PARTIAL", "ONE", "TWO")] == [
+        "7.1",
+        "1",
+        "0",
+        "1",
+    ]
+
+
+def test_the_rules_of_an_older_runner_still_set_the_variables():
+    task = task_variables("NCCL_RAS_ENABLE=0", NCCL_HOSTID="cw-slurm-6-0")
+    assert (task["NCCL_RAS_ENABLE"], task["NCCL_HOSTID"]) == ("0", "cw-slurm-7-3")

@@ -1,0 +1,39 @@
+// The variables that takes need, as a fleet's job gets them: not set, but offered (docs/internals/nccl-offer.md).
+//
+// Invariant: NCCL sees them only if every rank of the process's first communicator has this library, is of the same
+// job, and knows of nothing against a take. Otherwise NCCL runs as it would without us.
+#pragma once
+
+#include <cstdint>
+#include <string>
+
+namespace cwsnap::network::offer {
+
+enum class State { none, open, accepted, declined };
+
+State state();
+
+// Is the same in all ranks of the job, and not 0. It is 0 without an offer.
+uint64_t job();
+
+// NCCL reads whether to name its threads as it makes an id, which may be before any decision.
+void name_threads();
+
+// Sets the offered variables that the job has not set, also in nccl.conf. NCCL reads them at its first communicator,
+// and `accept` or `decline` must come before that.
+void try_variables(int release);
+
+// Why no take of this process could succeed, apart from its network; else empty. `ranks` is the communicator's size.
+std::string obstacle(int ranks);
+
+// Several threads may decide. The first counts, and each returns whether the offer is accepted.
+bool accept();
+bool decline(const std::string& why);
+
+// Lists the variables that the choice of a network has set since `try_variables`, so that children don't get them.
+void note_network_variables();
+
+// Empty unless the offer was declined.
+std::string why_declined();
+
+}  // namespace cwsnap::network::offer

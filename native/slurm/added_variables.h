@@ -1,0 +1,56 @@
+/* Keeps a list of the variables that we have added to a fleet job's environment, so that the job passes none of
+ * them on: a job that it submits would get one node's NCCL_HOSTID on all of its own.
+ *
+ * The list is the variable CWSNAP_ADDED, with `NAME=VALUE` between spaces. cw-task and libcwnccl.so add to it, and
+ * the plugin reads it in sbatch. This header is all of it, since each of the three is built on its own.
+ */
+#ifndef CW_ADDED_VARIABLES_H
+#define CW_ADDED_VARIABLES_H
+
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#define CW_ADDED_VARIABLE "CWSNAP_ADDED"
+
+/* List a variable that we have set. */
+static inline void cw_note_added(const char *name)
+{
+	const char *earlier = getenv(CW_ADDED_VARIABLE), *value = getenv(name);
+	char *list;
+
+	if (value && asprintf(&list, "%s%s%s=%s", earlier ? earlier : "", earlier ? " " : "", name, value) > 0) {
+		setenv(CW_ADDED_VARIABLE, list, 1);
+		free(list);
+	}
+}
+
+/* Set a variable unless the job has. */
+static inline void cw_add_variable(const char *name, const char *value)
+{
+	if (!getenv(name) && !setenv(name, value, 0))
+		cw_note_added(name);
+}
+
+/* Unset the listed variables whose names begin with `prefix`. One that the job has changed since is its own. */
+static inline void cw_remove_added(const char *prefix)
+{
+	const char *listed = getenv(CW_ADDED_VARIABLE);
+	char *list = listed ? strdup(listed) : NULL, *rest = list;
+
+	if (!list)
+		return;
+	unsetenv(CW_ADDED_VARIABLE);
+	for (char *value; (value = strsep(&rest, " "));) {
+		const char *name = strsep(&value, "="), *present = *name ? getenv(name) : NULL;
+		if (!value || !present || strcmp(present, value))
+			continue;
+		if (strncmp(name, prefix, strlen(prefix)))
+			cw_note_added(name);
+		else
+			unsetenv(name);
+	}
+	free(list);
+}
+
+#endif
