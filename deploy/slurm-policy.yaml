@@ -6,8 +6,10 @@ policies:
     selector: {scheduler: slurm}
     # `observe` touches no job, and `cw-snapshot cluster status` says what `protect` would do.
     unchanged_jobs: protect
-    # Jobs on GPUs need `gpu: true`. It turns off NCCL's NVLS and SHARP: docs/guides/gpu.md.
+    # Jobs on GPUs need `gpu: true`. It turns off NCCL's NVLS and SHARP: docs/reference/gpu.md.
     gpu: false
     schedule: {optimal: {mtbf_per_node: 10000h, max: 1h}, start_after: 5m}
+    # Pinned memory is copied in the pause, and so is part of a job that fills its memory limit.
+    max_pause: 5m
     triggers: [before_time_limit]
     retention: {keep_last: 2}

@@ -46,6 +46,7 @@ def test_the_default_policy_is_slurms_and_leaves_other_pods_theirs():
     (slurm,) = read_policy(PROJECT / "deploy/slurm-policy.yaml").policies
     rules = assign_rules(read_policy(DEFAULT_POLICY), JOBS)
     assert (rules["wrapped"].schedule, rules["wrapped"].retention) == (slurm.schedule, slurm.retention)
+    assert rules["wrapped"].max_pause == slurm.max_pause
     assert rules["own"].policy == "pods"
 
 
