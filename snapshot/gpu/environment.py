@@ -103,6 +103,12 @@ def offered(host: str, environment: Mapping[str, str]) -> dict[str, str]:
     return {**switches, OFFER: ",".join(map("=".join, of_nccl.items()))}
 
 
+def with_offer_accepted(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that NCCL sees in a job that was started with these, and could be taken."""
+    assignments = (assignment.partition("=") for assignment in environment.get(OFFER, "").split(","))
+    return {name: value for name, _, value in assignments if value} | dict(environment)
+
+
 def why_no_preload() -> str:
     """Return why this node can't preload libcwnccl.so, with the fix. Empty if it can."""
     library = native.nccl_library()

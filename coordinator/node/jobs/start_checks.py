@@ -9,6 +9,7 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.records.jobs.start_findings import from_record, to_record
 from cw_snapshot.snapshot.findings import Finding
+from cw_snapshot.snapshot.gpu.environment import with_offer_accepted
 from cw_snapshot.snapshot.preflight.start import start_checks
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts
 from cw_snapshot.snapshot.runtimes import lookup
@@ -57,6 +58,7 @@ def of_restore(
     for assignment in metadata["processes"][0].get("environment", ()):
         name, _, value = assignment.partition("=")
         environment[name] = value
+    environment = with_offer_accepted(environment)
     gpu = "libcwnccl.so" in environment.get("LD_PRELOAD", "")
     if request.into:
         findings = in_container(request.into.pid, settings, environment, gpu=gpu, restored=True)

@@ -1,6 +1,5 @@
 #include "offer.h"
 
-#include <algorithm>
 #include <atomic>
 #include <cstdlib>
 #include <mutex>
@@ -28,7 +27,7 @@ struct Decision {
   std::atomic<State> state{getenv(kOffer) ? State::open : State::none};
   std::string why;
   std::string own_ib_disable;  // the job's 0, which we have replaced
-  std::vector<const char*> unset_network_variables;
+  std::vector<const char*> network_variables;  // that the job has left to the choice of a network
 };
 
 Decision& decision() {
@@ -82,10 +81,9 @@ void try_variables(int release) {
     const char* name = strsep(&value, "=");
     if (value) cw_add_variable(name, value);
   }
-  self.unset_network_variables = {kIbDisable, "NCCL_NET_PLUGIN", "NCCL_IBVERBS_LIB", "NCCL_GIN_TYPE"};
-  auto& names = self.unset_network_variables;
-  const auto is_the_jobs = [](const char* name) { return name == kIbDisable ? !is_our_ib_disable() : !!getenv(name); };
-  names.erase(std::remove_if(names.begin(), names.end(), is_the_jobs), names.end());
+  if (is_our_ib_disable()) self.network_variables.push_back(kIbDisable);
+  for (const char* name : {"NCCL_NET_PLUGIN", "NCCL_IBVERBS_LIB", "NCCL_GIN_TYPE"})
+    if (!getenv(name)) self.network_variables.push_back(name);
 }
 
 std::string obstacle(int ranks) {
@@ -126,7 +124,7 @@ bool decline(const std::string& why) {
 void note_network_variables() {
   Decision& self = decision();
   const std::lock_guard lock(self.mutex);
-  for (const char* name : std::exchange(self.unset_network_variables, {})) cw_note_added(name);
+  for (const char* name : std::exchange(self.network_variables, {})) cw_note_added(name);
 }
 
 std::string why_declined() { return state() == State::declined ? decision().why : ""; }

@@ -1,0 +1,50 @@
+"""Which processes of a fleet's job may be taken before their ranks have decided on NCCL's variables."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from cw_snapshot.coordinator.node.jobs import start_checks
+from cw_snapshot.snapshot.gpu.environment import offered
+from cw_snapshot.snapshot.preflight.gpu import nccl_findings, offer_findings
+
+
+def findings(environment, *, has_library=True, gpus=1):
+    mappings = [SimpleNamespace(name="/opt/libcwnccl.so")] * has_library
+    process = SimpleNamespace(mappings=mappings, who="pid 7", member=SimpleNamespace(pid=7))
+    return list(offer_findings.findings(process, environment, gpus_in_use=gpus))
+
+
+@pytest.mark.parametrize(
+    ("environment", "has_library", "gpus", "codes"),
+    [
+        ({}, True, 8, []),
+        ({"WORLD_SIZE": "1"}, False, 1, []),
+        ({"SLURM_NTASKS": "8"}, True, 1, []),
+        ({"WORLD_SIZE": "2"}, True, 1, ["nccl-undecided"]),
+        ({"SLURM_NTASKS": "8"}, False, 1, ["nccl-no-library"]),
+        ({}, False, 2, ["nccl-no-library"]),
+    ],
+)
+def test_only_a_process_that_may_have_peers_is_refused(environment, has_library, gpus, codes):
+    assert [finding.code for finding in findings(environment, has_library=has_library, gpus=gpus)] == codes
+
+
+def test_the_refusal_ends_with_the_trees_first_communicator(monkeypatch):
+    monkeypatch.setattr(nccl_findings.nccl_settings, "findings", lambda _: [])
+    undecided = findings({"WORLD_SIZE": "2"})
+    rank = {"pid": 8, "comms": [], "refusals": [], "verbs": False}
+    assert nccl_findings.before_teardown(undecided, []) == undecided
+    assert nccl_findings.before_teardown(undecided, [rank]) == []
+
+
+def test_a_restore_does_not_miss_the_offered_variables():
+    def codes(environment):
+        assignments = [f"{name}={value}" for name, value in environment.items()]
+        metadata = {"processes": [{"environment": [*assignments, "LD_PRELOAD=/opt/libcwnccl.so"]}]}
+        request = SimpleNamespace(into=None, record={}, job="job")
+        found = start_checks.of_restore(request, metadata, SimpleNamespace(strict_start=False))
+        return {finding["code"] for finding in found if finding["code"].startswith("nccl")}
+
+    assert codes({}) == {"nccl", "nccl-environment"}
+    assert not codes(offered("host", {}))
