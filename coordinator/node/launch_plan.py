@@ -20,7 +20,8 @@ from pathlib import Path
 from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.node.same_step.injection import with_hooks, zone_variables
 from cw_snapshot.snapshot import wall_clock
-from cw_snapshot.snapshot.gpu.environment import OFFERED_JOB, WANTS_LIBRARIES, offered, with_libraries
+from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, with_libraries
+from cw_snapshot.snapshot.gpu.offer import OFFERED_JOB, offered
 from cw_snapshot.snapshot.kernel import rseq
 
 

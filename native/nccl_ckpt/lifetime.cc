@@ -35,7 +35,7 @@ bool wraps_handles(Call& call, size_t comms) {
   auto& refusals = call.self.refusals;
   for (const auto& name : call.run(unknown_imports))
     refusals.insert(name + ", which is unknown (see CWSNAP_NCCL_UNUSED)");
-  // snapshot/gpu/nccl/control.py knows these words.
+  // snapshot/gpu/offer.py knows these words.
   if (const std::string why = network::offer::why_declined(); !why.empty()) refusals.insert("its own settings: " + why);
   const bool reachable = call.run(start_control);
   if (!reachable || !call.self.has_room(comms)) refusals.insert("a communicator that could not be tracked");

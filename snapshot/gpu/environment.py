@@ -56,13 +56,6 @@ knows the library's path. Older agents ignore it.
 KEEPS_COMMUNICATORS = "CWSNAP_NCCL_KEEP"
 """The environment variable that has our NCCL wrapper prepare for takes that keep the communicators."""
 
-OFFER = "CWSNAP_NCCL_OFFER"
-"""The environment variable in which a fleet's job gets NCCL's variables: `NAME=VALUE` between commas. Our
-NCCL wrapper sets them only if the job can be taken (docs/internals/nccl-offer.md).
-"""
-OFFERED_JOB = "CWSNAP_NCCL_JOB"
-"""The environment variable by which ranks with an offer know that they are of one job."""
-
 _MUST_BE_ZERO = ("NCCL_NVLS_ENABLE", "NCCL_CUMEM_HOST_ENABLE")
 """The names of the NCCL environment variables that must be 0 in a job. Otherwise the communicators that it
 creates after the driver has restored it fail or wait forever. The driver restores it after every take.
@@ -88,25 +81,6 @@ def for_snapshots(
         variables["NCCL_GRAPH_REGISTER"] = "0"  # buffers that a CUDA graph has registered can't be kept
     added = {name: value for name, value in variables.items() if name not in environment}
     return added | {KEEPS_COMMUNICATORS: "1"} if keep else added
-
-
-def offered(host: str, environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables for a tree of a fleet's GPU job, whose owner has not asked for snapshots. It gets
-    none of NCCL's, and torch's monitor stays on.
-
-    :param host: the tree's NCCL_HOSTID; empty if cw-task will add it.
-    """
-    of_nccl = {name: value for name, value in NEEDED.items() if name.startswith("NCCL_")}
-    if host:
-        of_nccl["NCCL_HOSTID"] = host
-    switches = {name: value for name, value in FRAMEWORK_SWITCHES.items() if name not in environment}
-    return {**switches, OFFER: ",".join(map("=".join, of_nccl.items()))}
-
-
-def with_offer_accepted(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that NCCL sees in a job that was started with these, and could be taken."""
-    assignments = (assignment.partition("=") for assignment in environment.get(OFFER, "").split(","))
-    return {name: value for name, _, value in assignments if value} | dict(environment)
 
 
 def why_no_preload() -> str:

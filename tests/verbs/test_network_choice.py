@@ -14,8 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.snapshot.gpu.environment import NEEDED, OFFERED_JOB, offered, with_libraries
+from cw_snapshot.snapshot.gpu.environment import NEEDED, with_libraries
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
+from cw_snapshot.snapshot.gpu.offer import OFFERED_JOB, offered
 from cw_snapshot.snapshot.preflight.gpu import nccl_findings
 from tests.nccl_ckpt_c.conftest import Rank, each, take, until
 from tests.support import fake_nccl, real_nccl

@@ -9,7 +9,7 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.records.jobs.start_findings import from_record, to_record
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.gpu.environment import with_offer_accepted
+from cw_snapshot.snapshot.gpu.offer import with_offer_accepted
 from cw_snapshot.snapshot.preflight.start import start_checks
 from cw_snapshot.snapshot.preflight.start.facts import StartFacts
 from cw_snapshot.snapshot.runtimes import lookup

@@ -13,7 +13,7 @@
 namespace cwsnap::network::offer {
 namespace {
 
-// snapshot/gpu/environment.py has these names too.
+// snapshot/gpu/offer.py has these names too.
 constexpr char kOffer[] = "CWSNAP_NCCL_OFFER";
 constexpr char kJob[] = "CWSNAP_NCCL_JOB";
 constexpr char kPartial[] = "CWSNAP_NCCL_PARTIAL";

@@ -22,8 +22,6 @@ from cw_snapshot.snapshot.kernel.procfs import PROC
 
 GRAPHS = "NCCL calls in a CUDA graph"
 """One of the refusals in a rank's status. These words are part of the control socket's protocol."""
-DECLINED = "its own settings: "
-"""Begins the refusal of a rank that has declined the offer of a fleet's job. The reason follows."""
 KEPT = "kept"
 RECREATED = "recreated"
 """What a take does with the communicators, in reports and in a tree's metadata."""

@@ -22,10 +22,11 @@ from cw_snapshot.snapshot.gpu import forks, monitors
 from cw_snapshot.snapshot.gpu.access import may_open
 from cw_snapshot.snapshot.gpu.backend import DriverFeature
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
-from cw_snapshot.snapshot.gpu.environment import OFFER, settings_that_break_restore
+from cw_snapshot.snapshot.gpu.environment import settings_that_break_restore
 from cw_snapshot.snapshot.gpu.host_memory import HostMemoryBalance, HostMemoryReservation, balance_of
 from cw_snapshot.snapshot.gpu.inventory import GpuDevice
 from cw_snapshot.snapshot.gpu.nccl.control import initial_environment
+from cw_snapshot.snapshot.gpu.offer import OFFER
 from cw_snapshot.snapshot.kernel import cgroups, procfs
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.preflight.gpu import offer_findings, sharing_findings

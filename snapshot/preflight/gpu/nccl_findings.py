@@ -21,8 +21,9 @@ from cw_snapshot.snapshot.finding_variants import as_variant
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import forks, rdma
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
-from cw_snapshot.snapshot.gpu.nccl.control import DECLINED, GRAPHS, can_keep, refusals_of
+from cw_snapshot.snapshot.gpu.nccl.control import GRAPHS, can_keep, refusals_of
 from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
+from cw_snapshot.snapshot.gpu.offer import DECLINED
 from cw_snapshot.snapshot.images.metadata import describe
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo

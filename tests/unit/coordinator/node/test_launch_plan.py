@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from cw_snapshot.coordinator.node.launch_plan import LaunchOptions, apply_plan, plan_launch, shared_variables
-from cw_snapshot.snapshot.gpu.environment import OFFER, OFFERED_JOB
+from cw_snapshot.snapshot.gpu.offer import OFFER, OFFERED_JOB
 from cw_snapshot.snapshot.kernel import rseq
 from cw_snapshot.snapshot.native import native_dir
 

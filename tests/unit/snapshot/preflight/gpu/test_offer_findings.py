@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from cw_snapshot.coordinator.node.jobs import start_checks
-from cw_snapshot.snapshot.gpu.environment import offered
+from cw_snapshot.snapshot.gpu.offer import offered
 from cw_snapshot.snapshot.preflight.gpu import nccl_findings, offer_findings
 
 

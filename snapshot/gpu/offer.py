@@ -1,0 +1,36 @@
+"""How a fleet's GPU job gets NCCL's variables: not set, but offered (docs/internals/nccl-offer.md).
+
+Its owner has not asked for snapshots. So our NCCL wrapper sets them only if the job can be taken.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from cw_snapshot.snapshot.gpu.environment import FRAMEWORK_SWITCHES, NEEDED
+
+OFFER = "CWSNAP_NCCL_OFFER"
+"""The environment variable with NCCL's variables: `NAME=VALUE` between commas."""
+OFFERED_JOB = "CWSNAP_NCCL_JOB"
+"""The environment variable by which ranks with an offer know that they are of one job."""
+DECLINED = "its own settings: "
+"""Begins the refusal in the status of a rank that has declined the offer. The reason follows."""
+
+
+def offered(host: str, environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables for a tree of a fleet's GPU job, whose owner has not asked for snapshots. It gets
+    none of NCCL's, and torch's monitor stays on.
+
+    :param host: the tree's NCCL_HOSTID; empty if cw-task will add it.
+    """
+    of_nccl = {name: value for name, value in NEEDED.items() if name.startswith("NCCL_")}
+    if host:
+        of_nccl["NCCL_HOSTID"] = host
+    switches = {name: value for name, value in FRAMEWORK_SWITCHES.items() if name not in environment}
+    return {**switches, OFFER: ",".join(map("=".join, of_nccl.items()))}
+
+
+def with_offer_accepted(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that NCCL sees in a job that was started with these, and could be taken."""
+    assignments = (assignment.partition("=") for assignment in environment.get(OFFER, "").split(","))
+    return {name: value for name, _, value in assignments if value} | dict(environment)
