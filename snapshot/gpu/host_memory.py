@@ -67,7 +67,7 @@ class HostMemoryReservation:
 
 
 @dataclass(frozen=True, slots=True)
-class HostMemoryBalance:
+class HostMemoryFit:
     """How the reservations stand in the cgroup, or on the machine, that has the least to spare."""
 
     place: str
@@ -84,17 +84,17 @@ class HostMemoryBalance:
         return f"{text}, for {self.trees} trees in {self.place}" if self.trees > 1 else text
 
 
-def balance_of(
+def tightest_fit(
     reservations: Sequence[HostMemoryReservation], groups: Sequence[MemoryGroup]
-) -> HostMemoryBalance:
-    """Return the tightest balance among `groups`. The driver copies all GPU memory at once."""
-    balances = []
+) -> HostMemoryFit:
+    """Return the tightest fit among `groups`. The driver copies all GPU memory at once."""
+    fits = []
     for group in groups:
         here = [reservation for reservation in reservations if group.place in reservation.places]
         copied = _copied_bytes(here)
         needed = copied + 2 * copied // _BYTES_PER_TABLE_BYTE
-        balances.append(HostMemoryBalance(group.place, needed, group.headroom - reserve(group), len(here)))
-    return min(balances, key=lambda balance: balance.available - balance.needed)
+        fits.append(HostMemoryFit(group.place, needed, group.headroom - reserve(group), len(here)))
+    return min(fits, key=lambda fit: fit.available - fit.needed)
 
 
 def _copied_bytes(reservations: Iterable[HostMemoryReservation]) -> int:
@@ -106,8 +106,8 @@ def _copied_bytes(reservations: Iterable[HostMemoryReservation]) -> int:
     return (own | whole).total()
 
 
-def reserve_for(work: Path, gpus: Sequence[GpuDevice], charged_pids: Sequence[int]) -> HostMemoryBalance:
-    """Reserve host memory for a tree's GPU memory, in place of its earlier reservation. Return the balance.
+def reserve_for(work: Path, gpus: Sequence[GpuDevice], charged_pids: Sequence[int]) -> HostMemoryFit:
+    """Reserve host memory for a tree's GPU memory, in place of its earlier reservation. Return how it fits.
 
     The reservation stands even if it does not fit, until the take gives up: `--force` may go on.
 
@@ -120,7 +120,7 @@ def reserve_for(work: Path, gpus: Sequence[GpuDevice], charged_pids: Sequence[in
         groups = cgroups.memory_of(charged_pids)
         own = HostMemoryReservation.of(gpus, groups)
         (work / _FILE).write_text(json.dumps(asdict(own)))
-    return balance_of([own, *others], groups)
+    return tightest_fit([own, *others], groups)
 
 
 def end_reservation(work: Path) -> None:

@@ -23,7 +23,7 @@ from cw_snapshot.snapshot.gpu.access import may_open
 from cw_snapshot.snapshot.gpu.backend import DriverFeature
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu.environment import settings_that_break_restore
-from cw_snapshot.snapshot.gpu.host_memory import HostMemoryBalance, HostMemoryReservation, balance_of
+from cw_snapshot.snapshot.gpu.host_memory import HostMemoryFit, HostMemoryReservation, tightest_fit
 from cw_snapshot.snapshot.gpu.inventory import GpuDevice
 from cw_snapshot.snapshot.gpu.nccl.control import initial_environment
 from cw_snapshot.snapshot.gpu.offer import OFFER
@@ -93,8 +93,8 @@ def findings(
         )
     if pids and gpu_bytes:
         groups = cgroups.memory_of([os.getpid()] if arenas else pids)
-        balance = balance_of([HostMemoryReservation.of(gpus, groups)], groups)
-        all_findings.append(check_host_memory(balance, arenas=arenas))
+        fit = tightest_fit([HostMemoryReservation.of(gpus, groups)], groups)
+        all_findings.append(check_host_memory(fit, arenas=arenas))
     all_findings.append(
         Finding(
             "gpu-untested",
@@ -312,16 +312,14 @@ def mps_server(
     return None
 
 
-def check_host_memory(balance: HostMemoryBalance, *, arenas: bool) -> Finding:
+def check_host_memory(fit: HostMemoryFit, *, arenas: bool) -> Finding:
     """Return a finding on whether a copy of the job's GPU memory fits into host memory.
 
     :param arenas: the copy goes to arenas, which count in our own cgroups until the snapshot is stored.
         Otherwise it goes into the job's processes. Their shadows share it, and free it as it is stored.
     """
-    if balance.fits:
-        return Finding(
-            "gpu-memory-fits", Severity.OK, "the job's GPU memory fits into host memory", str(balance)
-        )
+    if fit.fits:
+        return Finding("gpu-memory-fits", Severity.OK, "the job's GPU memory fits into host memory", str(fit))
     fix = "raise the job's memory limit, or free memory elsewhere"
     if arenas:
         fix = (
@@ -329,4 +327,4 @@ def check_host_memory(balance: HostMemoryBalance, *, arenas: bool) -> Finding:
             "memory count towards that limit"
         )
     what = "the job's GPU memory does not fit into the host memory that is left"
-    return refusal(HOST_MEMORY, what, str(balance), fix)
+    return refusal(HOST_MEMORY, what, str(fit), fix)
