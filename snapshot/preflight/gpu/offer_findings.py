@@ -13,7 +13,8 @@ from cw_snapshot.snapshot.gpu import forks
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 
 UNDECIDED = "nccl-undecided"
-_RANK_COUNTS = ("WORLD_SIZE", "OMPI_COMM_WORLD_SIZE", "SLURM_NTASKS")
+_RANK_COUNTS = ("WORLD_SIZE", "OMPI_COMM_WORLD_SIZE", "SLURM_STEP_NUM_TASKS")
+"""Not SLURM_NTASKS: a batch script has that even if it starts only one process."""
 
 
 def findings(process: ProcessInfo, environment: Mapping[str, str], *, gpus_in_use: int) -> Iterator[Finding]:

@@ -18,12 +18,12 @@ def findings(environment, *, has_library=True, gpus=1):
 @pytest.mark.parametrize(
     ("environment", "has_library", "gpus", "codes"),
     [
-        ({}, True, 1, []),
+        ({"SLURM_NTASKS": "8"}, True, 1, []),
         ({}, True, 8, ["nccl-undecided"]),
         ({"WORLD_SIZE": "1"}, False, 1, []),
-        ({"SLURM_NTASKS": "8"}, True, 1, ["nccl-undecided"]),
+        ({"SLURM_STEP_NUM_TASKS": "8"}, True, 1, ["nccl-undecided"]),
         ({"WORLD_SIZE": "2"}, True, 1, ["nccl-undecided"]),
-        ({"SLURM_NTASKS": "8"}, False, 1, ["nccl-no-library"]),
+        ({"SLURM_STEP_NUM_TASKS": "8"}, False, 1, ["nccl-no-library"]),
         ({}, False, 2, ["nccl-no-library"]),
     ],
 )
