@@ -28,6 +28,12 @@ groups:
         annotations:
           summary: "{{ $value }} takes of {{ $labels.job_id }} have failed in a row"
           description: "`cw-snapshot status --all` lists them, `cw-snapshot report latest:{{ $labels.job_id }}` bundles the last."
+      - alert: GpuTakesStopped
+        expr: max by (kind, scope) (cw_snapshot_gpu_takes_stopped) > 0
+        labels: {severity: page}
+        annotations:
+          summary: "Takes with {{ $labels.kind }} have ended jobs, and are stopped for {{ $labels.scope }}"
+          description: "`cw-snapshot cluster status` names the job. Change the driver; or run `cw-snapshot gpu-check` on such a node, and store its verdict."
       # The next three don't use increase(): their counter moves to another instance with the leader.
       - alert: JobHarmed
         expr: |

@@ -25,6 +25,7 @@ import numpy as np
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.cache.node_cache import (
+    AWAITS_UPLOAD,
     DURABLE,
     IDLE,
     PARTNER,
@@ -38,6 +39,8 @@ from cw_snapshot.coordinator.dataplane.cache.peers import CacheServer
 from cw_snapshot.coordinator.dataplane.cache.pins import CachePin
 from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations, NearestFirstBackend
 from cw_snapshot.coordinator.dataplane.cache.shares import is_complete, listing_of
+from cw_snapshot.coordinator.dataplane.cache.upload_orders import UploadOrder
+from cw_snapshot.coordinator.node.saves import uploaders
 from cw_snapshot.coordinator.protocol.messages.topics import (
     CacheAnswer,
     CacheEntryJson,
@@ -50,6 +53,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
 )
 from cw_snapshot.coordinator.records.jobs.local import JobState, JobStore, tree_stores
 from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.files.contents import on_tmpfs
 from cw_snapshot.storage.backends.backend import WHOLE_PACK, Backend
 from cw_snapshot.storage.errors import ObjectMissingError
 
@@ -64,13 +68,14 @@ _servers: dict[str, CacheServer] = {}
 
 def start(node: str, settings: Settings, address: str) -> None:
     """Let other nodes read this node's cache, at the host of the agent's HOST:PORT, and start a thread that
-    expires old cached snapshots.
+    expires old cached snapshots and has saves uploaded.
     """
     cache = NodeCache.of(node, settings)
     _servers[node] = CacheServer(cache, address.rpartition(":")[0].strip("[]"))
 
     def keep_sweeping() -> None:
         while True:
+            uploaders.start_missing(node, settings)
             time.sleep(_SWEEP_EVERY.total_seconds())
             try:
                 sweep(cache, settings.state_dir, time.time())
@@ -101,6 +106,8 @@ def _expire(entry: CacheEntry, state_dir: Path, now: float) -> None:
     if not entry.pinned:
         if now - entry.folder.stat().st_mtime > _IDLE_AFTER.total_seconds():
             entry.remove()
+        return
+    if AWAITS_UPLOAD in entry.flags:
         return
     stores = [JobStore(state_dir), *tree_stores(state_dir).values()]  # the first has jobs of one container
     trees = [store.find(entry.job) for store in stores if store.knows(entry.job)]
@@ -146,7 +153,15 @@ def _look(node: str, settings: Settings, question: CacheLook) -> CacheAnswer:
         entries = [_describe(entry, brief=question.get("brief", False)) for entry in cache.entries(job)]
     server = _servers[node]
     key = server.key(job or "").hex()
-    return {"limit": cache.limit, "port": server.port, "key": key, "shelves": entries, "knows_shares": True}
+    return {
+        "limit": cache.limit,
+        "port": server.port,
+        "key": key,
+        "shelves": entries,
+        "knows_shares": True,
+        # The scheduler promises a job's memory to the next job, so a save must not stay in a tmpfs.
+        "keeps_saves": not on_tmpfs(cache.folder),
+    }
 
 
 def _describe(entry: CacheEntry, *, brief: bool) -> CacheEntryJson:
@@ -223,7 +238,11 @@ def _pin(node: str, settings: Settings, question: CachePinning) -> None:
             raise ObjectMissingError(name=min(missing), store="the cache")
         if question["partner"]:
             entry.set_flag(PARTNER)
+        if "upload_to" in question:  # first, so that no pinned save lacks it
+            UploadOrder(question["upload_to"], question.get("incarnation", 0)).write(entry)
         entry.pin(question["pin"])
+    if "upload_to" in question:
+        uploaders.start_missing(node, settings)
 
 
 def _settle(node: str, settings: Settings, question: CacheSettle) -> None:

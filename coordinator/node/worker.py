@@ -110,7 +110,11 @@ def participant_of(
     if begin.take.shelf:  # a take into the cache's entry of that name
         entry = node_cache.entry(begin.job, begin.take.shelf)
         uploads = request_limits(context.settings)
-        write_behind = cache(lambda: WriteBehindBackend(begin.repository, entry, *uploads, worker.repeats))
+        write_behind = cache(
+            lambda: WriteBehindBackend(
+                begin.repository, entry, *uploads, worker.repeats, is_save=begin.take.stop
+            )
+        )
         context = replace(
             context, repository=lambda: Repository.open(write_behind(), keys), behind=write_behind
         )

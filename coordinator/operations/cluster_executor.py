@@ -55,7 +55,7 @@ from cw_snapshot.coordinator.protocol.messages.records import (
 )
 from cw_snapshot.coordinator.protocol.messages.restore import FetchInput
 from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary, summary_of_records
-from cw_snapshot.coordinator.protocol.messages.take import PagesInput, ShadowInput
+from cw_snapshot.coordinator.protocol.messages.take import PagesInput, ShadowInput, UploadInput
 from cw_snapshot.coordinator.protocol.messages.topics import TreeQuestion
 from cw_snapshot.coordinator.protocol.node_requests import GroupRequest, NodeRequest, NodeRestoreRequest
 from cw_snapshot.coordinator.protocol.transport import Transport
@@ -301,7 +301,7 @@ class ClusterExecutor(Executor):
                 addresses.update(interface.addresses)
         return addresses
 
-    def _attach_inputs(self, inputs: Mapping[str, ShadowInput | PagesInput]) -> None:
+    def _attach_inputs(self, inputs: Mapping[str, ShadowInput | PagesInput | UploadInput]) -> None:
         assert self._transport is not None
         self._transport.attach_inputs(inputs)
 

@@ -29,7 +29,12 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages.records import FindingJson
 from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary
-from cw_snapshot.coordinator.protocol.messages.take import PagesInput, PauseEndResult, ShadowInput
+from cw_snapshot.coordinator.protocol.messages.take import (
+    PagesInput,
+    PauseEndResult,
+    ShadowInput,
+    UploadInput,
+)
 from cw_snapshot.coordinator.protocol.node_requests import GroupRequest, NodeRequest
 from cw_snapshot.coordinator.protocol.transport import Transport
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
@@ -280,10 +285,14 @@ class Executor(ABC):
             unbalanced = digests.unbalanced_counters(result["connections"] for result in resumed.values())
             self._attach_inputs(dict.fromkeys(resumed, PagesInput(unbalanced=unbalanced)))
 
+    def leave_upload_to_agents(self, participants: Sequence[str]) -> None:
+        """Tell the trees, along with the phase UPLOAD, that they need not upload."""
+        self._attach_inputs(dict.fromkeys(participants, UploadInput(is_left_to_agents=True)))
+
     def _node_addresses(self) -> set[str]:
         return set()
 
-    def _attach_inputs(self, inputs: Mapping[str, ShadowInput | PagesInput]) -> None:  # noqa: B027
+    def _attach_inputs(self, inputs: Mapping[str, ShadowInput | PagesInput | UploadInput]) -> None:  # noqa: B027
         """Send participants, along with the next phase, what they must know of the others' connections. A
         lone participant needs nothing.
         """

@@ -33,7 +33,9 @@ def through_caches(
         entry = agent_cache.cache.entry(request.job, request.shelf)
         # `functools.cache` makes the backend on first use, and then returns the same one.
         write_behind = cache(
-            lambda: WriteBehindBackend(repository_url(settings), entry, *request_limits(settings))
+            lambda: WriteBehindBackend(
+                repository_url(settings), entry, *request_limits(settings), is_save=request.stop
+            )
         )
         return replace(
             context, repository=lambda: Repository(write_behind(), config, key), behind=write_behind

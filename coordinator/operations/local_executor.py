@@ -31,6 +31,7 @@ from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequ
 from cw_snapshot.coordinator.protocol.barrier import Phase, Vote
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary, job_of, summary_of
+from cw_snapshot.coordinator.protocol.messages.take import UploadInput
 from cw_snapshot.coordinator.protocol.node_requests import NodeRequest
 from cw_snapshot.coordinator.protocol.transport import (
     InboxMessage,
@@ -224,6 +225,9 @@ class LocalExecutor(Executor):
         return Replication(
             cluster, self.settings, self.op, self.nodes, repository, everywhere=has_just_arrived
         )
+
+    def leave_upload_to_agents(self, participants: Sequence[str]) -> None:
+        self._transport.attach_inputs(dict.fromkeys(participants, UploadInput(is_left_to_agents=True)))
 
     def origin(self, request: TakeRequest) -> tuple[int, str]:
         if request.pid:

@@ -59,6 +59,11 @@ class TakePlan:
         return max(float(predicted["durable_seconds"]) for predicted in self._predictions)
 
     @property
+    def most_read_bytes(self) -> int:
+        """The bytes that the take of the largest tree would read."""
+        return max(predicted["read_bytes"] for predicted in self._predictions)
+
+    @property
     def _predictions(self) -> list[PredictionJson]:
         return [node["predicted"] for node in self.nodes.values() if node["predicted"]]
 
@@ -106,6 +111,10 @@ class TakeReport:
     durable_seconds: float = 0.0
     recoverable_seconds: float | None = None
     """Seconds until the snapshot was in the caches of two nodes; None if it was not cached."""
+    caches_keep_saves: bool = False
+    """Whether those caches could keep a save, which would then take about as long."""
+    awaits_upload: bool = False
+    """Whether the snapshot is a save that only the caches have so far. Their agents will make it durable."""
     stopped_job: bool = False
     retries: list[dict[str, str]] = field(default_factory=list)
     """The error `code` and `message` of each earlier attempt at this take that failed and was repeated."""
@@ -169,6 +178,8 @@ class TakeReport:
             "notes": self.notes,
             "phase_durations": self.phase_durations,
         }
+        if self.caches_keep_saves:
+            common["caches_keep_saves"] = True
         if self.local:
             if self.recoverable_seconds:
                 common["recoverable_seconds"] = self.recoverable_seconds

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
+from enum import Enum
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,9 +15,22 @@ from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.storage.format.commit import SnapshotRef
 
 if TYPE_CHECKING:
+    from cw_snapshot.coordinator.operations.reports import TakeReport
     from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
     from cw_snapshot.coordinator.records.jobs.standbys import TargetContainer
     from cw_snapshot.snapshot.memory.shadows.journal import InjectedShadowFault
+
+
+class SaveTarget(Enum):
+    """Where a take with `stop` must have its snapshot before it lets the job go (P6). A take whose caches
+    can't keep it uses the repository.
+    """
+
+    REPOSITORY = "repository"
+    OWN_CACHES = "own-caches"
+    """The caches of the job's nodes, which are known to outlive it."""
+    OTHER_CACHES = "other-caches"
+    """The caches of nodes outside the job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,10 +53,11 @@ class TakeRequest:
     """True if `take --stop` ends the job only to restore it at once. The job is then not recorded as stopped
     on purpose, so a recovery may still bring it back.
     """
-    before_release: Callable[[], None] | None = None
+    before_release: Callable[[TakeReport], None] | None = None
     """With `stop`: the job is not killed, but goes on once its snapshot is durable and this has returned."""
     has_deadline: bool = False
     """Whether a signal also interrupts the commit. A store that hangs must not keep the job paused."""
+    save_target: SaveTarget = SaveTarget.REPOSITORY
 
     def node_request(self, tree: int = 0, *, plan_only: bool = False) -> NodeTakeRequest:
         """Return the request for one tree's node."""

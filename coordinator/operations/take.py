@@ -6,7 +6,8 @@ coordinator checks their results between the phases, and commits at the end (`_T
 - OPEN checks the job and starts criu.
 - STOP, SKELETON and SHADOW are the pause, and GO ends it.
 - PAGES stores the memory, in the repository or in the agents' caches.
-- UPLOAD, only with caches, copies it from there to the repository.
+- UPLOAD, only with caches, copies it from there to the repository. A save at a notice may leave that, and the
+  commit, to the agents.
 
 With GPUs the pause is wider. CUT and DOWN quiesce NCCL, and LOCK and HOLD copy GPU memory to the host, all
 before OPEN. RELEASE and UP undo that after GO.
@@ -17,6 +18,7 @@ In a cluster, the trees form *groups*, each of which settles by itself who uploa
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -24,6 +26,7 @@ from typing import TYPE_CHECKING
 from cw_snapshot.coordinator.diagnostics.clock_skew import notes_of_take
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError, defer_signals
+from cw_snapshot.coordinator.node.gpu_harm.gate import DriverGate
 from cw_snapshot.coordinator.node.phases.take_errors import NotEndedError, TakeAbortedError, restore_obstacles
 from cw_snapshot.coordinator.operations import terminals
 from cw_snapshot.coordinator.operations.commits.building import (
@@ -42,7 +45,7 @@ from cw_snapshot.coordinator.operations.executor import Executor, NoProgress, Pr
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult, PhaseDriver
 from cw_snapshot.coordinator.operations.placement import collisions_in_place, participant_names
 from cw_snapshot.coordinator.operations.reports import TakePlan, TakeReport
-from cw_snapshot.coordinator.operations.requests import TakeRequest
+from cw_snapshot.coordinator.operations.requests import SaveTarget, TakeRequest
 from cw_snapshot.coordinator.operations.retry import Attempt, with_retries
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Barrier, Phase
@@ -62,6 +65,7 @@ from cw_snapshot.storage.write.safe_commit import NodeChecks, ReliedOn
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.caches.replication import Replication
+    from cw_snapshot.coordinator.cluster.caches.saves import CachedSave
     from cw_snapshot.coordinator.records.operation_types import OperationDetails
 
 
@@ -84,10 +88,12 @@ def _attempt(
     options = {name: getattr(request, name) for name in ("stop", "name", "force", "collapse", "gpu")}
     report = TakeReport(request.job, nodes=executor.nodes, retries=attempt.earlier, notes=attempt.notes)
     details: OperationDetails = {**executor.check_take(request), "options": options}
-    with executor.session("take", request.job, details, progress):
+    with executor.session("take", request.job, details, progress), ExitStack() as held:
         assert executor.op is not None
+        gate = DriverGate(executor.settings, request.job, held)
         try:
-            _take(request, executor, repository, report, attempt)
+            _take(request, executor, repository, report, attempt, gate)
+            gate.note_pass()
         except InterruptedBySignalError as error:
             raise TakeAbortedError(cause=error.message, fix="take again.") from error
         except CwError as error:
@@ -176,7 +182,12 @@ def _send_requests(
 
 
 def _take(
-    request: TakeRequest, executor: Executor, repository: Repository, report: TakeReport, attempt: Attempt
+    request: TakeRequest,
+    executor: Executor,
+    repository: Repository,
+    report: TakeReport,
+    attempt: Attempt,
+    gate: DriverGate,
 ) -> None:
     """Run one attempt, and fill `report`."""
     executor.stage("preflight")
@@ -193,40 +204,66 @@ def _take(
     index = ChunkIndex(()) if nodes_find_chunks else repository.load_index()
     previous = previous_trees(last_commit, len(executor.nodes), groups) if nodes_find_chunks else []
     caches = executor.replication(repository, last_commit, report.notes)
-    cache_entry = ""  # empty: the nodes write straight to the repository
-    if caches:
-        # `why_not` is the reason why this snapshot can't be cached, or empty.
-        bypasses_caches = caches.why_not or request.stop
-        cache_entry = "" if bypasses_caches else caches.entry
+    cached_save = _choose_cached_save(request, caches)
+    # `why_not` is the reason why this snapshot can't be cached on two nodes, or empty.
+    is_replicated = caches and not (caches.why_not or request.stop)
+    # Without an entry, the nodes write straight to the repository.
+    cache_entry = caches.entry if caches and (cached_save or is_replicated) else ""
     driver = _send_requests(request, executor, repository, index, cache_entry, groups, previous)
     report.local = executor.tree_report
     attempt.conducted = driver.result
 
     relied_on = checks if nodes_find_chunks else index
     steps = _TakeSteps(
-        request, executor, repository, report, attempt, driver.result, caches, groups, index, relied_on
+        request,
+        executor,
+        repository,
+        report,
+        attempt,
+        driver.result,
+        caches,
+        cached_save,
+        gate,
+        groups,
+        index,
+        relied_on,
     )
     done = driver.run_to_end(steps.before_phase, steps.conclude, deadlines.undo_limit(gpu=request.gpu))
     report.phase_ends = done.times
     report.phase_durations = done.durations
     if report.snapshot:
         note_snapshot_of_run(executor.settings, request.job, steps.build_commit_once())
-    if caches and report.snapshot:
-        caches.committed()
-        if caches.why_not and not request.stop:
-            report.notes.append(f"the snapshot is durable, but not cached: {caches.why_not}")
+    if caches and report.snapshot and not report.awaits_upload:
+        _note_commit_in_caches(caches, request, report)
     executor.raise_take_failure(done, report.snapshot)
 
-    if request.stop:
-        _finish_stop(request, executor, done, report)
-        if caches:
-            caches.drop_older()
-    else:
+    if not request.stop:
         # With `--mirror`, nodes keep copies of each other's training state. The command that started or moved
         # the job may have died before it set that up.
         report.notes += executor.set_up_mirror(request.job)
+    else:
+        _finish_stop(request, executor, done, report)
+        if cached_save and report.awaits_upload:
+            cached_save.tidy()
+            return
+        if caches:
+            caches.drop_older()
     for remark in notes_of_take(repository, request.job, report.snapshot):
         report.warn("clocks", remark)
+
+
+def _note_commit_in_caches(caches: Replication, request: TakeRequest, report: TakeReport) -> None:
+    caches.committed()
+    if caches.why_not and not request.stop:
+        report.notes.append(f"the snapshot is durable, but not cached: {caches.why_not}")
+
+
+def _choose_cached_save(request: TakeRequest, caches: Replication | None) -> CachedSave | None:
+    if caches is None or request.save_target is SaveTarget.REPOSITORY:
+        return None
+    from cw_snapshot.coordinator.cluster.caches.saves import CachedSave  # gRPC is slow to import
+
+    return CachedSave.choose(caches, nodes_stay=request.save_target is SaveTarget.OWN_CACHES)
 
 
 @dataclass(slots=True)
@@ -241,6 +278,8 @@ class _TakeSteps:
     done: OperationResult
     """The participants' results so far."""
     caches: Replication | None
+    cached_save: CachedSave | None
+    gate: DriverGate
     groups: Sequence[Sequence[int]]
     index: ChunkIndex
     relied_on: ReliedOn
@@ -251,11 +290,17 @@ class _TakeSteps:
         if phase in (Phase.CUT, Phase.LOCK, Phase.STOP) and not self._is_size_checked:
             self._check_commit_size()  # the first of these phases begins the pause
             self._is_size_checked = True
+            prepared = self.done.results(take_messages.PREPARED).values()
+            self.gate.admit(
+                [tree["gpu_use"] for tree in prepared if "gpu_use" in tree], force=self.request.force
+            )
         elif phase is Phase.SHADOW:
             self._check_dumps()
         elif phase is Phase.PAGES:
             names = participant_names(self.executor.nodes)
             self.executor.match_connections({name: _pause_end(self.done, name) for name in names})
+        elif phase is Phase.UPLOAD and self.cached_save:
+            self._leave_in_caches(self.cached_save)
         elif phase is Phase.UPLOAD:
             self._replicate()
         self.executor.before_phase(phase)
@@ -285,7 +330,16 @@ class _TakeSteps:
         if is_recoverable:
             self.report.recoverable_seconds = round(runtime.monotonic() - executor.begun, 3)
             executor.op.recoverable(commit.snapshot, self.report.recoverable_seconds)
+            self.report.caches_keep_saves = self.caches.keeps_saves
             self.caches.drop_older()
+
+    def _leave_in_caches(self, cached_save: CachedSave) -> None:
+        """Pin a save in the caches, and skip its upload if that works."""
+        executor = self.executor
+        if cached_save.pin(self.build_commit_once(), self.done.results(take_messages.PAGES)):
+            self.report.awaits_upload = True
+            self.report.recoverable_seconds = round(runtime.monotonic() - executor.begun, 3)
+            executor.leave_upload_to_agents(participant_names(executor.nodes))
 
     def build_commit_once(self) -> Commit:
         """Fill the report and return the commit. The caches and the repository must get the same id."""
@@ -300,6 +354,21 @@ class _TakeSteps:
         """Commit the snapshot. Return whether it can be restored, so that `--stop` may kill the trees."""
         executor = self.executor
         report = self.report
+        if report.awaits_upload:
+            report.snapshot = self.build_commit_once().snapshot
+        else:
+            self._write_commit(done)
+        defer_signals()
+        # Record the stop before any tree is killed: its node may vanish at once, and this command with it.
+        executor.mark_stopping(self.request.job, stopping=stops_job(self.request, report))
+        is_restorable = not restore_obstacles(report.findings)
+        if is_restorable and self.request.before_release:
+            self.request.before_release(report)
+            return False
+        return is_restorable
+
+    def _write_commit(self, done: OperationResult) -> None:
+        executor = self.executor
         if executor.in_cluster and not self.request.has_deadline:
             defer_signals()  # all nodes have stored their part: too much to throw away
         executor.stage("commit")
@@ -309,18 +378,10 @@ class _TakeSteps:
             trees = (done.results(take_messages.UPLOAD) or done.results(take_messages.PAGES)).values()
             self.relied_on.note_unmarked(tree.get("unmarked_after", 0.0) for tree in trees)
             self.relied_on.packs_exist = all(tree.get("packs_exist") for tree in trees)
-        report.snapshot = write_commit(
+        self.report.snapshot = write_commit(
             self.repository, self.relied_on, self.build_commit_once(), keep_id=self.caches is not None
         )
-        defer_signals()
-        report.durable_seconds = round(runtime.monotonic() - executor.begun, 3)
-        # Record the stop before any tree is killed: its node may vanish at once, and this command with it.
-        executor.mark_stopping(self.request.job, stopping=stops_job(self.request, report))
-        is_restorable = not restore_obstacles(report.findings)
-        if is_restorable and self.request.before_release:
-            self.request.before_release()
-            return False
-        return is_restorable
+        self.report.durable_seconds = round(runtime.monotonic() - executor.begun, 3)
 
 
 def _check_placement(nodes: Sequence[str], report: TakeReport) -> None:
@@ -348,7 +409,8 @@ def _finish_stop(request: TakeRequest, executor: Executor, done: OperationResult
     """After a take with `--stop`, record the job's end, and kill the trees that have not confirmed theirs."""
     obstacles = restore_obstacles(report.findings)
     if obstacles:
-        raise NotEndedError(evidence=[*obstacles, f"the snapshot {report.snapshot} is durable"])
+        level = "cached" if report.awaits_upload else "durable"
+        raise NotEndedError(evidence=[*obstacles, f"the snapshot {report.snapshot} is {level}"])
     if request.before_release:
         return
     if not request.restart:

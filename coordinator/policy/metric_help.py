@@ -130,6 +130,12 @@ _CLUSTER = {
         "outcome",
         "cause",
     ),
+    "gpu_takes_stopped": MetricHelp(
+        "1 for each GPU driver and model whose takes have ended jobs, and are now refused for `some-owners` "
+        "or for `everybody`. See docs/reference/gpu.md#a-driver-that-ends-jobs.",
+        "kind",
+        "scope",
+    ),
     "free_spares": MetricHelp(
         "Spares that answer, are idle and in service. See docs/guides/healing.md#spare-nodes."
     ),

@@ -157,7 +157,9 @@ class TaskPlanner:
         # A policy whose takes stop the job gets no extra takes.
         healed_at = healer.healed_at(job) if healer and not rules.stop else None
         take = replace(take, unskippable_step=job.unskippable_step and not rules.stop)
-        tasks = {PolicyTask.TAKE: replace(take, healed=healed_at, grace=grace_of(rules, job))}
+        futile_pauses = stats.futile_pauses if job.is_unchanged else 0
+        grace = grace_of(rules, job)
+        tasks = {PolicyTask.TAKE: replace(take, healed=healed_at, grace=grace, futile_pauses=futile_pauses)}
         for task, config in ((PolicyTask.VERIFY, rules.verify), (PolicyTask.DRILL, rules.drill)):
             if config and not rules.paused:
                 tasks[task] = replace(take, timing=JobTiming(every=config.every.total_seconds()))

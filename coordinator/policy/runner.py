@@ -307,6 +307,8 @@ class PolicyRunner:
             problems.append(f"the list of jobs that start with --same-step can't be saved: {error}")
         try:
             jobs = await asyncio.to_thread(self.deps.find_jobs, self.deps.now(), problems.append)
+            if self.deps.outcomes:
+                jobs = self.deps.outcomes.with_unsaved_rates(jobs)
             self._planner.update(
                 self._policies, jobs, self._leader_documents, self.deps.now(), problems.append
             )

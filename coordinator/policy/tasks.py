@@ -20,6 +20,7 @@ from typing import cast
 from cw_snapshot._system.launcher import python_module
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.node.gpu_harm.gate import GpuDriverUntriedError
 from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.node.phases.take_errors import restore_obstacles
 from cw_snapshot.coordinator.policy import subprocesses
@@ -62,6 +63,8 @@ snapshots, plus one deletion for each expired one.
 """
 _MAINTENANCE_TIMEOUT = timedelta(days=1)
 """The time limit for a verification, drill or prune, which read snapshot contents."""
+_AFTER_PAUSE = (ExitCode.ABORTED, ExitCode.LOST, ExitCode.HARMED)
+"""The exit codes of a take that has disturbed its job, and has made no snapshot."""
 _LONGEST_REFUSAL = 600
 _JOB_GONE = {"job-ended", "job-not-running", "job-not-found", "tree-gone", NotLeaderError.code}
 """The error codes of a take which say that this runner has no such job to serve any more."""
@@ -220,15 +223,18 @@ class CommandTaskExecutor(TaskExecutor):
 
     async def _after_failed_take(self, run: PolicyTaskRun, completed: CommandResult) -> RunOutcome:
         """Report a take that has made no snapshot. A job that is busy or gone counts as no failure."""
-        busy = completed.error == "busy"
+        is_held = completed.error == "busy"
+        busy = is_held or completed.error == GpuDriverUntriedError.code
         if busy or completed.error in _JOB_GONE:
-            what = "another operation is under way; trying again soon" if busy else completed.message
+            what = "another operation is under way; trying again soon" if is_held else completed.message
             self._log(f"{run.job}: {what}")
             if run.rules.hooks.before:  # what these hooks started still has to be ended
                 await self._notifier.run_error_hooks(
                     run, run.event("error", code=completed.error, message=completed.message)
                 )
             return RunOutcome.BUSY if busy else RunOutcome.GONE
+        if completed.code in _AFTER_PAUSE:
+            run.stats.futile_pauses += 1
         await self._notifier.report_failure(run, completed.error, completed.message)
         return RunOutcome.HARMED if completed.code == ExitCode.HARMED else RunOutcome.FAILED
 
@@ -244,6 +250,8 @@ class CommandTaskExecutor(TaskExecutor):
         pages = report.get("pages") or {}
         assert report["snapshot"] is not None
         stats.record_take(report["snapshot"], begun, pause, report.get("durable_seconds") or 0.0)
+        take = cast("TakeReportJson", report)
+        stats.record_caching(take.get("recoverable_seconds") if take.get("caches_keep_saves") else None)
         stats.refusal = _refusal_in(report)
         phases = {
             "preflight": report.get("preflight_seconds"),

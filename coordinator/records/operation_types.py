@@ -67,6 +67,7 @@ class TakeReportJson(OperationResultJson, total=False):
     retries: list[dict[str, str]]
     phase_durations: dict[str, float]
     recoverable_seconds: float | None
+    caches_keep_saves: bool
     processes: int
     stopped_job: bool
     communicators: str | None

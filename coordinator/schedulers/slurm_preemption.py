@@ -13,6 +13,7 @@ from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 
 _SPOOLED_SCRIPT = "slurm_script"
 """The name of a job without --job-name that `sbatch $0` has submitted."""
+_WORKING_STATES = {"ALLOCATED", "MIXED", "IDLE", "COMPLETING", "PLANNED", "RESERVED"}
 
 
 def parse_seconds(text: str) -> int:
@@ -88,3 +89,16 @@ def submitted_by(job: SqueueJob, sessions: Collection[int], since: float) -> lis
 
 def cancel(job: SqueueJob) -> None:
     slurm_client.run(f"cancel job {job.name}", "scancel", job.name)
+
+
+def nodes_stay(job: SqueueJob) -> bool:
+    """Return whether the job's nodes are known to keep running once the job has left them."""
+    # With power saving, Slurm switches an idle node off, and a cloud deletes it with its disk.
+    if slurm_queue.configuration().get("SuspendProgram", "(null)") not in ("", "(null)"):
+        return False
+    output = slurm_client.run(
+        "describe the job's nodes", "scontrol", "-o", "show", "node", job.hostlist
+    ).stdout
+    states = re.findall(r" State=(\S+)", output)
+    # Any flag, such as DRAIN, REBOOT_REQUESTED, CLOUD or DYNAMIC_NORM, may announce the node's end.
+    return bool(states) and all(set(state.split("+")) <= _WORKING_STATES for state in states)

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.node.gpu_harm.marks import HarmMark
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.lifecycle.start import is_own_exit
 from cw_snapshot.coordinator.records.jobs import lost_work
@@ -50,7 +51,7 @@ def handle_ended(caller: StandbyClient) -> None:
     if caller.request.run:
         send(caller.connection, "has-run")
     is_saved = status.with_name(SAVED).exists()
-    if _is_evicted(caller, is_saved=is_saved):
+    if _is_evicted(caller, is_saved=is_saved) or _was_harmed(caller, view.record):
         _end_for_eviction(caller, view.record, is_saved=is_saved)
         return
 
@@ -81,6 +82,19 @@ def handle_ended(caller: StandbyClient) -> None:
         caller.connection.shutdown(socket.SHUT_WR)  # the container need not wait for the store
         with dropping(CwError):  # the job's next pod then asks the nodes
             _release_hosts(caller)
+
+
+def _was_harmed(caller: StandbyClient, record: JobRecord) -> bool:
+    """Return whether a take has ended a wrapped pod's job. Wait for as long as that may still turn out."""
+    if not (caller.request.run and caller.request.number):
+        return False
+    mark = HarmMark.read(record)
+    while mark.is_in_use:
+        runtime.sleep(deadlines.POLL.total_seconds())
+        mark = HarmMark.read(record)
+    if mark.line:
+        caller.log(mark.line)
+    return bool(mark.line)
 
 
 def _is_evicted(caller: StandbyClient, *, is_saved: bool) -> bool:

@@ -228,13 +228,14 @@ def _resume(
         admit_to_snapshots(caller, repository)
         return repository
 
+    has_cached_save = interruption is not None and interruption.last_end.is_cached
     source = AllSnapshots(
         settings,
         open_admitted,
         caller.container.owner,
         caller.log,
         caller.is_other_runs,
-        asks_caches=not caller.alone or AgentCache.find(settings.state_dir) is not None,
+        asks_caches=not caller.alone or has_cached_save or AgentCache.find(settings.state_dir) is not None,
         silent=silent,
     )
     is_recovery = not caller.alone and caller.records.cluster.is_restarting(caller.job)

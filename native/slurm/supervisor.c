@@ -47,7 +47,7 @@ static pid_t child;
 static int tether[2] = { -1, -1 }; /* ours, and the end that the agent gives to a cw-init */
 static int init = -1; /* a pidfd, while a cw-init has the tether */
 static int has_had_tree;
-static int is_saved;
+static int is_saved, has_gpus;
 static int holds_term, has_passed_term;
 static int slurms_terms; /* how many SIGTERMs Slurm has sent; the second ends the job */
 static int has_agent; /* it has answered about the first of them */
@@ -155,8 +155,9 @@ static void on_end(int status)
 			poll(&agent, 1, (int)(UNTIL_RECEIPT * 1000));
 		close_fd(&agent.fd);
 	}
-	/* A restored task may have failed because of the restore, and then deserves a start from the top. */
-	int may_return = slurms_terms ? slurms_terms == 1 && has_agent : state == RESTORED && status;
+	/* A task may have failed because of its restore, or because a take has made the GPU's driver end it. */
+	int may_be_our_fault = state == RESTORED || (has_gpus && agents_mark() != UNKNOWN);
+	int may_return = slurms_terms ? slurms_terms == 1 && has_agent : may_be_our_fault && status;
 	if (!is_saved && !may_return)
 		cw_end_with(status);
 	holds_exit = !is_saved;
@@ -367,7 +368,8 @@ void cw_supervise(const struct task *given, int front, int signals)
 	prctl(PR_SET_CHILD_SUBREAPER, 1);
 	int waits = may_resume() && !socketpair(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0, tether) &&
 		    !setsockopt(tether[0], SOL_SOCKET, SO_PASSCRED, &(int){ 1 }, sizeof(int));
-	publish_facts(cw_set_variables(task));
+	has_gpus = cw_set_variables(task);
+	publish_facts(has_gpus);
 	waits ? set_state(WAITING) : start();
 	for (;;) {
 		struct pollfd ready[SOURCES] = { { signals, POLLIN, 0 }, { front, POLLIN, 0 }, { tether[0], POLLIN, 0 },

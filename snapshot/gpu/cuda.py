@@ -85,7 +85,7 @@ _RESUME_AT_ONCE = "guard 0"
 _IN_A_COPY = ("checkpointing", "restoring")
 
 
-def _is_dying(pid: int) -> bool:
+def is_dying(pid: int) -> bool:
     """Return whether a process is gone, has given up its memory, or writes a core dump."""
     try:
         status = procfs.status(pid)
@@ -360,7 +360,7 @@ class CudaBackend(GpuBackend):
             failed_pids = [
                 process["pid"] for process in self._outcomes if was_refused(process, "lock", OPERATING_SYSTEM)
             ]
-            if any(map(_is_dying, failed_pids)):
+            if any(map(is_dying, failed_pids)):
                 raise GpuLockCrashedError(evidence=error.evidence) from error
             raise
 

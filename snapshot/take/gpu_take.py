@@ -211,6 +211,23 @@ class GpuTreeTake(TreeTake):
         """The job's memory on each of its GPUs, by UUID. Known after :meth:`preflight`."""
         return {gpu.uuid: gpu.used for gpu in self._job_gpus}
 
+    @property
+    def used_gpus(self) -> list[GpuDevice]:
+        """The GPUs on which the job has memory, or all that it may open if none shows any. Known after
+        :meth:`preflight`.
+        """
+        return [gpu for gpu in self._job_gpus if gpu.used] or list(self._job_gpus)
+
+    @property
+    def cuda_pids(self) -> list[int]:
+        """The processes that the driver works on, from :meth:`prepare` until they have their GPUs back."""
+        return list(map(int, self._driver.pids))
+
+    @property
+    def has_lost_gpus(self) -> bool:
+        """Whether :meth:`end` will report that the job has not got its GPU state back."""
+        return self._loss is not None
+
     def gpu_requirements(self) -> MetadataParts:
         """Return what :meth:`preflight` has found out about the job's GPUs and RDMA devices, in the form of
         :meth:`metadata`; nothing if it uses no GPU.

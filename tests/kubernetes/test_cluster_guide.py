@@ -13,11 +13,13 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
 import yaml
 
+from tests.support.engine import COMMAND
 from tests.support.kubernetes import images
 from tests.support.kubernetes.cluster import API_ADDRESS, NODES, Kubernetes, running, until
 from tests.support.kubernetes.deployment import (
@@ -39,6 +41,7 @@ _BLOCK = re.compile(r"(?ms)^([^\n]*)\n\n```(\w*)\n(.*?)^```$")
 """The line before a block, its language, and its text."""
 _REPEATED = re.compile(r"kubectl get |kubectl exec .* -- cw-snapshot (list|cluster status)\b")
 """Commands that only look. A reader repeats them until the page's output appears."""
+_GPU_CHECKS = re.findall(r"(?m)^\$ (.* gpu-check .*)$", PAGE.read_text())
 _S3_SERVER = """
 import pathlib, sys
 from tests.support.s3 import servers
@@ -107,6 +110,8 @@ class Reader:
                 f'podman image exists {images.AGENT} && [ "$IMAGE" = {images.AGENT} ]'
             ),
             "ipmitool -I lanplus -H <bmc-of-that-node> -U <user> -a chassis power off": self.power_off,
+            # No node has a GPU.
+            **{line: partial(self.parse_gpu_check, line) for line in _GPU_CHECKS},
         }
         self.afterwards: dict[str, Callable[[], object]] = {
             "helm upgrade": self.complete_the_agents,
@@ -174,6 +179,11 @@ class Reader:
         (self.folder / "dist").mkdir()
         archive = self.folder / f"dist/cw-snapshot-{images.TAG}-linux-x86_64.oci.tar"
         archive.symlink_to(self.cluster.folder / "images/agent")
+
+    def parse_gpu_check(self, line: str) -> None:
+        """The command must know the page's options. It reads them all before it shows its help."""
+        options = line.partition(" gpu-check ")[2]
+        self.shell(f"{COMMAND} gpu-check {options} --help")
 
     def log_in(self) -> None:
         (self.folder / "auth.json").write_text('{"auths": {}}')

@@ -29,7 +29,9 @@ from tests.support.slurm import Slurm, login_variables
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow]
 
-PAGE = (Path(__file__).parents[2] / "docs/guides/slurm-cluster.md").read_text()
+_WHOLE_PAGE = (Path(__file__).parents[2] / "docs/guides/slurm-cluster.md").read_text()
+FOR_GPUS = re.search(r"(?s)## For nodes with GPUs.*?\n(?=## )", _WHOLE_PAGE)[0]
+PAGE = _WHOLE_PAGE.replace(FOR_GPUS, "")
 HEALING = (PROJECT / "docs/reference/slurm-scripts.md").read_text().partition("## Healing within")[2]
 FENCED = re.compile(r"(?ms)^```(\w*)\n(.*?)^```\n")
 NODES = ("n1", "n2", "n3", "n4", "n5")
@@ -209,6 +211,16 @@ def test_fifteen_commands_protect_an_unchanged_job(reader: Reader) -> None:
     reader.type("/opt/cw-snapshot/deploy/start-cluster")
     reader.type("cd /shared; sbatch --wrap 'srun sleep 600'; sbatch --no-requeue --wrap 'srun sleep 600'")
     reader.wait_to_see(status, shown)
+
+    (checks, _), (cache, _) = steps(FOR_GPUS)
+    for line in checks.splitlines():  # no node has a GPU, but the command must know the options
+        reader.type(f"{line} --help")
+    folder = reader.folder / "cache"
+    reader.type(cache.replace("/var/cache/cw-snapshot", str(folder)))
+    reader.wait_to_see(status, shown)
+    job = re.search(r"slurm-\w+-1\.0", reader.type("cw-snapshot ps"))[0]
+    reader.type(f"env $(cat /etc/cw-snapshot/policy.env) cw-snapshot take {job}")
+    assert list(folder.glob("cw-cache-*/*/*/pin.json"))
 
 
 def test_the_page_ends_with_a_job_that_has_healed(reader: Reader, undisturbed_training: Losses) -> None:

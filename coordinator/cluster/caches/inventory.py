@@ -87,28 +87,35 @@ class EntryOnNodes:
         )
 
     def pin(
-        self, pins: Mapping[str, CachePin], pending: Commit, names: Mapping[str, Collection[str]]
+        self,
+        pins: Mapping[str, CachePin],
+        pending: Commit,
+        names: Mapping[str, Collection[str]],
+        *,
+        awaits_upload: bool = False,
     ) -> None:
         """Have each node store its pin. A node does so only if its entry has all objects of the pin's shares.
 
         :param pending: the commit that the take is going to write. A node without a tree in it is a
             `partner`, which only keeps a second copy.
         :param names: for pins by index: the objects that each node's entry must have.
+        :param awaits_upload: the snapshot is a save, which these nodes are to upload.
         """
         nodes_with_trees = {tree.node for tree in pending.nodes}
-        self._ask(
-            {
-                node: CachePinning(
-                    step="pin",
-                    job=self.job,
-                    shelf=self.name,
-                    pin=pin.to_json(),
-                    names=list(names.get(node, ())),
-                    partner=node not in nodes_with_trees,
-                )
-                for node, pin in pins.items()
-            }
-        )
+        questions = {
+            node: CachePinning(
+                step="pin",
+                job=self.job,
+                shelf=self.name,
+                pin=pin.to_json(),
+                names=list(names.get(node, ())),
+                partner=node not in nodes_with_trees,
+            )
+            for node, pin in pins.items()
+        }
+        for question in questions.values() if awaits_upload else ():
+            question.update({"upload_to": self.store, "incarnation": pending.incarnation})
+        self._ask(questions)
 
     def _ask(self, questions: Mapping[str, CacheQuestion]) -> None:
         if self.left_out is None:
@@ -181,6 +188,8 @@ class CacheInventory:
         """The host, port and access key of each node's cache server."""
         self.older_agents: set[str] = set()
         """The nodes whose agents can only pin by index."""
+        self.keeping_saves: set[str] = set()
+        """The nodes whose caches can keep a save until they have uploaded it."""
         question = CacheLook(step="look", job=job, brief=not names)
         questions = {node: question for node in nodes if node in cluster.nodes}
         answers = ask_caches(cluster, questions, limit)
@@ -198,6 +207,8 @@ class CacheInventory:
                 self.peers[node] = (host, answer["port"], answer["key"])
                 if not answer.get("knows_shares"):
                     self.older_agents.add(node)
+                if answer.get("keeps_saves"):
+                    self.keeping_saves.add(node)
                 for entry in answer["shelves"]:
                     self._add(node, entry)
         self.unpinned -= self.pinned.keys()

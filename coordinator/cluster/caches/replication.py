@@ -28,6 +28,7 @@ from cw_snapshot.coordinator.cluster.caches.snapshots import mark_caches_in_use
 from cw_snapshot.coordinator.cluster.mirrors import holders_of
 from cw_snapshot.coordinator.config.open_repository import repository_name, repository_url
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.cache.node_cache import AWAITS_UPLOAD, DURABLE
 from cw_snapshot.coordinator.dataplane.cache.pins import CachePin, config_and_keys, is_same_repository
 from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations
 from cw_snapshot.coordinator.dataplane.cache.shares import HeldShare, Share, commit_keepers
@@ -78,7 +79,9 @@ class Replication:
         self._repository = repository
         self._job = op.job
         self.entry = op.id
-        self._nodes = list(dict.fromkeys(nodes))
+        self.entry_on_nodes = EntryOnNodes(cluster, op.job, op.id, repository_url(settings))
+        self.job_nodes = list(dict.fromkeys(nodes))
+        self._nodes = list(self.job_nodes)
         """The nodes that are to cache the snapshot: the job's, and the partner of a one-node job."""
         self._failed_caches: dict[str, str] = {}
         """The nodes whose caches have failed, each with its reason. They keep nothing of this take, so that
@@ -94,9 +97,12 @@ class Replication:
         inventory = CacheInventory(
             cluster, nodes_to_ask, op.job, SHORT_TIMEOUT if partner_candidates else CALL_TIMEOUT
         )
+        self.inventory = inventory
+        """What the nodes had cached before this take."""
         self._nodes_with_cache = list(inventory.limits)  # only a node with a cache reports a size limit
 
         older = self._pinned_for_repository(inventory)
+        self._older = older
         self._older_entries = [*inventory.unpinned, *(pinned.entry for pinned in older)]
         cached_commits = [pinned.pin.snapshot for pinned in older]
         self.before = tuple(dict.fromkeys([*repository.predecessors(op.job), *cached_commits]))
@@ -113,6 +119,11 @@ class Replication:
         lacks_partner = len(self._nodes) == 1
         if lacks_partner and not self.why_not:
             self.why_not = f"no other node offers a cache (asked: {', '.join(partner_candidates) or 'none'})"
+
+    @property
+    def keeps_saves(self) -> bool:
+        """Whether a save of this job could stay in its nodes' caches."""
+        return self.inventory.keeping_saves.issuperset(self.job_nodes)
 
     def _pinned_for_repository(self, inventory: CacheInventory) -> list[PinnedSnapshot]:
         """Return the job's cached snapshots that belong to this take's repository."""
@@ -168,17 +179,17 @@ class Replication:
             self.why_not += f" Parts of it are cached on {nodes_text(self._pinned_on)}."
         return not self.why_not
 
+    def pin_for(self, pending: Commit, *, has_commit: bool) -> CachePin:
+        """Return a pin of the snapshot that names neither objects nor shares yet."""
+        small = dict(self._config_and_keys)
+        if has_commit:
+            small[pending.ref.name] = b64encode(encode_commit(pending, self._repository.cipher)).decode()
+        repository = repository_name(self._settings) or ""
+        return CachePin(self._job, pending.snapshot, repository, objects={}, small=small)
+
     def _replicate(self, pending: Commit, index: ChunkIndex, results: Sequence[PagesResult]) -> None:
-        sealed = b64encode(encode_commit(pending, self._repository.cipher)).decode()
-        small = {**self._config_and_keys, pending.ref.name: sealed}
-        pin = CachePin(
-            self._job,
-            pending.snapshot,
-            repository=repository_name(self._settings) or "",
-            objects={},
-            small=small,
-        )
-        entry = EntryOnNodes(self._cluster, self._job, self.entry, repository_url(self._settings))
+        pin = self.pin_for(pending, has_commit=True)
+        entry = self.entry_on_nodes
         by_shares = self._agents_know_shares and all("share" in result for result in results)
         inventory = CacheInventory(self._cluster, self._nodes, self._job, CALL_TIMEOUT, names=not by_shares)
         self._failed_caches |= self._unusable_caches(inventory)
@@ -268,11 +279,23 @@ class Replication:
         entry.pin(pins, pending, {})
         self._pinned_on = [node for node in held if node not in self._failed_caches]
 
-    def drop_older(self) -> None:
+    def drop_older(self, *, only_durable: bool = False) -> None:
         """Remove the job's older snapshots from the caches, once this one is recoverable or the job has
-        ended.
+        ended. A save stays until it is uploaded, or a newer snapshot is durable.
+
+        :param only_durable: also keep those that the repository lacks. This one has no second copy.
         """
-        self._update_entries({node: {"remove": self._older_entries} for node in self._nodes_with_cache})
+        kept = {
+            pinned.entry
+            for pinned in self._older
+            if AWAITS_UPLOAD in pinned.flags or (only_durable and DURABLE not in pinned.flags)
+        }
+        removed = [entry for entry in self._older_entries if entry not in kept]
+        self._update_entries({node: {"remove": removed} for node in self._nodes_with_cache})
+
+    def drop_own(self, nodes: Sequence[str]) -> None:
+        """Remove this take's entry from these nodes' caches."""
+        self._update_entries({node: {"remove": [self.entry]} for node in nodes})
 
     def committed(self) -> None:
         """Tell the nodes' caches that the new snapshot is durable. Unless it is cached on all nodes, the

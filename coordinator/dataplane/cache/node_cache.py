@@ -39,13 +39,15 @@ DURABLE = "durable"
 SUPERSEDED = "superseded"
 IDLE = "idle"
 PARTNER = "partner"
-FLAGS = (DURABLE, SUPERSEDED, IDLE, PARTNER)
+AWAITS_UPLOAD = "awaits-upload"
+FLAGS = (DURABLE, SUPERSEDED, IDLE, PARTNER, AWAITS_UPLOAD)
 """The names of the flag files in a cached snapshot's folder.
 
 - `durable`: the snapshot was committed in the repository.
 - `superseded`: a newer snapshot of the job was committed, so this one may be evicted.
 - `idle`: the job has left this node, so the snapshot may be evicted.
 - `partner`: the job did not run here, and this node only holds a second copy.
+- `awaits-upload`: it is a save that this node has yet to upload (`upload_orders.py`).
 """
 _TOTAL = ".total"
 """The name of the file with the cache's running total: bytes, as 8 bytes in little-endian order.
@@ -55,7 +57,9 @@ is counted anew. It is deleted whenever an entry is opened or removed. The next 
 files of older releases, which keep no total.
 """
 _TOTAL_BYTES = 8
-_OBJECT = re.compile(r"(packs/[0-9a-f]{2}|index|locations|metadata|manifests|listings)/[0-9a-f]{64}")
+_OBJECT = re.compile(
+    r"((packs|index)/[0-9a-f]{2}|index|locations|metadata|manifests|listings|checksums)/[0-9a-f]{64}"
+)
 _FOLDER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 
 
@@ -161,7 +165,8 @@ class NodeCache:
         """Evict entries until `size` more bytes fit, and return the bytes in use.
 
         Those that are not pinned go first, then those that a newer durable snapshot has replaced
-        or whose job has left this node. Others are never evicted.
+        or whose job has left this node. Others are never evicted, and a save gets neither flag before its
+        upload or a newer snapshot is durable.
         """
         evictable = [
             entry for entry in self.entries() if not entry.pinned or {SUPERSEDED, IDLE} & set(entry.flags)

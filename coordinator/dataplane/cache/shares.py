@@ -19,6 +19,10 @@ from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.format.manifest import ManifestRef
 
 LISTINGS = "listings/"
+CHECKSUMS = "checksums/"
+"""The prefix of an object in a save's share, with the digest of each of its packs' bytes. A pack's name does
+not cover its chunks, and the uploader must not make a damaged one durable.
+"""
 _COMMIT_COPIES = 3
 Share = dict[str, int]
 """The size in bytes of each object of a share that is not a pack, by name. One of them is the listing."""
@@ -34,16 +38,24 @@ class HeldShare:
     """Whether at least one of these nodes has all its objects."""
 
 
-def write_share(entry: CacheEntry, ref: ManifestRef, packs: Mapping[str, int]) -> Share:
+def write_share(
+    entry: CacheEntry, ref: ManifestRef, packs: Mapping[str, int], more: Collection[str] = ()
+) -> Share:
     """Put the listing of a tree that was just stored in `entry` beside it, and return the tree's share.
 
     :param packs: the size in bytes of each pack in the tree's locations, by name.
+    :param more: the names of further objects in `entry` that belong to the share.
     """
-    content = json.dumps(packs, sort_keys=True, separators=(",", ":")).encode()
-    listing = LISTINGS + layout.content_digest(content)
-    entry.put(listing, content)
-    names = (listing, layout.manifest_name(ref.digest), *ref.shortcuts)
+    names = (put_table(entry, LISTINGS, packs), layout.manifest_name(ref.digest), *ref.shortcuts, *more)
     return {name: entry.path(name).stat().st_size for name in names}
+
+
+def put_table(entry: CacheEntry, prefix: str, table: Mapping[str, object]) -> str:
+    """Put a JSON object into `entry`, and return its name, which ends with its digest."""
+    content = json.dumps(table, sort_keys=True, separators=(",", ":")).encode()
+    name = prefix + layout.content_digest(content)
+    entry.put(name, content)
+    return name
 
 
 def listing_of(share: Share) -> str:

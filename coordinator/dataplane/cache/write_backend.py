@@ -11,7 +11,7 @@ from contextlib import ExitStack, suppress
 from cw_snapshot.coordinator.dataplane.cache.forwarding_backend import ForwardingBackend
 from cw_snapshot.coordinator.dataplane.cache.node_cache import CacheEntry, is_cacheable
 from cw_snapshot.coordinator.dataplane.cache.repeating_backend import RepeatingBackend, UploadRepeats
-from cw_snapshot.coordinator.dataplane.cache.shares import Share, write_share
+from cw_snapshot.coordinator.dataplane.cache.shares import CHECKSUMS, Share, put_table, write_share
 from cw_snapshot.coordinator.host.thread_priority import yield_to_job
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame
@@ -50,6 +50,8 @@ class WriteBehindBackend(ForwardingBackend):
     :param first_uploads: the number of uploads at once to start with, which then adapts to the link's speed.
         With 0 it is always `uploads`.
     :param repeats: decides whether a request that has failed in the store is repeated.
+    :param is_save: upload nothing before :meth:`drain`, which a save that stays in the cache never calls.
+        Until the job has gone, uploads would only take processors and bandwidth from its notice.
     """
 
     def __init__(
@@ -59,6 +61,8 @@ class WriteBehindBackend(ForwardingBackend):
         uploads: int,
         first_uploads: int = 0,
         repeats: UploadRepeats | None = None,
+        *,
+        is_save: bool = False,
     ) -> None:
         super().__init__(url)
         if repeats:
@@ -73,6 +77,11 @@ class WriteBehindBackend(ForwardingBackend):
         self._pool = RequestPool(self._window, "cw-behind", yield_to_job)
         self._uploads: dict[Future[None], int] = {}
         """The size in bytes of each queued upload."""
+        self._is_save = is_save
+        self._postponed: list[Callable[[], None]] | None = [] if is_save else None
+        """What queues each of a save's uploads; None once uploads run."""
+        self._checksums: dict[str, str] = {}
+        """The digest of the bytes of each pack that this tree has cached, by its name."""
         self._failures: list[Exception] = []
         """The errors of uploads. After the first, no queued upload begins."""
         self.troubles: list[str] = []
@@ -106,14 +115,15 @@ class WriteBehindBackend(ForwardingBackend):
         """Upload in the background a pack that is in `entry`, and whose content must have this digest."""
 
         def upload() -> None:
-            data = self._read(name, digest)
+            data = self.read_verified(name, digest)
             with self._window.request(size):
                 self._target.put(name, data)
 
+        self._checksums[name] = digest
         self._enqueue(upload, size, in_order=False)
 
-    def _read(self, name: str, digest: str) -> memoryview:
-        """Map a cached pack and verify it. Copies of the packs in flight would exceed the memory budget."""
+    def read_verified(self, name: str, digest: str) -> memoryview:
+        """Map a cached object and verify it. Copies of the packs in flight would exceed the memory budget."""
         with suppress(OSError, ValueError), self.entry.path(name).open("rb") as file:  # ValueError: empty
             data = memoryview(
                 mmap.mmap(file.fileno(), 0, mmap.MAP_SHARED | mmap.MAP_POPULATE, mmap.PROT_READ)
@@ -122,12 +132,25 @@ class WriteBehindBackend(ForwardingBackend):
                 return data
         raise CacheDamagedError(path=self.entry.path(name))
 
-    def share(self, ref: ManifestRef, packs: Mapping[str, int]) -> Share:
+    def share(self, ref: ManifestRef, packs: Mapping[str, int], folder: str = "") -> Share:
         """List the packs of the finished tree `ref` in the cache. Return the tree's share, which names its
         part of the cached snapshot (see `shares.py`). That is empty if the cache has failed.
+
+        :param folder: that of the tree's index, in a large repository.
         """
         share: Share = {}
-        self._try_cache(lambda: share.update(write_share(self.entry, ref, packs)))
+
+        def write_for_take() -> None:
+            share.update(write_share(self.entry, ref, packs))
+
+        def write_for_save() -> None:
+            """A save's share is what has yet to be uploaded."""
+            new_packs = {name: size for name, size in packs.items() if name in self._checksums}
+            index = [layout.in_folder(layout.INDEXES, folder) + ref.index] if ref.index else []
+            checksums = put_table(self.entry, CHECKSUMS, self._checksums)
+            share.update(write_share(self.entry, ref, new_packs, [*index, checksums]))
+
+        self._try_cache(write_for_save if self._is_save else write_for_take)
         return share
 
     def delete(self, name: str) -> None:
@@ -152,6 +175,9 @@ class WriteBehindBackend(ForwardingBackend):
                 self._failures.append(error)
 
         with self._lock:
+            if self._postponed is not None:
+                self._postponed.append(lambda: self._enqueue(action, size, in_order=in_order))
+                return
             earlier = [upload for upload in self._uploads if not upload.done()] if in_order else []
             self._uploads[self._pool.submit(run)] = size
 
@@ -160,6 +186,10 @@ class WriteBehindBackend(ForwardingBackend):
 
         :param progress: gets bytes done and total bytes; may raise to end the wait.
         """
+        postponed = self._postponed or []
+        self._postponed = None
+        for enqueue in postponed:
+            enqueue()
         total = sum(self._uploads.values())
         pending = set(self._uploads)
         while True:

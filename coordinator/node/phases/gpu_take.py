@@ -11,7 +11,11 @@ It puts these phases around those of `take.py`:
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.node.gpu_harm.watch import HarmWatch, any_dies, is_watched
 from cw_snapshot.coordinator.node.phases.participant import OperationContext
 from cw_snapshot.coordinator.node.phases.take import TakeParticipant
 from cw_snapshot.coordinator.protocol import deadlines
@@ -26,6 +30,7 @@ from cw_snapshot.snapshot.gpu.backend import (
     GpuLockCrashedError,
     GpuLostError,
     GpuStateRejectedError,
+    GpuStepFailedError,
 )
 from cw_snapshot.snapshot.preflight.prediction.predict import TreeSize
 from cw_snapshot.snapshot.take.arena_take import ArenaTreeTake
@@ -44,6 +49,10 @@ class GpuTakeParticipant(TakeParticipant):
     """The result of preflight. It runs before the GPUs are locked (phase PLAN), and is reported later, when
     criu starts (phase OPEN).
     """
+    _harm_watch: HarmWatch | None = None
+    """Only for an unchanged job that uses GPUs."""
+    _held_pids: Sequence[int] = ()
+    """The CUDA processes, while their memory moves to the host and after that has failed."""
 
     def __init__(self, request: NodeTakeRequest, context: OperationContext) -> None:
         super().__init__(request, context)
@@ -71,9 +80,15 @@ class GpuTakeParticipant(TakeParticipant):
     def _prepare(self) -> take_messages.PreparedResult:
         self._preflight_result = self._preflight()
         self._with_gpus.prepare()
-        return {"record": self._preflight_result["record"]}
+        prepared: take_messages.PreparedResult = {"record": self._preflight_result["record"]}
+        if self._record and is_watched(self._record) and self._with_gpus.used_gpus:
+            self._harm_watch = HarmWatch(self._record, self._settings, self._with_gpus.used_gpus)
+            prepared["gpu_use"] = self._harm_watch.describe()
+        return prepared
 
     def _lock(self) -> None:
+        if self._harm_watch:
+            self._harm_watch.begin()
         self._restart_pause_clock()
         self._with_gpus.lock()
 
@@ -83,7 +98,9 @@ class GpuTakeParticipant(TakeParticipant):
         self.pause_limit = deadlines.GPU.total_seconds()
 
     def _hold(self) -> None:
+        self._held_pids = self._with_gpus.cuda_pids
         self._with_gpus.hold()
+        self._held_pids = ()
 
     def _open(self) -> PreflightResult:
         self._with_gpus.open()
@@ -102,10 +119,36 @@ class GpuTakeParticipant(TakeParticipant):
     def _release(self) -> PauseEndResult:
         if not self._request.stop:
             self._with_gpus.release()
+            if self._harm_watch and not self._with_gpus.has_lost_gpus:
+                self._harm_watch.end()
         return self._pause_over()
 
+    @contextmanager
+    def _noting_loss(self, cause: BaseException | None = None) -> Iterator[None]:
+        """End the take in the block, and then act if that or its `cause` has lost the job's GPU state."""
+        try:
+            yield
+        except GpuLostError as error:
+            cause = cause if isinstance(cause, GpuLostError) else error
+            raise
+        finally:
+            watch = self._harm_watch
+            self._harm_watch = None
+            if watch and isinstance(cause, GpuLostError):
+                watch.note_loss(cause, has_ended=self._job_ended(), is_save=self._request.stop)
+            if watch:
+                watch.end()
+
+    def undo(self, error: BaseException | None = None) -> None:
+        with self._noting_loss(error):
+            super().undo(error)
+            # With its threads held, a process can't end by itself.
+            if self._harm_watch and isinstance(error, GpuStepFailedError) and any_dies(self._held_pids):
+                raise GpuLostError(evidence=[*error.evidence, "a process has died in the checkpoint"])
+
     def finish(self, *, durable: bool) -> None:
-        super().finish(durable=durable)
+        with self._noting_loss():
+            super().finish(durable=durable)
         # Only a take that an agent runs has `confer`, the callback to a remote coordinator.
         # In a cluster only this node knows how fast its GPUs copy. Later predictions read it there.
         is_cluster_take = self._context.confer and not self._request.plan_only

@@ -59,6 +59,7 @@ from cw_snapshot.coordinator.protocol.messages.take import (
     ShadowInput,
     ShadowResult,
     TreeReportJson,
+    UploadInput,
 )
 from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
 from cw_snapshot.coordinator.records.jobs.standbys import mark_saved
@@ -124,6 +125,7 @@ class TakeParticipant(Participant):
         # Set after the pause, or after a failure.
         self._sends_outline = False
         """Whether PAGES returns a summary of the tree's metadata. It does if the digest was answered."""
+        self._agents_upload = False
         self._criu_died = False
 
     def run_phase(self, phase: Phase) -> JsonObject:
@@ -354,9 +356,11 @@ class TakeParticipant(Participant):
         pod_refusals.check_signal(self._record)
         return {**self._tree_take.drain.facts, "unread_terminals": self._tree_take.unread_terminals()}
 
-    def receive_input(self, data: ShadowInput | PagesInput) -> None:
-        # The input of PAGES is the answer to the digest, under `unbalanced`. Any other input is SHADOW's.
-        if "unbalanced" in data:
+    def receive_input(self, data: ShadowInput | PagesInput | UploadInput) -> None:
+        # The input of PAGES is the answer to the digest, under `unbalanced`. SHADOW's may have no key.
+        if "is_left_to_agents" in data:
+            self._agents_upload = data["is_left_to_agents"]
+        elif "unbalanced" in data:
             self._connections.unbalanced = frozenset(data["unbalanced"])
             self._sends_outline = True
         else:
@@ -453,7 +457,7 @@ class TakeParticipant(Participant):
 
     def _drain_cache(self) -> take_messages.PacksChecked:
         assert self._storage is not None
-        return self._storage.drain_cache()
+        return {} if self._agents_upload else self._storage.drain_cache()
 
     def _note_time(self) -> None:
         now = runtime.monotonic()

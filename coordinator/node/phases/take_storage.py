@@ -104,7 +104,7 @@ class TakeStorage:
         # A tree's share names all the objects that its restore needs. We know the packs that it reuses from
         # earlier takes only if we have looked them up ourselves, and not the coordinator (see `_broker`).
         if self._request.previous is not None:
-            result["share"] = cache_backend.share(manifest, writer.needed_packs)
+            result["share"] = cache_backend.share(manifest, writer.needed_packs, writer.folder)
         return {"uncached": cache_backend.troubles[0], **result} if cache_backend.troubles else result
 
     def drain_cache(self) -> take_messages.PacksChecked:

@@ -92,6 +92,13 @@ class RunningJob:
     """Why a job with --same-step could skip no step, once it has begun to train."""
     refusals: tuple[str, ...] = ()
     """The codes of the findings, from the job's start or from its checks, that would refuse a take."""
+    unsaved_rate: float = 0.0
+    """How often in a second such a job is preempted without a save (`fleet/unsaved_rate.py`)."""
+
+    @property
+    def is_unchanged(self) -> bool:
+        """Whether the Slurm plugin or a namespace's label protects it, unknown to its owner."""
+        return bool(self.labels.keys() & {slurm_allocation.UNCHANGED_LABEL, RUN_LABEL})
 
 
 @dataclass(frozen=True, slots=True)
@@ -343,6 +350,7 @@ def optimal_interval(rules: JobRules, job: RunningJob, measured: TakeTimes) -> I
         nodes=job.nodes,
         least=optimal.least.total_seconds(),
         most=optimal.most.total_seconds(),
+        unsaved_rate=job.unsaved_rate,
     )
 
 

@@ -12,9 +12,11 @@ from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.manifests import metadata_of_tree
 from cw_snapshot.coordinator.protocol.messages.checkup import NODE_KIND, NodeKind, NodeKindQuestion
 from cw_snapshot.coordinator.records.commands import digest
+from cw_snapshot.coordinator.recovery.resume import cached
 from cw_snapshot.coordinator.recovery.resume.attempts import newest_good
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import refusals
@@ -22,6 +24,7 @@ from cw_snapshot.snapshot.gpu.cuda import OTHER_GPUS_SINCE
 from cw_snapshot.snapshot.images.metadata.platform_info import compare_machines
 from cw_snapshot.snapshot.tree_metadata import GpuDeviceJson, PlatformJson, TreeMetadata
 from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import Commit
 
 SHORTEST_WAIT = 300.0
 """In seconds. Slurm itself lets a requeued job wait for two minutes."""
@@ -124,17 +127,26 @@ class SnapshotNeeds:
         return candidates - self.unfit(kinds).keys()
 
 
-def needs_of(repository: Repository, job: str, owner: str) -> SnapshotNeeds | None:
+def needs_of(repository: Repository, job: str, owner: str, settings: Settings) -> SnapshotNeeds | None:
     """Return what a job's newest good snapshot needs; None if it has none."""
     for ref in newest_good(repository, job, owner)[:1]:
-        commit = repository.read_commit(ref)
-        trees = list({tree.node: tree for tree in commit.nodes}.values())
-        sample = trees[:: -(-len(trees) // _MOST_TREES_READ)]
-        metadata = [metadata_of_tree(repository, tree.ref) for tree in sample]
-        taken_at = commit.created.timestamp()
-        saved_seconds = taken_at - metadata[0].get("began", taken_at)
-        return SnapshotNeeds(list(map(TreeNeeds.of, metadata)), len(trees), saved_seconds)
-    return None
+        return _needs_of_commit(repository, repository.read_commit(ref))
+    if not (settings.cluster and settings.cache_size):
+        return None
+    # Its only snapshot may be a save that awaits its upload.
+    with cached.own_snapshots(settings, job, owner, silent=()) as sources:
+        return (
+            _needs_of_commit(sources.repository, sources.snapshots[0].commit) if sources.snapshots else None
+        )
+
+
+def _needs_of_commit(repository: Repository, commit: Commit) -> SnapshotNeeds:
+    trees = list({tree.node: tree for tree in commit.nodes}.values())
+    sample = trees[:: -(-len(trees) // _MOST_TREES_READ)]
+    metadata = [metadata_of_tree(repository, tree.ref) for tree in sample]
+    taken_at = commit.created.timestamp()
+    saved_seconds = taken_at - metadata[0].get("began", taken_at)
+    return SnapshotNeeds(list(map(TreeNeeds.of, metadata)), len(trees), saved_seconds)
 
 
 def kinds_of(cluster: Cluster, nodes: Collection[str]) -> dict[str, NodeKind]:

@@ -5,17 +5,21 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
 
 from prometheus_client import Metric
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
-from cw_snapshot.coordinator.host.slurm_allocation import UNCHANGED_LABEL
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.fleet.repeating import repeat
-from cw_snapshot.coordinator.policy.metric_help import counter
+from cw_snapshot.coordinator.policy.fleet.unsaved_rate import publish_rate, read_rate, unsaved_rate
+from cw_snapshot.coordinator.policy.fleet.view import FleetView
+from cw_snapshot.coordinator.policy.metric_help import counter, gauge
+from cw_snapshot.coordinator.protocol.lifecycle.gpu_drivers import DriverRecord
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import CAUSES
-from cw_snapshot.coordinator.records.kubernetes.run_record import RUN_LABEL
+from cw_snapshot.coordinator.records.gpu_drivers import stopped_drivers
 from cw_snapshot.coordinator.records.outcome_totals import OutcomeTotals, fold_outcomes, read_totals
 from cw_snapshot.coordinator.records.store.interface import ClusterStore, ClusterStoreUnreachableError
 
@@ -25,9 +29,22 @@ _FOLD_SECONDS = 300.0
 
 
 class OutcomeCounter:
-    """Folds the recorded outcomes while this runner leads, and has their metric."""
+    """Folds the recorded outcomes while this runner leads, and has their metrics.
 
-    def __init__(self, store: ClusterStore, leads: Callable[[], bool], log: Callable[[str], None]) -> None:
+    :param view: returns the schedulers' running jobs, if this runner has listed them.
+    """
+
+    def __init__(
+        self,
+        store: ClusterStore,
+        leads: Callable[[], bool],
+        log: Callable[[str], None],
+        view: Callable[[], FleetView | None] = lambda: None,
+    ) -> None:
+        self._view = view
+        self._unsaved_rate = 0.0
+        self._never_preempted: set[str] = set()
+        self._stopped_drivers: list[DriverRecord] = []
         self.store = store
         self.unchanged_jobs: set[str] = set()
         """Those among this runner's jobs, by id."""
@@ -38,13 +55,25 @@ class OutcomeCounter:
 
     async def run(self) -> None:
         """Work until cancelled."""
-        await repeat(
-            "outcomes can't be counted",
-            lambda: asyncio.to_thread(self.renew),
-            _READ_SECONDS,
-            self._follow_election,
-            self._log,
+        count = partial(asyncio.to_thread, self.renew)
+        follow = partial(asyncio.to_thread, self._follow_rate)
+        await asyncio.gather(
+            repeat("outcomes can't be counted", count, _READ_SECONDS, self._follow_election, self._log),
+            repeat(
+                "the rate of unsaved preemptions can't be read",
+                follow,
+                _FOLD_SECONDS,
+                self._follows,
+                self._log,
+            ),
         )
+
+    def _follows(self) -> bool:
+        return bool(self.unchanged_jobs) and not self._leads()
+
+    def _follow_rate(self) -> None:
+        with dropping(ClusterStoreUnreachableError):
+            self._unsaved_rate = read_rate(self.store)
 
     def _follow_election(self) -> bool:
         if not self._leads():
@@ -54,12 +83,33 @@ class OutcomeCounter:
     def renew(self) -> None:
         with dropping(ClusterStoreUnreachableError):  # the runner reports that once, for all its work
             self._totals = read_totals(self.store, runtime.time())
+            self._stopped_drivers = stopped_drivers(self.store, runtime.time())
+            self._renew_rate(self._totals)
             if runtime.monotonic() - self._folded_at > _FOLD_SECONDS:
                 self._folded_at = runtime.monotonic()
                 fold_outcomes(self.store, runtime.time())
 
+    def _renew_rate(self, totals: OutcomeTotals) -> None:
+        view = self._view()
+        if view is None:
+            return
+        self._never_preempted = {
+            name for job in view.jobs if job.grace_seconds is None for name in job.job_ids
+        }
+        self._unsaved_rate = unsaved_rate(totals, view, runtime.time())
+        publish_rate(self.store, self._unsaved_rate)
+
+    def with_unsaved_rates(self, jobs: Sequence[RunningJob]) -> list[RunningJob]:
+        """Return the jobs, each with how often it is expected to be preempted without a save."""
+        return [
+            replace(job, unsaved_rate=self._unsaved_rate)
+            if self._unsaved_rate and job.is_unchanged and job.id not in self._never_preempted
+            else job
+            for job in jobs
+        ]
+
     def note_jobs(self, jobs: Sequence[RunningJob]) -> None:
-        self.unchanged_jobs = {job.id for job in jobs if job.labels.keys() & {UNCHANGED_LABEL, RUN_LABEL}}
+        self.unchanged_jobs = {job.id for job in jobs if job.is_unchanged}
 
     def families(self) -> list[Metric]:
         if self._totals is None or not self._leads():
@@ -69,4 +119,7 @@ class OutcomeCounter:
         family = counter("job_outcomes_total")
         for labels, count in {**counts, **self._totals.counts()}.items():
             family.add_metric(labels, count)
-        return [family]
+        stops = gauge("gpu_takes_stopped")
+        for driver in self._stopped_drivers:
+            stops.add_metric([driver.kind, "everybody" if driver.confirmation else "some-owners"], 1)
+        return [family, stops]

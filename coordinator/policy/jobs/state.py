@@ -42,6 +42,10 @@ _MEDIAN_TAKES = 5
 """Over how many of a job's latest takes the runner computes the median pause, and the median time until the
 snapshot was durable.
 """
+_FASTER_SHARE = 0.8
+"""Caches count as faster below this share of the repository's time. A take is always recoverable a little
+before it is durable, and a durable save is the safer one.
+"""
 
 
 class PolicyTask(Enum):
@@ -77,6 +81,8 @@ class JobStats:
     """The number of takes that succeeded."""
     failed: dict[str, int] = field(default_factory=dict)
     """The number of failed takes, verifications and drills, by error code."""
+    futile_pauses: int = 0
+    """How many takes have paused the job and then failed, since its last snapshot."""
     failing: dict[str, str] = field(default_factory=dict)
     """The last error message of each policy task (take, verify, drill, ...) that has not succeeded since it
     failed.
@@ -91,6 +97,8 @@ class JobStats:
     """The pauses of the latest takes, in seconds."""
     durables: list[float] = field(default_factory=list)
     """How many seconds each of the latest takes needed until its snapshot was durable."""
+    recoverables: list[float] = field(default_factory=list)
+    """Likewise until it was recoverable. Empty unless the last take's caches could keep a save."""
     phases: dict[str, float] = field(default_factory=dict)
     """How many seconds each part of the job's last take lasted, under the keys `preflight`, `pause` and
     `store` (storing the snapshot).
@@ -133,7 +141,12 @@ class JobStats:
     def save_cost(self) -> SaveCost | None:
         """Return what a save is expected to take, by the job's latest takes; None before the first."""
         times = self.measured()
-        return None if times.pause is None else SaveCost(times.durable, times.pause)
+        if times.pause is None:
+            return None
+        cached_seconds = median(self.recoverables) if self.recoverables else math.inf
+        if cached_seconds < _FASTER_SHARE * times.durable:
+            return SaveCost(cached_seconds, times.pause, prefers_caches=True)
+        return SaveCost(times.durable, times.pause)
 
     def fresh_until(self) -> float:
         """Return the time after which a regular take was missed; infinity if the job has no schedule."""
@@ -177,9 +190,14 @@ class JobStats:
         self.newest = snapshot
         self.newest_at = at
         self.good += 1
+        self.futile_pauses = 0
         if pause is not None:
             self.pauses = [*self.pauses, pause][-_MEDIAN_TAKES:]
             self.durables = [*self.durables, durable][-_MEDIAN_TAKES:]
+
+    def record_caching(self, seconds: float | None) -> None:
+        """Note when the last take was recoverable; None if its caches could not have kept a save."""
+        self.recoverables = [*self.recoverables, seconds][-_MEDIAN_TAKES:] if seconds else []
 
     def record_failure(self, task: str, code: str, message: str) -> None:
         """Count a failed take, verification or other policy task under its error code, and keep its message.

@@ -198,7 +198,7 @@ class PodSteerer:
             saved = self._runs.setdefault(key, _SavedRun(None, 0))
             saved.read_after = _saved_at(record)
             with isolate_job_errors(record.job, self._log):
-                saved.needs = needs_of(repository, record.job, f"kubernetes:{record.run.namespace}")
+                saved.needs = needs_of(repository, record.job, f"kubernetes:{record.run.namespace}", settings)
 
     def _label(self, node: Any, released: set[str], placed: set[str], *, has_entries: bool) -> None:
         name = node["metadata"]["name"]

@@ -41,6 +41,10 @@ _BUSY_RETRY = 5.0
 on the job.
 """
 
+_PAUSES_WITHOUT_BACK_OFF = 3
+_LONGEST_BACK_OFF = 8 * 3600.0
+"""Seconds for which an unchanged job is left alone at most, if its takes keep failing after a pause."""
+
 _AFTER_SAVE = 15.0
 """Seconds until a take is repeated that has caught the job saving its own files; doubles each time."""
 REPEATS_IN_SAVE = 5
@@ -141,6 +145,8 @@ class ScheduledJob:
     """For how many seconds a failing take is retried when preemption or the job's time limit is near."""
     unskippable_step: bool = False
     """Whether the job has made a step since its last take that a same-step recovery could not skip."""
+    futile_pauses: int = 0
+    """As `JobStats.futile_pauses`, for an unchanged job. Any other job's owner has chosen its schedule."""
 
 
 class LastRun(NamedTuple):
@@ -209,12 +215,23 @@ def next_run(job: ScheduledJob, last_run: LastRun, now: Instant) -> DueRun | Non
     if urgent is not None and urgent.why is RunReason.NOTICE:
         return urgent
 
-    ordinary = _ordinary_run(job, last_run, now)
+    ordinary = _backed_off(_ordinary_run(job, last_run, now), job, last_run)
     if urgent is None:
         return ordinary
     if ordinary is None or urgent.ticks <= ordinary.ticks:
         return urgent
     return ordinary
+
+
+def _backed_off(due: DueRun | None, job: ScheduledJob, last_run: LastRun) -> DueRun | None:
+    """Delay the take of a job that gets nothing for its pauses: by twice its interval after the third
+    failure, by four times after the fourth, and so on.
+    """
+    doublings = job.futile_pauses - _PAUSES_WITHOUT_BACK_OFF + 1
+    if due is None or last_run.ended is None or doublings < 1:
+        return due
+    delay = min((job.timing.every or _LONGEST_RETRY) * 2 ** min(doublings, 16), _LONGEST_BACK_OFF)
+    return due._replace(ticks=max(due.ticks, last_run.ended + delay))
 
 
 def _ordinary_run(job: ScheduledJob, last_run: LastRun, now: Instant) -> DueRun | None:

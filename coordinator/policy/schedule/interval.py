@@ -40,7 +40,14 @@ def lost_fractions(interval: float, pause: float, mtbf: float) -> tuple[float, f
 
 
 def choose_interval(
-    *, pause: float | None, durable: float, mtbf_per_node: float, nodes: int, least: float, most: float
+    *,
+    pause: float | None,
+    durable: float,
+    mtbf_per_node: float,
+    nodes: int,
+    least: float,
+    most: float,
+    unsaved_rate: float = 0.0,
 ) -> IntervalChoice:
     """Return the interval between a job's takes that costs it the least time, with a sentence that explains
     the choice. All times are in seconds.
@@ -48,13 +55,16 @@ def choose_interval(
     :param pause: how long a take pauses the job; None before the first take.
     :param durable: how long a take needs until its snapshot is durable.
     :param least, most: the shortest and the longest interval that the policy allows.
+    :param unsaved_rate: how often in a second the job is preempted without a save.
     """
     if pause is None:
         return IntervalChoice(least, "the minimum, until a first take measures the pause")
     mtbf = mtbf_per_node / nodes
-    ideal = daly_interval(pause, mtbf)
+    ideal = daly_interval(pause, mtbf / (1 + unsaved_rate * mtbf))  # the two rates add up
     nodes_text = f"{nodes} nodes" if nodes > 1 else "1 node"
     why = f"a pause of {pause * 1e3:.0f} ms, one failure in {mtbf / 3600:.0f} h on {nodes_text}"
+    if unsaved_rate:
+        why += f", one preemption without a save in {1 / unsaved_rate / 3600:.1f} h"
     shortest_for_upload = _MIN_DURABLE_MULTIPLE * durable
     if ideal < shortest_for_upload and least < shortest_for_upload:
         ideal = min(shortest_for_upload, most)

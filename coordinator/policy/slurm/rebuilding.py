@@ -212,10 +212,10 @@ def _ids_in(record: SlurmJobRecord | None) -> set[str]:
     return {step.id for step in record.steps} if record else set()
 
 
-def fleet_repository(settings: Settings, documents: SlurmDocuments) -> Repository:
-    """Open the repository that the policy file names, or else this node's."""
+def with_fleet_repository(settings: Settings, documents: SlurmDocuments) -> Settings:
+    """Return the settings with the repository that the policy file names, or else with this node's."""
     fleet = documents.fleet()
-    return open_repository(replace(settings, repository=(fleet and fleet.repository) or settings.repository))
+    return replace(settings, repository=(fleet and fleet.repository) or settings.repository)
 
 
 def rebuild_record(settings: Settings, documents: SlurmDocuments, job: SqueueJob) -> SlurmJobRecord | None:
@@ -227,6 +227,8 @@ def rebuild_record(settings: Settings, documents: SlurmDocuments, job: SqueueJob
     def rebuild() -> SlurmJobRecord | None:
         prefix = id_prefix(slurm_queue.configuration().get("ClusterName", ""))
         log = partial(_log.info, "%s")
-        return RecordRebuilder(documents, fleet_repository(settings, documents), prefix, log).rebuild(job)
+        return RecordRebuilder(
+            documents, open_repository(with_fleet_repository(settings, documents)), prefix, log
+        ).rebuild(job)
 
     return runtime.in_background(rebuild).result(_LOOKUP_SECONDS)

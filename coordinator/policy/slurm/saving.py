@@ -12,14 +12,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, replace
+from functools import cache, partial
 from typing import cast
 
 from cw_snapshot._system.launcher import python_module
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
 from cw_snapshot.coordinator.cluster.slurm_steps import ANSWER_TIME
+from cw_snapshot.coordinator.config.open_repository import repository_url
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.policy.config.rules import JobRules
@@ -40,10 +41,19 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.job_record import ProtectedStep, SlurmJobRecord
-from cw_snapshot.coordinator.records.slurm.saves import SAVER, SaveReport, change_save, save_hold
+from cw_snapshot.coordinator.records.slurm.saves import (
+    SAVER,
+    SaveReport,
+    change_save,
+    save_hold,
+    take_reports,
+)
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.format.commit import SnapshotRef
 
 _POLL_SECONDS = 2.0
+_UPLOADED_WITHIN_SECONDS = 24 * 3600
 
 
 def is_due(selected: SelectedJob, rules: JobRules, now: float) -> bool:
@@ -64,6 +74,24 @@ def is_due(selected: SelectedJob, rules: JobRules, now: float) -> bool:
 
 def _run_reason(reason: str) -> RunReason:
     return RunReason.NOTICE if reason == OutcomeCause.PREEMPTION else RunReason.TIME_LIMIT
+
+
+def take_uploaded_reports(documents: SlurmDocuments, settings: Settings) -> list[SaveReport]:
+    """Return the reports of the cached saves that are durable by now. One that is overdue has failed."""
+    store = cache(lambda: open_backend(repository_url(settings)))
+
+    durable: set[str] = set()
+
+    def is_due(report: SaveReport) -> bool:
+        if not report.awaits_upload:
+            return False
+        if store().head(SnapshotRef(report.job, report.document["snapshot"]).name) is not None:
+            durable.add(report.job)
+        return report.job in durable or runtime.time() - report.begun > _UPLOADED_WITHIN_SECONDS
+
+    reports = take_reports(documents, is_due)
+    lost = {"code": OutcomeCause.UPLOAD_LOST.value, "message": "Its save was not uploaded within a day."}
+    return [report if report.job in durable else replace(report, document=lost) for report in reports]
 
 
 async def announce(report: SaveReport, rules: JobRules, executor: CommandTaskExecutor) -> None:

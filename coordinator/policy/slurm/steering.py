@@ -17,6 +17,7 @@ from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
 from cw_snapshot.coordinator.config import node_lists
+from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -28,7 +29,7 @@ from cw_snapshot.coordinator.policy.fleet.node_fit import (
     steering_seconds,
 )
 from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
-from cw_snapshot.coordinator.policy.slurm.rebuilding import fleet_repository
+from cw_snapshot.coordinator.policy.slurm.rebuilding import with_fleet_repository
 from cw_snapshot.coordinator.protocol.messages.checkup import NodeKind
 from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
@@ -113,8 +114,9 @@ def _usable_kinds(
 def _needs_of_steps(
     settings: Settings, documents: SlurmDocuments, record: SlurmJobRecord
 ) -> list[SnapshotNeeds]:
-    repository = fleet_repository(settings, documents)
-    needs = (needs_of(repository, step.id, of_uid(record.uid)) for step in record.unfinished)
+    fleet_settings = with_fleet_repository(settings, documents)
+    repository = open_repository(fleet_settings)
+    needs = (needs_of(repository, step.id, of_uid(record.uid), fleet_settings) for step in record.unfinished)
     return [need for need in needs if need]
 
 

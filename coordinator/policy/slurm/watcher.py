@@ -6,6 +6,7 @@
 - `_send_rules` sends the nodes the `FleetDocument`: the rules by which our Slurm plugin selects jobs.
   `_look` does nothing until this loop has computed them.
 - `_review` looks again at the adopted steps (`reviews.py`), and asks on which terms Slurm preempts them.
+- `_announce_uploads` runs the hooks of the saves that have reached the repository after their jobs had gone.
 - `_expire` deletes the snapshots of jobs that have ended long ago.
 - `_check_store` rebuilds the records that the cluster's store has lost (`rebuilding.py`).
 - `_steer` keeps saved jobs off the nodes that can't restore them (`steering.py`).
@@ -58,6 +59,7 @@ _IDLE_LOOK_SECONDS = 60.0
 """If no policy has `unchanged_jobs`, only the metrics need the queue."""
 _RENEW_SECONDS = 300.0
 """How often Slurm's configuration is read and the rules are sent again. A node may have been reinstalled."""
+_UPLOAD_SECONDS = 15.0
 _EXPIRY_SECONDS = 3600.0
 _CHECK_SECONDS = 120.0
 """For how long requeued jobs are left alone while their records are being rebuilt."""
@@ -134,6 +136,7 @@ class SlurmWatcher:
                 self._repeat(
                     "adopted steps can't be reviewed", lambda: asyncio.to_thread(self._review), _LOOK_SECONDS
                 ),
+                self._repeat("uploaded saves can't be announced", self._announce_uploads, _UPLOAD_SECONDS),
                 self._repeat(
                     "snapshots of ended jobs can't expire",
                     lambda: asyncio.to_thread(self._expire),
@@ -276,6 +279,14 @@ class SlurmWatcher:
         if documents and fleet.rules:
             self._announcements = {task for task in self._announcements if not task.done()}
             for report in await asyncio.to_thread(take_reports, self._documents):
+                self._announcements.add(asyncio.create_task(self._announce(report, documents.term)))
+
+    async def _announce_uploads(self) -> None:
+        documents = self._election.documents
+        if documents and self._fleet and self._fleet.rules:
+            for report in await asyncio.to_thread(
+                saving.take_uploaded_reports, self._documents, self._settings
+            ):
                 self._announcements.add(asyncio.create_task(self._announce(report, documents.term)))
 
     def _running_ids(self) -> set[tuple[str, int]]:

@@ -3,8 +3,8 @@ stop signal is held back, and whether its exit is withheld. Times are seconds si
 
 A save goes through these stages. The signal is held in the first two.
 
-    ASKED ──▶ SAVING ──▶ STOPPED    the snapshot is durable, and the job was killed without its signal
-      │         │  └───▶ SIGNALLED  the snapshot is durable, and the job gets its signal
+    ASKED ──▶ SAVING ──▶ STOPPED    the snapshot is durable or cached; the job was killed without its signal
+      │         │  └───▶ SIGNALLED  the snapshot is durable or cached, and the job gets its signal
       └─────────┴──────▶ UNSAVED    the job gets its signal, as it would without us
 
 Invariant: the signal is held only for a save that is expected to fit, and a job that handles the signal keeps
@@ -43,6 +43,8 @@ class StopNotice:
     """Whether the job catches the signal. It may then write a checkpoint, and needs time for that."""
     added: float = 0
     """The seconds of the grace time that we have added for the save, as admission does to a pod's."""
+    node_stays: bool = False
+    """Whether the job's nodes are known to outlive it, because another job is waiting for them."""
 
     @property
     def grace(self) -> float:
@@ -65,9 +67,11 @@ class SaveCost:
     """What a save of a job is expected to take, by its last takes or by a prediction."""
 
     seconds: float = 0
-    """From the start of the take until its snapshot is durable."""
+    """From the start of the take until the job may go."""
     pause_seconds: float = 0
     """The pause of a take after which the job goes on."""
+    prefers_caches: bool = False
+    """Whether `seconds` is the time to another node's cache, which is faster than the repository."""
 
     def undo_seconds(self, *, has_handler: bool) -> float:
         """Return how long a paused job needs until it can act again. Half of a GPU job's pause is spent on
@@ -111,6 +115,8 @@ class SaveState:
     cause: str = ""
     """With UNSAVED, an `OutcomeCause`. It is stored as text, since a later release may have more of them."""
     evidence: str = ""
+    is_cached: bool = False
+    """Whether the job has gone before its snapshot was uploaded."""
 
     @property
     def is_open(self) -> bool:
@@ -130,6 +136,7 @@ class SaveState:
             min(known.deadline, notice.deadline),
             has_handler=known.has_handler or notice.has_handler,
             added=min(known.added, notice.added),
+            node_stays=known.node_stays and notice.node_stays,
         )
         return replace(self, notice=merged)
 
@@ -152,12 +159,12 @@ class SaveState:
             return self.given_up(OutcomeCause.SHORT_NOTICE, evidence)
         return replace(self, stage=SaveStage.SAVING)
 
-    def durable(self, *, is_stopped: bool) -> SaveState:
+    def durable(self, *, is_stopped: bool, is_cached: bool = False) -> SaveState:
         """Note that the snapshot is durable. That counts even if the save was given up a moment before: a
         take refuses a job that had its signal before the pause.
         """
         stage = SaveStage.STOPPED if is_stopped else SaveStage.SIGNALLED
-        return replace(self, stage=stage, cause="", evidence="")
+        return replace(self, stage=stage, cause="", evidence="", is_cached=is_cached or self.is_cached)
 
     def given_up(self, cause: OutcomeCause, evidence: str = "") -> SaveState:
         if not self.is_open:

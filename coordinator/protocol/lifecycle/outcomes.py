@@ -33,6 +33,8 @@ class OutcomeCause(StrEnum):
     """It has made way for saves that rescue more work with the same bandwidth."""
     TAKE_FAILED = "take-failed"
     HOOK_FAILED = "hook-failed"
+    UPLOAD_LOST = "upload-lost"
+    """It had counted as saved, but a node has failed before it had uploaded the save."""
     UNPROTECTED = "unprotected"
     """Only its save has found that it can't be resumed."""
 

@@ -81,6 +81,8 @@ class LastEnd:
     had_signal: bool = False
     missed_take: bool = False
     """Whether its newest snapshot was no longer fresh, or its takes were failing."""
+    is_cached: bool = False
+    """Whether its save may be only in the caches of its former nodes."""
 
     @property
     def prefers_own_checkpoint(self) -> bool:

@@ -115,10 +115,21 @@ class ShadowResult(TypedDict):
     """Describes the processes whose pages had to be copied in the pause."""
 
 
+class GpuUse(TypedDict):
+    """On what an unchanged job's tree computes (`lifecycle/gpu_drivers.py`)."""
+
+    kinds: list[str]
+    """The driver with each of its GPUs' models."""
+    owner: str
+    checked_at: float
+    """When the check began whose verdict the node has, in seconds since 1970; 0 without one."""
+
+
 class PreparedResult(TypedDict):
     """What a node reports in a take with GPUs before it locks them. Older agents report nothing."""
 
     record: NotRequired[JobRecordJson | None]
+    gpu_use: NotRequired[GpuUse]
 
 
 class PauseEndResult(TypedDict, total=False):
@@ -143,6 +154,13 @@ class PagesInput(TypedDict):
     """The counters that are not zero in the sum of those digests. The two ends of a connection within the job
     cancel out, so these point to connections that leave it (`snapshot/network/tcp/digests.py`).
     """
+
+
+@final
+class UploadInput(TypedDict):
+    """Sent with the phase UPLOAD of a save that is pinned in the caches, whose agents will upload it."""
+
+    is_left_to_agents: bool
 
 
 class SocketGroup(TypedDict):

@@ -341,6 +341,10 @@ class CachePinning(CacheEntryQuestion):
     """
     partner: bool
     """The node runs no tree of the job, and only keeps the second copy of another node's cached data."""
+    upload_to: NotRequired[str]
+    """For a save: the repository's URL. The agent then uploads the entry, and keeps it until that is done."""
+    incarnation: NotRequired[int]
+    """With `upload_to`: the incarnation that was saved."""
 
 
 class CacheChanges(TypedDict, total=False):
@@ -384,6 +388,8 @@ class CacheAnswer(TypedDict, total=False):
     shelves: list[CacheEntryJson]
     knows_shares: bool
     """Absent from the answers of older agents."""
+    keeps_saves: bool
+    """Whether the agent can upload a save after its job has gone. It can't if its cache is in memory."""
 
 
 CacheQuestion = CacheLook | CachePut | CacheFill | CachePinning | CacheSettle

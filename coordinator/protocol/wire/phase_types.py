@@ -15,6 +15,7 @@ from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 INPUTS: dict[Phase, Any] = {
     Phase.SHADOW: take.ShadowInput,
     Phase.PAGES: take.PagesInput,
+    Phase.UPLOAD: take.UploadInput,
     Phase.FETCH: restore.FetchInput,
     Phase.SKELETON: restore.PostSnapshotInput,
     Phase.AHEAD: migration.PreCopyInput,

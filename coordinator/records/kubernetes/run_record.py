@@ -176,7 +176,8 @@ class RunGeneration:
         if self.eviction:
             is_saved = self.save.is_saved if self.save else self.eviction == "saving"
             noticed_at = self.save.notice.at if self.save else self.evicted_at
-            return PodRunEnd(LastEnd(is_saved, had_signal=True), OutcomeCause.PREEMPTION, noticed_at)
+            how = LastEnd(is_saved, had_signal=True, is_cached=bool(self.save and self.save.is_cached))
+            return PodRunEnd(how, OutcomeCause.PREEMPTION, noticed_at)
         if self.last_end:
             return self.last_end
         # The hours for which a new pod may wait for a node are no missed takes.

@@ -64,7 +64,7 @@ class RequeueCause(StrEnum):
     PREEMPTION = "preemption"
     NODE_FAILURE = "node-failure"
     SAVED = "saved"
-    """We have requeued the job ourselves, after saving it."""
+    """We have requeued the job ourselves, after saving or harming it."""
     OTHER = "other"
     """Most likely the job's owner has requeued it, and may want it to load new code."""
 
@@ -186,6 +186,8 @@ class SlurmJobRecord:
     """The steps of which a task has handled a SIGTERM, and then exited."""
     own_failure: Literal["", "starts-anew", "stands"] = ""
     """What was decided when a resumed task failed while it repeated work (`OwnFailure`)."""
+    harmed_at: float = 0
+    """When a take was found to have ended a task, for which the job is requeued; 0 if none has."""
     reasons: dict[str, UnprotectedReason] = field(default_factory=dict)
     """Why each unprotected step is not protected."""
     starts: dict[str, StepStartDecision] = field(default_factory=dict)
@@ -277,6 +279,7 @@ class SlurmJobRecord:
         self.saves = {}
         self.signalled = []
         self.own_failure = ""
+        self.harmed_at = 0
         self.reasons = {}
         self.starts = {}
         self.has_begun = False
@@ -327,7 +330,7 @@ class SlurmJobRecord:
         is_saved = save.state.is_saved if save else self.save == "saved"
         step.has_handled_signal = step.step in self.signalled
         had_signal = self.cause is RequeueCause.PREEMPTION or step.has_handled_signal or self.is_doubtful
-        step.last_end = LastEnd(is_saved, had_signal)
+        step.last_end = LastEnd(is_saved, had_signal, is_cached=bool(save and save.state.is_cached))
         step.end_cause = self.cause
         step.ended_at = save.state.notice.at if save else 0
         step.would_have_restarted = save.is_restarted if save else self.cause is not RequeueCause.SAVED

@@ -45,6 +45,8 @@ class SaveReport:
     begun: float
     document: dict[str, Any] = field(default_factory=dict)
     """What `take --json` would have printed: the take's report, or an error's `code` and `message`."""
+    awaits_upload: bool = False
+    """Whether the snapshot was only cached. A hook expects to find it in the repository."""
     version: Literal[1] = 1
 
 
@@ -126,9 +128,12 @@ def leave_report(documents: SlurmDocuments, report: SaveReport) -> None:
         documents.store.update(key, lambda _: msgspec.to_builtins(replace(report, document=totals)))
 
 
-def take_reports(documents: SlurmDocuments) -> list[SaveReport]:
-    """Return the reports that were left, and delete them. So no hook runs twice."""
-    reports = list_as(documents.store, _REPORTS, SaveReport)
+def take_reports(
+    documents: SlurmDocuments, is_due: Callable[[SaveReport], bool] = lambda report: not report.awaits_upload
+) -> list[SaveReport]:
+    """Return the reports that are due, and delete them. So no hook runs twice."""
+    listed = list_as(documents.store, _REPORTS, SaveReport)
+    reports = {key: report for key, report in listed.items() if is_due(report)}
     for key in reports:
         documents.delete(key)
     return list(reports.values())

@@ -90,6 +90,7 @@ def resume_job(
         request = RestoreRequest(ref, order.files, order.redirect_to)
         if interruption:
             commit = repository.read_commit(ref)
+            _count_lost_save(order, settings, commit)
             yields = interruption.yields_to_checkpoint(commit, is_fallback=ref != tried[0])
             request = replace(request, finds_checkpoints=True, yields_to_checkpoint=yields)
         reports.append(restore(request, repository))
@@ -105,8 +106,18 @@ def resume_job(
         return ResumeResult(order.job, why=why, objection=StartAnew(OutcomeCause.OWN_CHECKPOINT, why))
 
     if not result.snapshot:
+        _count_lost_save(order, settings, None)
         cause = OutcomeCause.RESTORE_FAILED if tried else OutcomeCause.NO_SNAPSHOT
         return replace(result, objection=StartAnew(cause, result.why))
     if interruption:
         interruption.count(settings, order.job, JobOutcome.RESUMED, interruption.cause, result.snapshot)
     return replace(result, report=reports[0])
+
+
+def _count_lost_save(order: ResumeOrder, settings: Settings, fallback: Commit | None) -> None:
+    """Count a cached save as missed if the job falls back to an older snapshot, or to none."""
+    interruption = order.interruption
+    if not (interruption and interruption.last_end.is_cached):
+        return
+    if fallback is None or fallback.created.timestamp() < interruption.ended_at:
+        interruption.count(settings, order.job, JobOutcome.NOT_SAVED, OutcomeCause.UPLOAD_LOST, "")

@@ -1,7 +1,8 @@
 """Saves an unchanged job of Slurm or Kubernetes at a notice, within the notice's deadline.
 
-The take pauses the job until its snapshot is durable. A job without a handler is then killed. One with a
-handler gets its signal while it is still paused, and goes on, so that it can write its own checkpoint too.
+The take pauses the job until its snapshot is durable, or whole in caches that outlive the job. A job without
+a handler is then killed. One with a handler gets its signal while it is still paused, and goes on, so that it
+can write its own checkpoint too.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError, causing_signal
 from cw_snapshot.coordinator.operations.executor_choice import executor_for, with_gpus_of_job
 from cw_snapshot.coordinator.operations.reports import TakeReport
-from cw_snapshot.coordinator.operations.requests import TakeRequest
+from cw_snapshot.coordinator.operations.requests import SaveTarget, TakeRequest
 from cw_snapshot.coordinator.operations.take import plan_take, take
 from cw_snapshot.coordinator.protocol.lifecycle.notice import (
     MOST_FAILURES,
@@ -31,6 +32,7 @@ from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.operations.abort import request_abort_of
+from cw_snapshot.coordinator.records.operations.take_history import ASSUMED_RATE_OF_CORE
 from cw_snapshot.coordinator.records.outcome_log import count_harm
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.recovery.saving.deadline import SaveDeadline
@@ -72,6 +74,8 @@ class SaveOrder:
     """
     latest_notice: Callable[[], StopNotice] | None = None
     """Returns the notice at once, if another rank may still bring its deadline forward."""
+    nodes_stay: bool = False
+    """As `StopNotice.node_stays`, if only the saver can tell."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +130,8 @@ class _Save:
             self._state = self._noticed.change_save(edit)
 
     def _save(self) -> TakeReport | None:
-        request = with_gpus_of_job(TakeRequest(self._order.job, stop=True, has_deadline=True), self._records)
+        request = TakeRequest(self._order.job, stop=True, has_deadline=True, save_target=self._target())
+        request = with_gpus_of_job(request, self._records)
         self._cost = self._order.cost or self._predict(request)
         now = runtime.time()
         self._change(lambda state: state.begun(self._cost, now))
@@ -136,13 +141,22 @@ class _Save:
         if self._state.notice.has_handler and self._order.can_signal:
             request = replace(request, before_release=self._deliver_signal)
         spare_seconds = self._give_up_at() - self._cost.seconds - now
-        self._waits_until = now + _WAITING_SHARE * spare_seconds
+        # A regular take's upload does not shorten a save that stays in the caches.
+        waiting_share = _WAITING_SHARE if request.save_target is SaveTarget.REPOSITORY else 0
+        self._waits_until = now + waiting_share * spare_seconds
         patience = timedelta(seconds=spare_seconds)
         report = save_for_preemption(lambda: self._take(request), patience, self._log, MOST_FAILURES)
         self._deadline.end()
         if not request.before_release:
-            self._change(lambda state: state.durable(is_stopped=True))
+            self._change(lambda state: state.durable(is_stopped=True, is_cached=report.awaits_upload))
         return report
+
+    def _target(self) -> SaveTarget:
+        if not self._settings.cache_size:
+            return SaveTarget.REPOSITORY
+        if self._order.nodes_stay or self._state.notice.node_stays:
+            return SaveTarget.OWN_CACHES
+        return SaveTarget.OTHER_CACHES if self._cost.prefers_caches else SaveTarget.REPOSITORY
 
     def _predict(self, request: TakeRequest) -> SaveCost:
         try:
@@ -151,7 +165,11 @@ class _Save:
             if causing_signal(error):
                 raise
             return SaveCost()
-        return SaveCost(plan.durable_seconds, plan.pause_seconds)
+        seconds = plan.durable_seconds
+        if request.save_target is SaveTarget.OWN_CACHES:  # the prediction may go by a slow repository
+            storing = plan.most_read_bytes / (ASSUMED_RATE_OF_CORE * self._settings.threads)
+            seconds = min(seconds, plan.pause_seconds + storing)
+        return SaveCost(seconds, plan.pause_seconds)
 
     def _take(self, request: TakeRequest) -> TakeReport:
         if self._deadline.cause:  # the signal has come during the last take's cleanup, which ignores it
@@ -167,7 +185,7 @@ class _Save:
                 request_abort_of(self._settings, request.job, kinds)
             raise
 
-    def _deliver_signal(self) -> None:
+    def _deliver_signal(self, report: TakeReport) -> None:
         self._deadline.end()
-        self._change(lambda state: state.durable(is_stopped=False))
+        self._change(lambda state: state.durable(is_stopped=False, is_cached=report.awaits_upload))
         self._noticed.await_signal()

@@ -4,7 +4,8 @@ A batch script goes on when its step exits, and the job then ends for good. So w
 requeued, our wrapper cw-task withholds the exit. The requeue's SIGTERM ends that wait. A job is requeued
 
 - after a notice, by its saver;
-- from here, if a resumed task has failed while it repeated work, and deserves a start from the top.
+- from here, if a resumed task has failed while it repeated work, and deserves a start from the top;
+- by `on_harm.py`, if a take has ended it.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from cw_snapshot.coordinator.records.jobs.local import tree_store
 from cw_snapshot.coordinator.records.slurm.job_record import ProtectedStep, SlurmJobRecord
 from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.standby.slurm.caller import CallingTask, SingleFlightCache
+from cw_snapshot.coordinator.standby.slurm.on_harm import withholds_for_harm
 from cw_snapshot.coordinator.standby.slurm.saver_start import keep_saver
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 
@@ -31,6 +33,7 @@ _log = logging.getLogger(__name__)
 OVERTIME_SECONDS = 60
 """Slurm ends a job up to half a minute after its deadline. If it has not by now, it has changed its mind."""
 _verdicts = SingleFlightCache[bool]()
+_records = SingleFlightCache[SlurmJobRecord | None]()
 
 
 def must_withhold(caller: CallingTask, wait_status: int) -> bool:
@@ -39,8 +42,16 @@ def must_withhold(caller: CallingTask, wait_status: int) -> bool:
         return False
     exit_code = os.waitstatus_to_exitcode(wait_status)
     has_failed = caller.facts.state != "terminating" and is_own_exit(exit_code)
+    if wait_status and _may_be_harmed(caller):
+        return True
     key = (caller.daemon, caller.facts.rank == 0, has_failed)
     return _verdicts.get(key, partial(_decide, caller, has_failed=has_failed), caller.poll_seconds)
+
+
+def _may_be_harmed(caller: CallingTask) -> bool:
+    # Each task has a mark of its own, so they share only the record.
+    record = _records.get(caller.daemon, caller.job_record, caller.poll_seconds) if caller.facts.gpu else None
+    return record is not None and not record.saves and withholds_for_harm(caller, record)
 
 
 def _decide(caller: CallingTask, *, has_failed: bool) -> bool:

@@ -219,7 +219,7 @@ class StepRestorer:
             of_uid(self._record.uid),
             partial(_log.info, "%s"),
             is_other_runs=lambda commit: commit.created.timestamp() < self._saved.adopted - CLOCK_SKEW,
-            asks_caches=bool(settings.cache_size),
+            asks_caches=bool(settings.cache_size) or interruption.last_end.is_cached,
         )
         order = ResumeOrder(job, source, FilePolicy(self._record.files), interruption=interruption)
         return resume_job(order, partial(self._restore, survey), settings).objection

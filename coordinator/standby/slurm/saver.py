@@ -44,7 +44,7 @@ from cw_snapshot.coordinator.records.slurm.saves import (
 )
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.recovery.saving.unchanged_job import SaveOrder, SaveResult, save_unchanged_job
-from cw_snapshot.coordinator.schedulers import slurm_queue
+from cw_snapshot.coordinator.schedulers import slurm_preemption, slurm_queue
 from cw_snapshot.coordinator.schedulers.host_lists import compress
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.errors import CwError
@@ -140,14 +140,29 @@ class StepSaver:
             stats = read_stats(cluster_documents(self._settings), self._step.id)
         begun = runtime.time()
         work = (begun - (stats.safe_at or self._step.adopted)) * (self._job.gpus or self._step.size)
-        order = SaveOrder(self._step.id, state, stats.save_cost(), work, can_signal=survey.withholds_exits)
+        order = SaveOrder(
+            self._step.id,
+            state,
+            stats.save_cost(),
+            work,
+            can_signal=survey.withholds_exits,
+            nodes_stay=self._nodes_stay(),
+        )
         result = save_unchanged_job(order, self, self._settings, self._log)
 
         self._log(
             f"{self._step.id}: {result.state.stage} {result.state.cause} {result.state.evidence}".rstrip()
         )
         with dropping(CwError):  # the requeue matters more
-            leave_report(self._documents, report_of(self._record, self._step, begun, _document_of(result)))
+            report = report_of(self._record, self._step, begun, _document_of(result))
+            awaits_upload = bool(result.report and result.report.awaits_upload)
+            leave_report(self._documents, replace(report, awaits_upload=awaits_upload))
+
+    def _nodes_stay(self) -> bool:
+        with dropping(CwError):
+            # Without a cache it makes no difference, and Slurm need not be asked.
+            return bool(self._settings.cache_size) and slurm_preemption.nodes_stay(self._job)
+        return False
 
     def _gives_up_talking_steps(self) -> bool:
         """Leave the job to Slurm if its steps talk to each other. The runner may not have seen that yet."""

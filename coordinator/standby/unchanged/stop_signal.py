@@ -42,8 +42,12 @@ class PodSignal:
 
 def may_lose_node(signal: PodSignal, pod: Any) -> bool:
     """Return whether :func:`notice_of` needs the labels of the pod's node."""
-    conditions = pod["status"].get("conditions", ()) if pod else ()
-    return signal.has_handler and any(entry.get("reason") == "EvictionByEvictionAPI" for entry in conditions)
+    return signal.has_handler and _is_disrupted_by("EvictionByEvictionAPI", pod)
+
+
+def _is_disrupted_by(reason: str, pod: Any) -> bool:
+    conditions = pod.get("status", {}).get("conditions", ()) if pod else ()
+    return any(entry.get("reason") == reason for entry in conditions)
 
 
 def notice_of(signal: PodSignal, pod: Any, node_labels: Mapping[str, str]) -> StopNotice:
@@ -66,7 +70,9 @@ def notice_of(signal: PodSignal, pod: Any, node_labels: Mapping[str, str]) -> St
     gone_at = min(killed_at, deleted_at + spot_seconds)
     # What the node's end cuts off comes out of the added seconds first: the job keeps its own.
     added = max(0, signal.save_seconds - (killed_at - gone_at)) if _named_grace(pod) is None else 0
-    return StopNotice(at, min(gone_at, at + longest_grace), signal.has_handler, added)
+    # The scheduler preempts a pod to put another in its place. Any other deletion may be that of its node.
+    node_stays = _is_disrupted_by("PreemptionByScheduler", pod)
+    return StopNotice(at, min(gone_at, at + longest_grace), signal.has_handler, added, node_stays)
 
 
 def _named_grace(pod: Any) -> int | None:

@@ -12,7 +12,7 @@ This file only builds the parts of a `PolicyRunner` and connects them (docs/inte
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
     from cw_snapshot.coordinator.admin.status.node_metrics import NodeMetrics
     from cw_snapshot.coordinator.policy.fleet.outcomes import OutcomeCounter
+    from cw_snapshot.coordinator.policy.fleet.view import FleetView
     from cw_snapshot.coordinator.policy.kubernetes.fleet import KubernetesFleet
     from cw_snapshot.coordinator.policy.slurm.fleet import SlurmFleet
 
@@ -118,7 +119,8 @@ def run_command(
     api = kubernetes_api(settings)
     kubernetes_fleet = KubernetesFleet(api, settings, lambda: election.leads, _log_event) if api else None
     store = open_shared_store(settings)
-    outcomes = OutcomeCounter(store, lambda: election.leads, _log_event) if store else None
+    fleet_view = partial(_fleet_view, slurm_fleet, kubernetes_fleet)
+    outcomes = OutcomeCounter(store, lambda: election.leads, _log_event, fleet_view) if store else None
 
     wants_metrics = metrics or metrics_file
     watched_cluster = settings.cluster if wants_metrics else None
@@ -207,6 +209,14 @@ def _node_metrics(settings: Settings, leads: Callable[[], bool], fleet: SlurmFle
     return nodes
 
 
+def _fleet_view(
+    slurm: SlurmFleet, kubernetes: KubernetesFleet | None, silent: Set[str] = frozenset()
+) -> FleetView | None:
+    from cw_snapshot.coordinator.policy.fleet.view import combined
+
+    return combined(slurm.view(silent), kubernetes.view() if kubernetes else None)
+
+
 def _with_fleet_metrics(
     nodes: NodeMetrics | None,
     slurm: SlurmFleet,
@@ -215,12 +225,11 @@ def _with_fleet_metrics(
 ) -> Callable[[], list[Metric]]:
     """Return a function that gives the metrics of the nodes, and then those of both fleets together."""
     from cw_snapshot.coordinator.policy.fleet.metrics import fleet_families
-    from cw_snapshot.coordinator.policy.fleet.view import combined
 
     def collect() -> list[Metric]:
         node_families = nodes.families() if nodes else []
         silent = nodes.silent if nodes else set()
-        fleet = combined(slurm.view(silent), kubernetes.view() if kubernetes else None)
+        fleet = _fleet_view(slurm, kubernetes, silent)
         return [*node_families, *fleet_families(fleet), *(outcomes.families() if outcomes else [])]
 
     return collect

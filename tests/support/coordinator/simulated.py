@@ -42,10 +42,10 @@ class SimulatedNodes:
     files of its own, each in a pack.
     """
 
-    def __init__(self, folder: Path, count: int, packs: int = 1) -> None:
+    def __init__(self, folder: Path, count: int, packs: int = 1, *, large: bool = False) -> None:
         self.nodes = [f"n{number:04}" for number in range(count)]
         self.store = folder / "store"
-        self.repository = Repository.init(open_backend(self.store, create=True))
+        self.repository = Repository.init(open_backend(self.store, create=True), large=large)
         self.settings = Settings(state_dir=folder, repository=str(self.store), cache_size=1 << 30)
         self.message_bytes: Counter[str] = Counter()
         """The bytes of the requests to each node's cache and of its answers."""
@@ -54,6 +54,8 @@ class SimulatedNodes:
         """The nodes whose caches have another size."""
         self.older: set[str] = set()
         """The nodes that answer like agents that know no shares."""
+        self.generation = 0
+        """Changes the content of each tree's own files."""
         self._packs, self._takes, self._last = packs, 0, None
         for node in self.nodes:
             cache_service._servers[node] = CacheServer(self.cache(node), "127.0.0.1")
@@ -92,11 +94,13 @@ class SimulatedNodes:
         return json.loads(answered)
 
     def files(self, tree: int) -> dict[str, bytes]:
-        seeds = {"common": "common"} | {f"own{number}": f"{tree} {number}" for number in range(self._packs)}
+        seeds = {"common": "common"} | {
+            f"own{number}": f"{tree} {number}{'+' * self.generation}" for number in range(self._packs)
+        }
         return {name: random.Random(seed).randbytes(_FILE) for name, seed in seeds.items()}  # noqa: S311
 
     @contextmanager
-    def taking(self) -> Iterator[tuple[Replication, Commit, dict[str, Any]]]:
+    def taking(self, *, is_save: bool = False) -> Iterator[tuple[Replication, Commit, dict[str, Any]]]:
         """Store every tree in its node's cache, and yield what the coordinator then has."""
         self._takes += 1
         op: Any = SimpleNamespace(job=JOB, id=f"take-{self._takes}")
@@ -108,7 +112,9 @@ class SimulatedNodes:
             for tree in group:
                 node = self.nodes[tree]
                 with closing(
-                    WriteBehindBackend(str(self.store), self.cache(node).entry(JOB, op.id), 2)
+                    WriteBehindBackend(
+                        str(self.store), self.cache(node).entry(JOB, op.id), 2, is_save=is_save
+                    )
                 ) as behind:
                     repository = Repository(behind, self.repository.config)
                     known = KnownChunks(repository, TreeHistory(JOB, tree, tree_of(self._last, tree)), broker)
@@ -117,11 +123,12 @@ class SimulatedNodes:
                         for name, data in self.files(tree).items():
                             writer.add_stream(name, BytesSource(data), "files", len(data))
                         refs.append(writer.finish({}))
-                    share = behind.share(refs[-1], writer.needed_packs)
+                    share = behind.share(refs[-1], writer.needed_packs, writer.folder)
                     results[node] = {"manifest": refs[-1].digest, "share": share}
                     if behind.troubles:
                         results[node]["uncached"] = behind.troubles[0]
-                    behind.drain(lambda *_: None)
+                    if not is_save:
+                        behind.drain(lambda *_: None)
         now = datetime.now(UTC)
         trees, indexes = (
             node_manifests(self.nodes, refs, groups),

@@ -23,7 +23,7 @@ from tests.support.lab.cluster import EXCHANGE, Cluster, Program
 from tests.support.s3 import servers
 from tests.support.s3.proxy import Fault, Proxy, Status
 
-_AWS = {**servers.KEYS, "AWS_EC2_METADATA_DISABLED": "true", "no_proxy": "*"}
+AWS = {**servers.KEYS, "AWS_EC2_METADATA_DISABLED": "true", "no_proxy": "*"}
 _RESTORE = """
 import json, os, sys
 from cw_snapshot.coordinator.operations import cluster_executor, executor, requests, restore
@@ -43,7 +43,7 @@ print(json.dumps({**report.to_json(), "notes": found.notes}))
 def cached_cluster(
     engine: Engine, make_lab: MakeLab, nodes: int = 3, size: str = "1G", program: Program = EXCHANGE
 ) -> Cluster:
-    with patch.dict(os.environ, _AWS, CW_SNAPSHOT_CACHE_SIZE=size):
+    with patch.dict(os.environ, AWS, CW_SNAPSHOT_CACHE_SIZE=size):
         return Cluster(engine, make_lab(nodes=nodes), program)
 
 
@@ -89,12 +89,12 @@ def slow_store(cluster: Cluster) -> Iterator[SlowStore]:
     """From now on a `cached_cluster` uses a new repository on an S3 server."""
     engine, store = cluster.engine, SlowStore()
     with (
-        patch.dict(os.environ, _AWS),
+        patch.dict(os.environ, AWS),
         servers.running(servers.rclone(engine.folder / "s3")) as server,
         closing(Proxy(server.port, str(cluster.lab.plan.host_address.ip))) as proxy,
     ):
         url = f"s3://{servers.BUCKET}/lab?endpoint={proxy.endpoint}"
-        engine.environment |= {**_AWS, "CW_SNAPSHOT_REPOSITORY": url}
+        engine.environment |= {**AWS, "CW_SNAPSHOT_REPOSITORY": url}
         Repository.init(open_backend(url))
         proxy.inject(*[store] * 10_000)
         try:

@@ -64,9 +64,18 @@ for step in itertools.count():
 
 class SlurmSite:
     def __init__(
-        self, folder: Path, nodes: int, stack: ExitStack, variables: dict[str, str], *, is_encrypted=False
+        self,
+        folder: Path,
+        nodes: int,
+        stack: ExitStack,
+        variables: dict[str, str],
+        *,
+        is_encrypted=False,
+        grace=120,
     ) -> None:
         self.folder = folder
+        self.repository = ""
+        """For the policy file, if that is to name one."""
         self.nodes = [f"n{number + 1}" for number in range(nodes)]
         name = f"site{os.getpid()}"
         with (
@@ -91,7 +100,9 @@ class SlurmSite:
         )
         stack.callback(self.site.end)
         enter = {node: self.site.enter(node) for node in self.nodes}
-        self.slurm = Slurm(folder / "slurm", "cgroup", 120, workers, gpus=True, enter=enter, accounting=True)
+        self.slurm = Slurm(
+            folder / "slurm", "cgroup", grace, workers, gpus=True, enter=enter, accounting=True
+        )
         stack.callback(self.slurm.end)
         stack.callback(self._end_jobs)
         # Users may not reach the checkout.
@@ -141,6 +152,7 @@ class SlurmSite:
 
     def write_policy(self, start_after="1h", mode="protect", wait=90, gpu=False, more="") -> None:
         text = POLICY.format(start_after=start_after, mode=mode, wait=wait, gpu=str(gpu).lower(), more=more)
+        text += f"\nstore: {{url: '{self.repository}'}}\n" if self.repository else ""
         path = self.site.path(ADMIN, "/etc/cw-snapshot/policy.yaml")
         if not path.exists():
             path.write_text(text)
@@ -305,10 +317,10 @@ def _remove_abandoned_labs() -> None:
 
 
 @contextmanager
-def slurm_site(nodes: int, *, is_encrypted=False, **variables: str) -> Iterator[SlurmSite]:
+def slurm_site(nodes: int, *, is_encrypted=False, grace=120, **variables: str) -> Iterator[SlurmSite]:
     """:param variables: for all our commands and daemons."""
     _remove_abandoned_labs()
     with ExitStack() as stack:
         yard = Yard()
         stack.callback(yard.close)
-        yield SlurmSite(yard.folder, nodes, stack, variables, is_encrypted=is_encrypted)
+        yield SlurmSite(yard.folder, nodes, stack, variables, is_encrypted=is_encrypted, grace=grace)

@@ -42,6 +42,8 @@ from cw_snapshot.coordinator.records.directory import make_private_dir
 from cw_snapshot.coordinator.records.jobs.local import JobStore, new_record
 from cw_snapshot.coordinator.records.kubernetes.run_record import RUN_LABEL
 from cw_snapshot.coordinator.records.outcome_totals import read_totals
+from cw_snapshot.coordinator.protocol.lifecycle.gpu_drivers import GpuHarm
+from cw_snapshot.coordinator.records.gpu_drivers import change_driver
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.process.launch import LaunchedTree
@@ -372,6 +374,8 @@ def test_alerts_and_dashboard_name_metrics_that_there_are(tmp_path: Path) -> Non
     nodes = NodeMetrics(lambda: [NodeOverview("n1")], lambda: True, print)
     nodes.renew()
     outcomes = OutcomeCounter(open_store(Settings(tmp_path)), lambda: True, print)
+    harm = GpuHarm("a", "n1", time.time(), "it has crashed")
+    change_driver(outcomes.store, "driver 610 on H100", lambda record: record.confirmed_by(harm))
     outcomes.renew()
     metrics = PolicyMetrics(
         None,

@@ -134,6 +134,7 @@ def test_a_take_of_a_job_on_gpus(bench: Bench) -> None:
         (refused("store-unreachable", 8), RunOutcome.FAILED),
         (refused("criu-died", 10), RunOutcome.HARMED),
         (refused("busy", 3), RunOutcome.BUSY),
+        (refused("gpu-driver-untried", 3), RunOutcome.BUSY),
         (refused("job-ended"), RunOutcome.GONE),
         (refused("job-not-running", 6), RunOutcome.GONE),
         (refused("tree-gone", 6), RunOutcome.GONE),
@@ -149,6 +150,27 @@ def test_takes_that_fail(bench: Bench, ended: CommandResult, outcome: RunOutcome
     assert (("/bin/sh", "-c", "cry") in bench.ran) is failed
     assert bench.stats.failed == ({ended.error: 1} if failed else {})
     assert len(bench.told) == 1
+
+
+def test_only_failures_after_a_pause_count_as_futile(bench: Bench) -> None:
+    for ended in (refused("take-aborted"), refused("store-unreachable", 8), refused("snapshot-lost", 5)):
+        bench.ends["take"] = ended
+        bench.do()
+    assert bench.stats.futile_pauses == 2
+    bench.ends["take"] = CommandResult(0, TOOK)
+    bench.do()
+    assert bench.stats.futile_pauses == 0
+
+
+@pytest.mark.parametrize(
+    ("recoverable", "on_disk", "seconds"), [(1.0, True, 1.0), (3.9, True, 4.0), (1.0, False, 4.0)]
+)
+def test_a_save_costs_the_time_to_faster_caches(bench: Bench, recoverable, on_disk, seconds) -> None:
+    cached = {"recoverable_seconds": recoverable, "caches_keep_saves": on_disk}
+    bench.ends["take"] = CommandResult(0, TOOK | cached)
+    bench.do()
+    cost = bench.stats.save_cost()
+    assert (cost.seconds, cost.prefers_caches) == (seconds, seconds < 4)
 
 
 def test_a_take_that_was_killed_leaves_no_stopped_job(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -66,3 +66,22 @@ def test_a_successor_was_submitted_since_the_notice_from_one_of_the_jobs_session
         SubmittedJob("9", is_same_script=True),
         SubmittedJob("10", is_same_script=False),
     ]
+
+
+@pytest.mark.parametrize(
+    ("suspend_program", "state", "stays"),
+    [
+        ("(null)", "MIXED", True),
+        ("(null)", "ALLOCATED+PLANNED", True),
+        ("/usr/sbin/power-off", "ALLOCATED", False),
+        ("(null)", "ALLOCATED+DRAIN", False),
+        ("(null)", "MIXED+REBOOT_REQUESTED", False),
+        ("(null)", "ALLOCATED+DYNAMIC_NORM", False),
+    ],
+)
+def test_a_node_stays_unless_anything_announces_its_end(monkeypatch, suspend_program, state, stays):
+    monkeypatch.setattr(slurm_queue, "configuration", lambda: {"SuspendProgram": suspend_program})
+    answer(
+        monkeypatch, [], scontrol=f"NodeName=n1 State=ALLOCATED Weight=1\nNodeName=n2 State={state} Weight=1"
+    )
+    assert slurm_preemption.nodes_stay(RUNNING_JOB) == stays

@@ -121,6 +121,22 @@ def test_a_drained_spot_node_has_the_clouds_deadline(run, agent, label, reason, 
     assert run.stop("b", has_handler=True).save.notice.holds_until == run.now + limit
 
 
+@pytest.mark.parametrize(
+    ("reasons", "stays"),
+    [
+        (("PreemptionByScheduler", "PreemptionByScheduler"), True),
+        (("PreemptionByScheduler", "EvictionByEvictionAPI"), False),
+        (("TerminationByKubelet", "PreemptionByScheduler"), False),
+    ],
+)
+def test_nodes_are_known_to_stay_only_if_the_scheduler_has_preempted_each_pod(run, agent, reasons, stays):
+    for name, reason in zip("ab", reasons, strict=True):
+        run.pods[name]["status"]["conditions"] = [{"type": "DisruptionTarget", "reason": reason}]
+        evict(run.pods[name], run.now)
+        save = run.stop(name).save
+    assert save.notice.node_stays == stays
+
+
 def test_a_wrapper_of_the_last_release_gets_its_words(run, agent, monkeypatch):
     evict(run.pods["b"], run.now)
     assert term(run, agent, monkeypatch, has_handler=True) == ["hold", "2.04"]

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.operations.requests import SaveTarget
 from cw_snapshot.coordinator.protocol.lifecycle.competing import SaveProgress
 from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost, SaveStage, SaveState, StopNotice
 from cw_snapshot.coordinator.protocol.lifecycle.outcomes import OutcomeCause
@@ -43,11 +44,13 @@ class Job:
 
     def take(self, request, _executor, _repository, progress):
         self.events.append("pause")
+        self.target = request.save_target
         self.upload(progress)
+        report = SimpleNamespace(awaits_upload=request.save_target is not SaveTarget.REPOSITORY)
         if request.before_release:
-            request.before_release()
+            request.before_release(report)
         self.events.append("release" if request.before_release else "kill")
-        return "report"
+        return report
 
     def save(self, grace, *, has_handler=False, **changes):
         self.state = SaveState(StopNotice(time.time(), time.time() + grace, has_handler))
@@ -92,6 +95,34 @@ def test_without_an_earlier_take_the_prediction_counts(job, monkeypatch):
     plan = SimpleNamespace(durable_seconds=70, pause_seconds=1)
     monkeypatch.setattr(unchanged_job, "plan_take", lambda *_: plan)
     assert job.save(60, cost=None).cause == OutcomeCause.SHORT_NOTICE
+
+
+@pytest.mark.parametrize("has_handler", [False, True])
+@pytest.mark.parametrize(
+    ("cache_size", "nodes_stay", "prefers_caches", "target"),
+    [
+        (1, True, False, SaveTarget.OWN_CACHES),
+        (1, False, True, SaveTarget.OTHER_CACHES),
+        (1, False, False, SaveTarget.REPOSITORY),
+        (0, True, True, SaveTarget.REPOSITORY),
+    ],
+)
+def test_a_save_stays_only_in_caches_that_outlive_the_job(
+    job, has_handler, cache_size, nodes_stay, prefers_caches, target
+):
+    job.settings = replace(job.settings, cache_size=cache_size)
+    cost = SaveCost(prefers_caches=prefers_caches)
+    state = job.save(60, has_handler=has_handler, nodes_stay=nodes_stay, cost=cost)
+    assert (job.target, state.is_cached) == (target, target is not SaveTarget.REPOSITORY)
+
+
+def test_a_slow_repository_does_not_count_in_the_prediction_of_a_cached_save(job, monkeypatch):
+    job.settings = replace(job.settings, cache_size=1)
+    plan = SimpleNamespace(durable_seconds=240, pause_seconds=1, most_read_bytes=100 << 20)
+    monkeypatch.setattr(unchanged_job, "plan_take", lambda *_: plan)
+    assert job.save(60, cost=None, nodes_stay=True).is_saved
+    plan.most_read_bytes = 100 << 40
+    assert job.save(60, cost=None, nodes_stay=True).cause == OutcomeCause.SHORT_NOTICE
 
 
 def test_a_late_take_is_interrupted(job):

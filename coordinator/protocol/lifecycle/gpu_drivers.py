@@ -1,0 +1,84 @@
+"""Decides whether an unchanged job's GPUs may be taken, by what takes have done with their driver. Pure.
+
+A *kind* is a driver's version with a GPU model. Times are seconds since 1970.
+
+Invariant: what one owner's jobs do stops only that owner's takes. A user can crash a job on purpose in a
+take, and must not turn protection off for all by that.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import Literal
+
+CONFIRMS_WITHIN = 24 * 3600.0
+"""A second owner's harm confirms the first only within so long. On thousands of GPUs, unrelated crashes fall
+into a pause every few weeks.
+"""
+_MOST_OWNERS = 200
+
+
+@dataclass(frozen=True, slots=True)
+class GpuHarm:
+    """A take has ended a job, or our probe."""
+
+    job: str
+    node: str
+    at: float
+    evidence: str
+
+
+@dataclass(frozen=True, slots=True)
+class DriverRecord:
+    """What is known about one kind, in the whole cluster."""
+
+    kind: str
+    """Such as `driver 580.95.05 on NVIDIA H100`."""
+    has_passed: bool = False
+    """Whether a take has gone well since the last harm."""
+    harms: dict[str, GpuHarm] = field(default_factory=dict)
+    """By owner. These owners' takes are stopped."""
+    confirmation: GpuHarm | None = None
+    """The harm to our probe or to a second owner, which stops everybody's takes."""
+    refused_at: float = 0
+    """About when a take was last refused. A kind that no node has any more needs no alert."""
+    version: Literal[1] = 1
+
+    def stop_for(self, owner: str) -> GpuHarm | None:
+        """Return the harm because of which this owner's jobs are not taken."""
+        return self.confirmation or self.harms.get(owner)
+
+    def with_harm(self, owner: str, harm: GpuHarm) -> DriverRecord:
+        others = [earlier for other, earlier in self.harms.items() if other != owner]
+        is_confirmed = any(harm.at - earlier.at < CONFIRMS_WITHIN for earlier in others)
+        # The document's size is bounded. With so many owners, there is no doubt left.
+        if is_confirmed or len(others) >= _MOST_OWNERS:
+            return self.confirmed_by(harm)
+        return replace(self, has_passed=False, harms={**self.harms, owner: harm}, refused_at=harm.at)
+
+    def confirmed_by(self, harm: GpuHarm) -> DriverRecord:
+        return replace(self, has_passed=False, confirmation=self.confirmation or harm, refused_at=harm.at)
+
+    def after_verdict(self, checked_at: float) -> DriverRecord:
+        """Forget the harm from before a check that has passed. The administrator has looked at it since."""
+        harms = {owner: harm for owner, harm in self.harms.items() if harm.at > checked_at}
+        is_current = self.confirmation and self.confirmation.at > checked_at
+        return replace(self, harms=harms, confirmation=self.confirmation if is_current else None)
+
+    def after_pass(self, owner: str, began: float) -> DriverRecord:
+        """Note a take that has gone well. Only one with `--force` can have begun after a harm that stops it,
+        and it lifts that stop.
+        """
+        harms = {other: harm for other, harm in self.harms.items() if other != owner or harm.at > began}
+        is_current = self.confirmation and self.confirmation.at > began
+        confirmation = self.confirmation if is_current else None
+        has_later_harm = any(harm.at > began for harm in harms.values()) or bool(confirmation)
+        return replace(self, has_passed=not has_later_harm, harms=harms, confirmation=confirmation)
+
+    def needs_trial(self, checked_at: float) -> bool:
+        """Return whether only one job at a time may be taken.
+
+        :param checked_at: when the check of the verdict that all the job's nodes have began; 0 without one.
+        """
+        # After harm, a verdict no longer vouches for the kind. Of many takes at once, all might crash.
+        return not self.has_passed and (not checked_at or bool(self.harms))

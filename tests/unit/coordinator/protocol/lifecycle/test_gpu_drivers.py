@@ -1,0 +1,44 @@
+from __future__ import annotations
+
+from cw_snapshot.coordinator.protocol.lifecycle.gpu_drivers import CONFIRMS_WITHIN, DriverRecord, GpuHarm
+
+NEW = DriverRecord("driver 610 on H100")
+
+
+def harm(at: float) -> GpuHarm:
+    return GpuHarm("job", "n1", at, "it has crashed")
+
+
+def test_without_a_verdict_one_job_is_tried_first():
+    assert NEW.needs_trial(checked_at=0)
+    assert not NEW.needs_trial(checked_at=10)
+    assert not NEW.after_pass("ada", began=10).needs_trial(checked_at=0)
+
+
+def test_one_owner_cannot_stop_the_others():
+    record = NEW.after_pass("bob", began=1)
+    for at in range(10, 20):
+        record = record.with_harm("ada", harm(at))
+    assert record.stop_for("ada") and not record.stop_for("bob")
+    assert record.needs_trial(checked_at=5), "the next owner's jobs are not all taken at once"
+    assert not record.after_pass("bob", began=30).needs_trial(checked_at=5)
+
+
+def test_a_second_owner_confirms_only_recent_harm():
+    record = NEW.with_harm("ada", harm(10))
+    assert record.with_harm("bob", harm(20)).stop_for("eve")
+    unrelated = record.with_harm("bob", harm(10 + CONFIRMS_WITHIN))
+    assert unrelated.stop_for("bob") and not unrelated.stop_for("eve")
+
+
+def test_only_a_later_verdict_lifts_a_stop():
+    record = NEW.with_harm("ada", harm(10)).confirmed_by(harm(11))
+    assert record.after_verdict(9) == record
+    assert not record.after_verdict(12).stop_for("ada")
+
+
+def test_a_take_that_was_under_way_lifts_nothing():
+    record = NEW.with_harm("ada", harm(10)).confirmed_by(harm(11))
+    assert record.after_pass("ada", began=9) == record
+    forced = record.after_pass("bob", began=12)
+    assert forced.stop_for("ada") and not forced.stop_for("bob")
