@@ -30,3 +30,11 @@ def labelled(site: ChartSite) -> Iterator[Callable[[str], LabelledTenant]]:
     logs = ("logs", "--all-containers", "--prefix", "--ignore-errors", "--tail=15")
     print(site.cluster.run(*logs, "-n", "cw-snapshot", "-l", "app.kubernetes.io/name").stdout)
     site.cluster.kubectl("uncordon", *NODES)
+
+
+@pytest.fixture
+def caches(site):
+    settings = {"CW_SNAPSHOT_REPOSITORY": str(site.repository), "CW_SNAPSHOT_MAX_PAUSE": "60s"}
+    site.install(settings=settings | {"CW_SNAPSHOT_CACHE_SIZE": "1G"})
+    yield
+    site.install()

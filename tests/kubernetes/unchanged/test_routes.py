@@ -56,14 +56,6 @@ class InWrappedPod(RoutedJob):
         return sum(recovery["job"].startswith(f"{self.team.name}.") for recovery in recoveries)
 
 
-@pytest.fixture
-def caches(site):
-    settings = {"CW_SNAPSHOT_REPOSITORY": str(site.repository), "CW_SNAPSHOT_MAX_PAUSE": "60s"}
-    site.install(settings=settings | {"CW_SNAPSHOT_CACHE_SIZE": "1G"})
-    yield
-    site.install()
-
-
 def test_features(caches, labelled) -> None:
     team = labelled("impatient")
     with ExitStack() as outages:
