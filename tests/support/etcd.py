@@ -17,6 +17,9 @@ from cw_snapshot.coordinator.records.store.etcd.store import EtcdStore
 from cw_snapshot.lab.certificates import write_certificates
 from cw_snapshot.lab.etcd import PREFIX, ROOT, LabEtcd
 
+PORTS = {"port": 13790, "first_peer_port": 13801}
+"""Below the jobs' master ports, which begin at 20000. Another worker's job may listen on all addresses."""
+
 _prefixes = count()
 
 
@@ -33,7 +36,7 @@ def running_etcd(
     write_certificates("test", {"n1": "127.0.0.1"}, certificates, addresses, (ROOT, "stranger"))
     if members == 1:  # it need not wait for anybody before it elects itself
         options = ["--heartbeat-interval=20", "--election-timeout=200", *options]
-    server = LabEtcd(folder / "etcd", certificates, addresses, port=23790, options=options)
+    server = LabEtcd(folder / "etcd", certificates, addresses, **PORTS, options=options)
     try:
         server.create(authentication=authentication)
         yield server

@@ -37,7 +37,6 @@ _ROLES = (
     ("auth", "enable"),
 )
 _PATIENCE_SECONDS = 60
-_FIRST_PEER_PORT = 23801
 
 
 class EtcdMissingError(CwError):
@@ -87,6 +86,7 @@ class LabEtcd:
     port: int = 2379
     options: Sequence[str] = ()
     """More arguments for etcd."""
+    first_peer_port: int = 23801
 
     @property
     def endpoints(self) -> dict[str, str]:
@@ -187,7 +187,7 @@ class LabEtcd:
 
     def _start(self, member: str) -> None:
         peers = {}
-        for port, (name, address) in enumerate(self.addresses.items(), _FIRST_PEER_PORT):
+        for port, (name, address) in enumerate(self.addresses.items(), self.first_peer_port):
             host = "127.0.0.1" if self.namespace else address
             peers[name] = f"http://{host}:{port}"
         options = {

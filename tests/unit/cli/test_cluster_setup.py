@@ -19,6 +19,7 @@ from cw_snapshot.coordinator.protocol.tls import TlsFiles, TlsIdentity
 from cw_snapshot.coordinator.records.store.etcd.store import EtcdStore
 from cw_snapshot.lab.etcd import LabEtcd
 from tests.support.cli.fixtures import Run
+from tests.support.etcd import PORTS
 
 NODES = "gpu[01-03]=127.0.0.[11-13]"
 
@@ -196,12 +197,12 @@ def test_a_rotation_waits_for_etcd_and_its_client_follows(cluster: Run, etc: Pat
 
     address = "127.{}.{}.1".format(*random.SystemRandom().sample(range(16, 255), 2))
     fast = ["--heartbeat-interval=20", "--election-timeout=200"]
-    server = LabEtcd(tmp_path / "etcd", tmp_path / "copied", {"e1": address}, port=23790, options=fast)
+    server = LabEtcd(tmp_path / "etcd", tmp_path / "copied", {"e1": address}, **PORTS, options=fast)
     server.certificates.mkdir()
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         cluster("issue", "n1=127.0.0.1", "--port", str(closed.getsockname()[1]), "--etcd", f"e1={address}")
-        cluster("write", "--etcd", "e1", "--etcd-port", "23790")
+        cluster("write", "--etcd", "e1", "--etcd-port", str(PORTS["port"]))
         store = EtcdStore(ClusterFile.read(etc / "cluster.json").store)
         try:
             copy_and_restart()

@@ -27,7 +27,7 @@ def test_the_guide_sets_up_an_etcd_and_restores_its_backup(tmp_path: Path) -> No
     etc = tmp_path / "etc"
     blocks = re.findall(r"(?s)```sh\n(.*?)```", GUIDE.read_text().replace("10.0.0.", NETWORK))
     defaults, roles, compact, restore = (
-        next(block for block in blocks if word in block).replace(":2379", ":23791").replace(":2380", ":23811")
+        next(block for block in blocks if word in block).replace(":2379", ":13791").replace(":2380", ":13811")
         for word in ("ETCD_NAME=", "auth enable", "defrag", "snapshot restore")
     )
     roles = roles.replace("/etc/cw-snapshot", str(etc))
@@ -56,7 +56,7 @@ def test_the_guide_sets_up_an_etcd_and_restores_its_backup(tmp_path: Path) -> No
 
     hosts = f"--dir {etc} --etcd 'admin[1-3]={NETWORK}[1-3]'"
     shell(f"cw-snapshot cluster init --dir {etc}; cw-snapshot cluster issue n1={NETWORK}9 {hosts}")
-    shell(f"cw-snapshot cluster write {hosts} --etcd-port 23791")
+    shell(f"cw-snapshot cluster write {hosts} --etcd-port 13791")
     store = open_store(Settings(state_dir=tmp_path / "state", cluster=etc / "cluster.json"))
     with running():
         assert "no authentication" in store.health().failures[0]
