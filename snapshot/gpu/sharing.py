@@ -42,6 +42,10 @@ class SharingKind(IntEnum):
     """The job got a function of the driver that our library can't watch."""
     OTHER_DLSYM = 9
     """Another library's dlsym is ahead of ours, and may hide from us which functions the job looks up."""
+    PEER = 10
+    """Memory that a second GPU of the same process can reach."""
+    PROFILER = 11
+    """CUPTI, NVIDIA's library for profilers, has attached itself to the driver."""
 
 
 @dataclass(frozen=True, slots=True)

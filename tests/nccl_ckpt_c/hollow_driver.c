@@ -33,6 +33,9 @@ static int make(word *made)
 	X(cuMemRelease, (word handle), done()) \
 	X(cuMemMap, (word address, size_t size, size_t offset, word handle, word flags), done()) \
 	X(cuMemUnmap, (word address, size_t size), done()) \
+	X(cuMemSetAccess, (word address, size_t size, void *rights, size_t count), done()) \
+	X(cuCtxEnablePeerAccess, (word context, unsigned flags), done()) \
+	X(cuCtxDisablePeerAccess, (word context), done()) \
 	X(cuIpcGetMemHandle, (ipc_handle *handle, word address), done()) \
 	X(cuIpcOpenMemHandle_v2, (word *address, ipc_handle handle, unsigned flags), \
 	  handle.bytes[63] == 7 && flags == 1 ? make(address) : 1) \

@@ -13,6 +13,7 @@ import pytest
 from cw_snapshot.snapshot.gpu.sharing import SharedObjects, SharingKind, shared_objects
 from cw_snapshot.snapshot.kernel import procfs
 from tests.nccl_ckpt_c.conftest import HERE, Rank, Start
+from tests.support import fake_cudart
 from tests.support.build import compile_c
 from tests.support.shared import shared
 
@@ -79,6 +80,7 @@ LIFETIMES = [
     ),
     (SharingKind.EXPORTED, "cu('LogicalEndpointCreate', 5, 0)", "cu('LogicalEndpointDestroy', 5)"),
     (SharingKind.IMPORTED, "cu('LogicalEndpointImport', 5, 0, 1)", "cu('LogicalEndpointDestroy', 5)"),
+    (SharingKind.PEER, "cu('CtxEnablePeerAccess', 5, 0)", "cu('CtxDisablePeerAccess', 5)"),
 ]
 """Each way to share: its kind, the call that begins it, and the call that ends it."""
 
@@ -239,6 +241,38 @@ def test_an_unknown_variant_works_and_is_noted(rank: Rank, tmp_path: Path, route
 def test_a_newer_cuda_whose_functions_are_the_same_is_watched(rank: Rank) -> None:
     rank(f"find = lambda name: by_driver(name, 14000); {IMPORT}")
     assert counts(rank) == {SharingKind.IMPORTED: 1}
+
+
+def test_memory_counts_once_a_second_gpu_has_access(rank: Rank) -> None:
+    def give_access(location: int, number: int, flags: int) -> None:
+        rank(f"cu('MemSetAccess', 4096, 8192, (c_int * 3)({location}, {number}, {flags}), 1)")
+
+    for page, handle in ((1, 5), (2, 6), (3, 7)):
+        rank(f"cu('MemMap', {page * 4096}, 4096, 0, {handle}, 0)")
+    on_gpu, on_host, read_write = 1, 3, 3
+    for harmless in (
+        (on_gpu, 2, read_write),
+        (on_gpu, 2, read_write),
+        (on_host, 0, read_write),
+        (on_gpu, 1, 0),
+    ):
+        give_access(*harmless)
+    assert not counts(rank)
+    give_access(on_gpu, 1, read_write)
+    assert counts(rank) == {SharingKind.PEER: 2}
+    rank("cu('MemUnmap', 4096, 8192); cu('MemRelease', 5); cu('MemRelease', 6)")
+    assert not counts(rank)
+
+
+def test_cupti_counts_once_it_attaches_and_not_when_it_is_loaded(rank: Rank, tmp_path: Path) -> None:
+    source = (fake_cudart.HERE / "cupti.c").read_text()
+    cupti = library(tmp_path, "libcupti.so.13", source)
+    (tmp_path / "libcupti").mkdir()
+    other = library(tmp_path / "libcupti", "libother.so", source)
+    rank(f"ctypes.CDLL('{cupti}').cuptiActivityGetNextRecord(), ctypes.CDLL('{other}').cuptiSubscribe()")
+    assert not counts(rank)
+    rank(f"ctypes.CDLL('{cupti}').cuptiSubscribe()")
+    assert table(rank.process.pid) == [SharedObjects(SharingKind.PROFILER, 1, str(cupti), by_nccl=False)]
 
 
 def test_a_forked_child_shares_nothing(rank: Rank) -> None:

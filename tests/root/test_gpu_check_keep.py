@@ -66,6 +66,16 @@ def test_one_machine(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @real_nccl.needed
+@pytest.mark.usefixtures("new_driver")
+def test_a_driver_that_cannot_export_a_large_allocation_again() -> None:
+    Path("faults").write_text("large-reexport -1 1\n")
+    Path("no-nccl").touch()  # the steps with NCCL fail at once
+    steps = check("--only=keep", "--nccl=no-nccl")
+    assert steps[KeepStepName.RELEASED]["verdict"] == "ok"
+    assert "cuMemExportToShareableHandle returned 1" in steps[KeepStepName.LARGE]["why"]
+
+
+@real_nccl.needed
 @pytest.mark.slow
 @pytest.mark.usefixtures("new_driver")
 def test_a_take_that_destroys_after_all_does_not_pass(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -282,3 +282,24 @@ def test_an_import_that_is_not_seen_and_a_driver_that_hangs(
     why = failed("checkpoint -1 hang", "--only=shared", "--limit=50")
     assert "has not noticed the import" in why["shared memory: a take is refused"]
     assert why[LIVE_IMPORT] == "the step did not finish within 50 s (--limit)"
+
+
+@real_nccl.needed
+@pytest.mark.usefixtures("whole_cuda")
+@pytest.mark.parametrize(
+    "fault", [pytest.param("", marks=slow), "restore -1 1"], ids=["works", "as reported"]
+)
+def test_peer_access(fault: str) -> None:
+    Path("faults").write_text(f"{fault}\n")
+    steps = passed("--only=peer")
+    assert steps["peer access: a take is refused"]["facts"]["refusals"] == ["gpu-peer-memory"]
+    result = steps["peer access: a forced take and restore"]["facts"]["result"]
+    assert result.startswith("it fails" if fault else "this driver brings")
+
+
+@slow
+@real_nccl.needed
+def test_torchs_profiler(torch: str) -> None:
+    steps = passed("--only=profiler", torch)
+    assert steps["torch.profiler: a take is refused"]["facts"]["refusals"] == ["gpu-profiler"]
+    assert steps["torch.profiler: a forced take and restore"]["facts"]["result"].startswith("this driver")

@@ -37,6 +37,10 @@ _KEEP = ("--gpu", "--keep-communicators")
 _GRAPH = "--nccl-graph"
 _CYCLES_MIB = 16
 """GPU memory of a rank that is taken many times. It is small: that step tests repetition, not copying."""
+_LARGE_MIB = 578
+"""NVIDIA could not export an allocation of this size again after a restore by driver 615
+(ai-dynamo/snapshot#165).
+"""
 _USES_NVLS = re.compile(r"\b[1-9]\d* nvls channels")
 """In NCCL's log of a new communicator (its init.cc)."""
 
@@ -64,6 +68,7 @@ class KeepSteps:
         steps: list[_Step] = [
             (KeepStepName.EXPORTED, partial(self._import_later, "exported"), no_driver),
             (KeepStepName.RELEASED, partial(self._import_later, "released"), no_driver),
+            (KeepStepName.LARGE, partial(self._import_later, "released", mib=_LARGE_MIB), no_driver),
             (KeepStepName.PAUSES, partial(self._compare_pauses, local), no_nccl),
             (KeepStepName.P2P, partial(self._keep_path, local, "via P2P/"), no_gpus),
             (KeepStepName.SHM, partial(self._keep_path, in_shm, "via SHM/"), no_gpus),
@@ -201,14 +206,14 @@ class KeepSteps:
             "it works; takes still turn NVLS off" if works else "it fails, so NVLS must stay off"
         )
 
-    def _with_import(self, state: str) -> tuple[Training, Callable[[], None]]:
+    def _with_import(self, state: str, mib: int) -> tuple[Training, Callable[[], None]]:
         """Return a job whose two processes share GPU memory, and a function that checks the sharing.
 
         The job runs without our library. The function makes the second process map the memory and compare it.
 
         :param state: how far the second process has imported the memory until then (`--import-state`).
         """
-        trigger = self._jobs.scratch(f"import-{state}") / "map"
+        trigger = self._jobs.scratch(f"import-{state}-{mib}") / "map"
 
         def map_and_compare() -> None:
             trigger.touch()
@@ -216,12 +221,12 @@ class KeepSteps:
                 self._jobs.goes_on(1)
             self._jobs.goes_on()
 
-        command = self._runner.job("--import-state", state, "--map-at", trigger)
+        command = self._runner.job("--import-state", state, "--import-mib", str(mib), "--map-at", trigger)
         return Training(state, command, run_options=()), map_and_compare
 
-    def _import_later(self, state: str, facts: Facts) -> None:
+    def _import_later(self, state: str, facts: Facts, *, mib: int = 2) -> None:
         """Have the driver checkpoint and restore a job with an import in `state`, then check the memory."""
-        training, map_and_compare = self._with_import(state)
+        training, map_and_compare = self._with_import(state, mib)
         self._runner.parts(training, facts)
         del facts["result"]
         map_and_compare()

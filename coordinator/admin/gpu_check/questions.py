@@ -46,6 +46,7 @@ class KeepStepName(StrEnum):
 
     EXPORTED = "keep: memory that was exported"
     RELEASED = "keep: an import that was released"
+    LARGE = "keep: a large import that was released"
     PAUSES = "keep: both pauses"
     P2P = "keep: P2P between GPUs"
     SHM = "keep: pinned shared memory files"
@@ -68,6 +69,7 @@ _NOT_KEPT = "start jobs with `--gpu` alone, which keeps communicators only where
 _KEEP_FIXES: Mapping[str, str] = {
     KeepStepName.EXPORTED: _NO_P2P,
     KeepStepName.RELEASED: _NO_P2P,
+    KeepStepName.LARGE: _NO_P2P,
     KeepStepName.P2P: _NO_P2P,
     KeepStepName.SHM: "give jobs that keep communicators NCCL_SHM_DISABLE=1",
     KeepStepName.GRAPH: "turn your framework's CUDA graphs off",
@@ -114,7 +116,7 @@ QUESTIONS = {
     "nodes": GpuQuestion("nodes", "NCCL on several nodes", f"on several nodes, {_NO_TAKES}"),
     "migrate": GpuQuestion("nodes", "live migration", "move jobs with `take --stop` and `restore`"),
     "bandwidth": GpuQuestion("nodes", "our net plugin beside NCCL's transport", "see docs/guides/rdma.md"),
-    # For the next four groups, the driver's behaviour is unknown or reported to fail. They run last, where a
+    # For the next six groups, the driver's behaviour is unknown or reported to fail. They run last, where a
     # hang of the driver costs the fewest results.
     "other-gpu": GpuQuestion(
         "takes", "a restore onto another GPU", "restore jobs only on the GPUs that they ran on"
@@ -123,6 +125,10 @@ QUESTIONS = {
         "stacks", "containers with their own libcuda", "use images whose CUDA is no newer than the driver's"
     ),
     "keep": GpuQuestion("options", "kept communicators", _NOT_KEPT, _KEEP_FIXES),
+    "profiler": GpuQuestion("stacks", "profilers are refused", "don't take jobs that profile CUDA"),
+    "peer": GpuQuestion(
+        "stacks", "memory that two GPUs of a process map is refused", "give each process one GPU"
+    ),
     "shared": GpuQuestion(
         "stacks", "shared GPU memory is refused", "don't take jobs that share GPU memory outside NCCL"
     ),

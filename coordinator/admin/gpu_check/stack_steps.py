@@ -35,6 +35,7 @@ from cw_snapshot.snapshot.gpu.backend import GpuLostError, GpuStepFailedError
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.process_info import gather
+from cw_snapshot.snapshot.preflight.gpu.sharing_findings import PEER_CODE, PROFILER_CODE, SHARED_CODE
 
 _COMPAT_FOLDERS = ("/usr/local/cuda/compat", "/usr/local/cuda/compat/lib.real", "/usr/local/cuda/compat/lib")
 """Where the package cuda-compat and NVIDIA's images keep a newer libcuda for use with older drivers."""
@@ -43,11 +44,20 @@ _IS_MAPPED_SCRIPT = """import ctypes, os, sys
 ctypes.CDLL(sys.argv[1])
 print(any(line.endswith(f" {sys.argv[2]}\\n") for line in open("/proc/self/maps")))"""
 _CUINIT_SCRIPT = "import ctypes; print(ctypes.CDLL('libcuda.so.1').cuInit(0))"
+_HAS_PEER_SCRIPT = """import ctypes
+cuda, has_peer = ctypes.CDLL("libcuda.so.1"), ctypes.c_int()
+cuda.cuInit(0)
+cuda.cuDeviceCanAccessPeer(ctypes.byref(has_peer), 1, 0)
+print(has_peer.value)"""
 _HAS_WANDB = "import sys, importlib.util as u; print(sys.executable if u.find_spec('wandb') else '')"
 _MONITOR_SECONDS = 60
 """How long a monitor may take to open the GPU. wandb's polls every 15 s."""
 _POLL_SECONDS = 0.2
-_SHARED_CODE = "gpu-shared-memory"
+_CAUSES = {
+    SHARED_CODE: "the imported GPU memory",
+    PEER_CODE: "the peer access",
+    PROFILER_CODE: "the profiler",
+}
 
 
 class StackSteps:
@@ -68,6 +78,8 @@ class StackSteps:
             "other-gpu": partial(other_gpu.run, self._runner),
             "libcuda": self._own_libcuda,
             "keep": KeepSteps(self._runner).run,
+            "profiler": self._profiler,
+            "peer": self._peer_memory,
             "shared": self._shared_memory,
         }
 
@@ -192,11 +204,40 @@ class StackSteps:
             raise StepFailedError(f"the job has not loaded {library}")
         facts["result"] = str(library)
 
+    def _profiler(self) -> None:
+        command = [self._runner.torch_python, "-B", str(PROGRAMS / "torch_job.py"), "profiled"]
+        training = Training("profiled", command, take_options=("--force",))
+        self._refused_steps("torch.profiler", training, PROFILER_CODE, self._runner.no_torch)
+
+    def _peer_memory(self) -> None:
+        training = Training("peer", self._runner.job("--peer"), take_options=("--force",))
+        skip_reason = "" if self._runner.gpu_count > 1 else "needs two GPUs"
+        if not skip_reason and printed(*OUR_PYTHON, "-c", _HAS_PEER_SCRIPT) != "1":
+            skip_reason = "needs two GPUs with P2P"
+        self._refused_steps("peer access", training, PEER_CODE, skip_reason)
+
+    def _refused_steps(self, title: str, training: Training, code: str, skip_reason: str) -> None:
+        """Check that takes refuse a job by `code`, and find out whether `--force` would be safe here."""
+        self._do(f"{title}: a take is refused", partial(self._check_refusal, training, code), skip_reason)
+        self._do(f"{title}: a forced take and restore", partial(self._force, training), skip_reason)
+
+    def _force(self, training: Training, facts: Facts) -> None:
+        """Takes refuse such a job, so a failure is only recorded."""
+        self._jobs.run(training, facts)
+        try:
+            self._jobs.take(training, facts)
+            self._jobs.restore(training, facts)
+        except StepFailedError as error:
+            facts["failure"] = str(error)
+            facts["result"] = "it fails, so takes are right to refuse such a job"
+        else:
+            facts["result"] = "this driver brings such a job back"
+
     def _shared_memory(self) -> None:
         """Try a job whose processes share GPU memory. Takes must refuse it until it has released that."""
         folder = self._jobs.scratch("shared")
         training = Training("shared", self._runner.job("--share-until", folder / "release"))
-        self._do("shared memory: a take is refused", partial(self._check_refusal, training))
+        self._do("shared memory: a take is refused", partial(self._check_refusal, training, SHARED_CODE))
         self._do(
             "shared memory: take after its release",
             partial(self._take_after_release, training, folder / "release"),
@@ -209,13 +250,13 @@ class StackSteps:
             "shared memory: the driver alone with a live import", partial(self._live_import, never_released)
         )
 
-    def _check_refusal(self, training: Training, facts: Facts) -> None:
+    def _check_refusal(self, training: Training, code: str, facts: Facts) -> None:
         self._jobs.make_repository()
         self._jobs.use(training)
         facts["refusals"] = sorted(self._jobs.refusals())
-        if _SHARED_CODE not in facts["refusals"]:  # no take follows: it would lose the job
+        if code not in facts["refusals"]:  # no take follows: it would lose the job
             raise StepFailedError(
-                "`take --plan` has not noticed the imported GPU memory, so a take would lose such a job"
+                f"`take --plan` has not noticed {_CAUSES[code]}, so a take would lose such a job"
             )
         self._jobs.take_refused()
 

@@ -70,7 +70,7 @@ class VerdictNotStoredError(CwError):
 def _required_steps(machine: GpuMachine) -> dict[GpuAbility, list[str]]:
     """Return the steps and groups that must pass for each ability, given this machine's GPUs and NICs."""
     step = KeepStepName
-    on_one_node: list[str] = [step.EXPORTED, step.RELEASED, step.PAUSES, step.GRAPH, step.CYCLES]
+    on_one_node: list[str] = [step.EXPORTED, step.RELEASED, step.LARGE, step.PAUSES, step.GRAPH, step.CYCLES]
     if sum(machine["gpus"].values()) > 1:
         on_one_node += [step.P2P, step.SHM, step.PARALLEL]
     across_nodes: list[str] = [step.NODES_PAUSES, step.NODES_GRAPH, step.NODES_PARALLEL]

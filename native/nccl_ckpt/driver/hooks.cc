@@ -134,6 +134,8 @@ CuResult get_address_and_status(Driver<const char*, void**, int, uint64_t, int*>
   X(cuMemUnmap, on_unmap, (Address a, size_t b), (a, b))                                                  \
   X(cuMemSetAccess, on_access, (Address a, size_t b, const void* c, size_t d), (a, b, c, d))              \
   X(cuMemGetAllocationPropertiesFromHandle, on_properties, (void* a, MemoryHandle b), (a, b))             \
+  X(cuCtxEnablePeerAccess, enable_peer, (Object a, unsigned b), (a, b))                                   \
+  X(cuCtxDisablePeerAccess, disable_peer, (Object a), (a))                                                \
   X(cuIpcGetMemHandle, export_ipc_memory, (IpcHandle * a, Address b), (a, b))                             \
   X(cuIpcOpenMemHandle, open_ipc_memory, (Address * a, IpcHandle b, unsigned c), (a, b, c))               \
   X(cuIpcOpenMemHandle_v2, open_ipc_memory, (Address * a, IpcHandle b, unsigned c), (a, b, c))            \

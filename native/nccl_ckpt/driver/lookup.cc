@@ -3,6 +3,7 @@
 #include <dlfcn.h>
 
 #include <cerrno>
+#include <cstring>
 
 #include "../loaded_code.h"
 #include "../nvml/entry_points.h"
@@ -72,7 +73,19 @@ bool is_only_ours(const char* name) {
   return only_ours;
 }
 
+// torch's CUDA build always loads libcupti, which does nothing until a profiler subscribes or enables an activity.
+// Only then does it look for the driver's functions, and for cuDeviceGet first (seen with CUPTI 13.0). Its hooks
+// come from cuGetExportTable. Other names are not worth a look at the caller, which searches all its symbols.
+void note_if_cupti_attaches(const char* name, const void* caller) {
+  if (strcmp(name, "cuDeviceGet") && strcmp(name, "cuGetExportTable")) return;
+  const std::string path = path_of(caller);
+  // For good: we don't see whether it detaches.
+  if (path.find("libcupti", path.rfind('/') + 1) != path.npos) new sharing::Counted(sharing::Kind::profiler, path, false);
+}
+
+// Our dlsym jumps here, so the return address is in the job's code.
 void* find_and_replace(void* library, const char* name) {
+  note_if_cupti_attaches(name, __builtin_return_address(0));
   void* real = real_dlsym(library, name);
   if (!real) return nullptr;
   if (is_our_code(real) && is_only_ours(name)) return find_behind_us(library, name);

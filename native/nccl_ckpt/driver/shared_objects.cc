@@ -6,8 +6,10 @@
 #include <map>
 #include <memory>
 #include <mutex>
+#include <set>
 #include <vector>
 
+#include "../keep/imports/vmm.h"
 #include "../loaded_code.h"
 #include "../real.h"
 #include "hooks.h"
@@ -30,6 +32,7 @@ struct Allocation {
   Address address = 0;  // of its oldest mapping, or of one that has ended
   std::vector<std::unique_ptr<Counted>> shared;
   std::optional<Context> imported_by_nccl_in;
+  std::set<int> gpus;  // that were ever given access to it
 
   // Counts once for each way and library, however often the memory is exported.
   void share(std::unique_ptr<Counted> counted) {
@@ -50,7 +53,7 @@ struct MappingEntry {
 };
 
 // How an object is known to the call that ends it. The same number can mean one of each.
-enum class Lifetime { until_freed, until_closed, until_destroyed, endpoint };
+enum class Lifetime { until_freed, until_closed, until_destroyed, endpoint, until_disabled };
 using ObjectKey = std::pair<Lifetime, uint64_t>;
 
 struct Objects {
@@ -119,8 +122,8 @@ CuResult make_object(Kind kind, Lifetime lifetime, Number number, Call call) {
   Objects& self = objects();
   const Guard guard(self.mutex);
   // A second export of an object ends together with the first.
-  if (lifetime == Lifetime::until_closed || !self.others.count(key))
-    self.others.emplace(key, std::move(counted));
+  const bool each_ends_alone = lifetime == Lifetime::until_closed || lifetime == Lifetime::until_disabled;
+  if (each_ends_alone || !self.others.count(key)) self.others.emplace(key, std::move(counted));
   return 0;
 }
 
@@ -269,6 +272,39 @@ CuResult unmap_memory(Driver<Address, size_t> real, Address address, size_t size
   lock.lock();
   if (failed) self.mappings.merge(ending);
   return failed;
+}
+
+CuResult set_access(Driver<Address, size_t, const void*, size_t> real, Address address, size_t size,
+                    const void* rights, size_t count) {
+  if (const CuResult failed = real(address, size, rights, count)) return failed;
+  const auto* const first = static_cast<const keep::vmm::AccessRight*>(rights);
+  std::vector<std::shared_ptr<Allocation>> on_several_gpus;
+  Objects& self = objects();
+  std::unique_lock lock(self.mutex);
+  // The range consists of whole mappings.
+  for (auto mapping = self.mappings.lower_bound(address);
+       mapping != self.mappings.end() && mapping->first - address < size; ++mapping) {
+    const auto& allocation = mapping->second.allocation;
+    for (const auto* right = first; right < first + count; ++right)
+      if (right->location.type == keep::vmm::kOnGpu && right->flags) allocation->gpus.insert(right->location.id);
+    if (allocation->gpus.size() > 1) on_several_gpus.push_back(allocation);
+  }
+  for (const auto& allocation : on_several_gpus) {
+    lock.unlock();  // finding the caller takes the loader's lock
+    auto counted = std::make_unique<Counted>(Kind::peer);
+    lock.lock();
+    allocation->share(std::move(counted));
+  }
+  return 0;
+}
+
+CuResult enable_peer(Driver<Object, unsigned> real, Object context, unsigned flags) {
+  const auto number = [&] { return number_of(context); };
+  return make_object(Kind::peer, Lifetime::until_disabled, number, [&] { return real(context, flags); });
+}
+
+CuResult disable_peer(Driver<Object> real, Object context) {
+  return end_object({Lifetime::until_disabled, number_of(context)}, [&] { return real(context); });
 }
 
 CuResult export_ipc_memory(Driver<IpcHandle*, Address> real, IpcHandle* handle, Address address) {

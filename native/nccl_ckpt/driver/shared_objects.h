@@ -40,6 +40,12 @@ CuResult map_memory(Driver<Address, size_t, size_t, MemoryHandle, Flags>, Addres
                     MemoryHandle, Flags);
 CuResult unmap_memory(Driver<Address, size_t>, Address, size_t size);
 
+// Memory that a second GPU of this process can reach: by the rights of its mappings, or by peer access.
+CuResult set_access(Driver<Address, size_t, const void*, size_t>, Address, size_t size, const void* rights,
+                    size_t count);
+CuResult enable_peer(Driver<Object, unsigned>, Object context, unsigned flags);
+CuResult disable_peer(Driver<Object>, Object context);
+
 // An import that one of our threads makes in NCCL's place.
 CuResult import_memory_for_nccl(Driver<MemoryHandle*, void*, int>, MemoryHandle*, void* shareable, int type);
 

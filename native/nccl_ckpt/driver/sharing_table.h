@@ -20,6 +20,8 @@ enum class Kind : uint32_t {
   managed = 7,
   unknown_function = 8,  // named in place of a library
   other_dlsym = 9,       // of a library ahead of ours, which may hide look-ups from us
+  peer = 10,             // memory that several GPUs of this process can reach
+  profiler = 11,         // CUPTI has attached itself to the driver
 };
 
 // Counts one object in the table for as long as it lives.

@@ -22,7 +22,7 @@ from cw_snapshot.snapshot.gpu import forks, monitors
 from cw_snapshot.snapshot.gpu.access import may_open
 from cw_snapshot.snapshot.gpu.backend import DriverFeature
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
-from cw_snapshot.snapshot.gpu.environment import settings_that_break_restore
+from cw_snapshot.snapshot.gpu.environment import KEEPS_COMMUNICATORS, settings_that_break_restore
 from cw_snapshot.snapshot.gpu.host_memory import HostMemoryFit, HostMemoryReservation, tightest_fit
 from cw_snapshot.snapshot.gpu.inventory import GpuDevice
 from cw_snapshot.snapshot.gpu.nccl.control import initial_environment
@@ -38,6 +38,9 @@ _IPC = "/dev/shm/cuda.shm."
 """The path prefix of the files that libcuda makes for events and memory that several processes share.
 Processes that use NCCL have one too.
 """
+_CHECKED_NCCL = "CWSNAP_NCCL_CHECKED"
+"""Is set if a stored verdict has chosen to keep communicators (docs/internals/gpu-choice.md)."""
+_NSIGHT_LIBRARIES = ("libToolsInjection64.so", "libcuda-injection.so")
 _HEARTBEAT = "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC"
 _HEARTBEAT_SECONDS = 480
 """The seconds after which torch, by default, kills a process whose NCCL watchdog thread makes no progress
@@ -54,6 +57,7 @@ _COPY_BYTES_PER_SECOND = 1e9
 of NVIDIA's cuda-checkpoint report.
 """
 HOST_MEMORY = "gpu-host-memory"
+MEMORY_FITS = "gpu-memory-fits"
 
 
 def findings(
@@ -172,6 +176,36 @@ def _check_process(process: ProcessInfo, gpus: Sequence[GpuDevice], gpu_bytes: i
     yield from _check_nccl(process, gpus, gpu_bytes)
     yield from sharing_findings.findings(process)
     yield from _check_cuda_files(process, gpus)
+    yield from _check_injected_tools(process)
+    yield from _check_exports_of_kept(process)
+
+
+def _check_exports_of_kept(process: ProcessInfo) -> Iterator[Finding]:
+    """Warn if a take would export restored memory again on a driver that is reported to fail in that
+    (ai-dynamo/snapshot#165, #206), and no verdict has shown that it works.
+    """
+    environment = initial_environment(process.member.pid)
+    keeps_unchecked = environment.get(KEEPS_COMMUNICATORS) == "1" and _CHECKED_NCCL not in environment
+    if not keeps_unchecked or not sharing_findings.has_exports_of_nccl(process):
+        return
+    why_older, _ = CudaBackend.missing_support(DriverFeature.CUSTOM_STORAGE)  # which came with driver 615
+    if not why_older:
+        yield Finding(
+            "gpu-reexport",
+            Severity.WARNING,
+            "keeping communicators exports GPU memory again after the take, which NVIDIA reports to fail "
+            "with driver 615; the job would then be killed",
+            f"{process.who} shares memory through NCCL, and no verdict has chosen to keep",
+            "run `gpu-check`, store its verdict, and start the job with `--gpu` alone",
+        )
+
+
+def _check_injected_tools(process: ProcessInfo) -> Iterator[Finding]:
+    """Detect Nsight Systems and Nsight Compute, which need not come through libcupti."""
+    for mapping in process.mappings:
+        if mapping.name.rpartition("/")[2].startswith(_NSIGHT_LIBRARIES):
+            yield sharing_findings.profiled(f"{process.who} has loaded {mapping.name}")
+            return
 
 
 def _check_nccl(process: ProcessInfo, gpus: Sequence[GpuDevice], gpu_bytes: int) -> Iterator[Finding]:
@@ -319,7 +353,7 @@ def check_host_memory(fit: HostMemoryFit, *, arenas: bool) -> Finding:
         Otherwise it goes into the job's processes. Their shadows share it, and free it as it is stored.
     """
     if fit.fits:
-        return Finding("gpu-memory-fits", Severity.OK, "the job's GPU memory fits into host memory", str(fit))
+        return Finding(MEMORY_FITS, Severity.OK, "the job's GPU memory fits into host memory", str(fit))
     fix = "raise the job's memory limit, or free memory elsewhere"
     if arenas:
         fix = (

@@ -22,6 +22,8 @@ from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.preflight.gpu import framework_switches
 
 SHARED_CODE = "gpu-shared-memory"
+PEER_CODE = "gpu-peer-memory"
+PROFILER_CODE = "gpu-profiler"
 _NOUNS = {
     SharingKind.IMPORTED: "imported allocation",
     SharingKind.EXPORTED: "exported allocation",
@@ -67,6 +69,14 @@ def findings(process: ProcessInfo) -> Iterator[Finding]:
             yield _finding(who, objects)
 
 
+def has_exports_of_nccl(process: ProcessInfo) -> bool:
+    try:
+        table = shared_objects(process.member.pid, process.mappings)
+    except OSError:  # it has exited
+        return False
+    return any(objects.by_nccl and objects.kind is SharingKind.EXPORTED for objects in table or ())
+
+
 def check_locked(pids: Iterable[int]) -> None:
     """Prove that processes whose GPU calls are blocked share nothing. Preflight's answer is not enough: the
     job has run on since, and NCCL may have left something behind.
@@ -99,6 +109,17 @@ def _unwatched(evidence: str) -> Finding:
     return Finding("gpu-unwatched", Severity.WARNING, what, evidence, fix)
 
 
+def profiled(evidence: str) -> Finding:
+    """Return the refusal of a process with a profiler (NVIDIA/cuda-checkpoint#15)."""
+    return refusal(
+        PROFILER_CODE,
+        "a profiler is attached to the job's CUDA, and NVIDIA says that checkpoints don't work then",
+        evidence,
+        "start the job without Nsight, and without a profile of CUDA by torch or JAX; or use `--force` if "
+        "`gpu-check --only profiler` says that this driver brings such a job back",
+    )
+
+
 def _finding(who: str, objects: SharedObjects) -> Finding:
     if objects.kind is SharingKind.OTHER_DLSYM:
         return _unwatched(f"{who} uses the dlsym of {objects.library}")
@@ -110,6 +131,16 @@ def _finding(who: str, objects: SharedObjects) -> Finding:
             f"{who} {objects.library}",
             "upgrade cw-snapshot and start the job again; or use `--force` if you know that the job shares "
             "no GPU memory",
+        )
+    if objects.kind is SharingKind.PROFILER:
+        return profiled(f"{who} has started {objects.library}")
+    if objects.kind is SharingKind.PEER:
+        return refusal(
+            PEER_CODE,
+            "a process has memory that several of its GPUs map, which NVIDIA reports to fail the restore",
+            f"{who} has peer access by {objects.library or 'other libraries'}",
+            "give each process one GPU; or use `--force` if `gpu-check --only peer` says that this driver "
+            "brings such a job back",
         )
     plural = "" if objects.count == 1 else "s"
     evidence = (

@@ -63,7 +63,8 @@ def build(folder: Path) -> dict[str, str]:
         stubs, script = folder / f"{stem}.c", folder / f"{stem}.map"
         stubs.write_text("".join(f"__attribute__((weak)) long {s}(void) {{ return 0; }}\n" for s in own))
         script.write_text(f"{version} {{ global: *; }};\n")
-        sources = [stubs, *(() if real else HERE.glob(f"{stem}.c")), fakes["nccl"], fakes["cuda"]]
+        has_functions = stem == "cupti" or not real  # the stand-in below the real NCCL has those of cudart
+        sources = [stubs, *(HERE.glob(f"{stem}.c") if has_functions else ()), fakes["nccl"], fakes["cuda"]]
         _library(sources, folder / name, f"-Wl,--version-script,{script}")
     return {"PYTHONPATH": str(TORCH), "LD_LIBRARY_PATH": str(folder), **real_nccl.VARIABLES}
 

@@ -85,6 +85,8 @@ CUresult cuMemsetD8Async(CUdeviceptr to, unsigned char value, size_t bytes, CUst
 // For the job of scripts/gpu_check.
 
 CUresult cuInit(unsigned) { return CUDA_SUCCESS; }
+CUresult cuDeviceCanAccessPeer(int* to, CUdevice, CUdevice) { return reply(to, 1); }
+CUresult cuCtxEnablePeerAccess(CUcontext, unsigned) { return CUDA_SUCCESS; }
 CUresult cuMemAlloc(CUdeviceptr* to, size_t bytes) { return CUresult(cudaMalloc(reinterpret_cast<void**>(to), bytes)); }
 CUresult cuMemcpyHtoD(CUdeviceptr to, const void* from, size_t bytes) {
   return CUresult(cudaMemcpy(pointer(to), from, bytes, cudaMemcpyHostToDevice));

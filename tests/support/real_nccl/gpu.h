@@ -50,6 +50,7 @@ struct Physical {
   const CUmemAllocationProp properties;
   const std::optional<fake_sharing> sharing;  // what the fake driver counts it as while it lives
   CUmemGenericAllocationHandle handle = 0;
+  bool was_checkpointed = false;
 };
 
 struct Allocation {

@@ -31,6 +31,7 @@ using gpu::pointer, gpu::reply;
 namespace {
 
 constexpr size_t kGranularity = 2 << 20, kPage = 4096;
+constexpr off_t kLarge = 578 << 20;
 constexpr int kReserved = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE;
 constexpr char kMemoryName[] = "fake-gpu-memory", kMulticastName[] = "fake-gpu-multicast";
 
@@ -138,9 +139,12 @@ void end_descriptors() {
       fprintf(stderr, "stand-in for CUDA: misuse: %s is open at a checkpoint\n", is_dmabuf ? "a dma-buf" : "an export");
   }
   const std::lock_guard lock(tables.mutex);
-  for (const auto& [value, slot] : tables.slots)
-    if (const Reference own = slot.physical.lock(); own && !own->sharing && ftruncate(own->fd, size_of(own->fd) + kPage))
-      abort();
+  for (const auto& [value, slot] : tables.slots) {
+    const Reference own = slot.physical.lock();
+    if (!own || own->sharing) continue;
+    own->was_checkpointed = true;
+    if (ftruncate(own->fd, size_of(own->fd) + kPage)) abort();
+  }
 }
 
 [[gnu::constructor]] void watch_checkpoints() { fake_at_checkpoint = end_descriptors; }
@@ -270,6 +274,9 @@ CUresult cuMemExportToShareableHandle(void* to, Handle handle, CUmemAllocationHa
   if (const CUresult error = enter_or_fail("export")) return error;
   const Reference physical = reference_of(handle);
   if (!physical) return CUDA_ERROR_INVALID_VALUE;
+  // Driver 615 returns "invalid argument" for 578 MiB that it has restored (ai-dynamo/snapshot#165).
+  const bool is_large_and_restored = physical->was_checkpointed && size_of(physical->fd) >= kLarge;
+  if (const CUresult error = is_large_and_restored ? enter_or_fail("large-reexport") : CUDA_SUCCESS) return error;
   if (type == CU_MEM_HANDLE_TYPE_FABRIC) {
     if (!is_on_fabric(physical->properties.requestedHandleTypes)) return CUDA_ERROR_INVALID_VALUE;
     const std::string name = std::filesystem::path(name_of(physical->fd)).filename();

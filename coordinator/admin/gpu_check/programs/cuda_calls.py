@@ -29,12 +29,15 @@ class Gpu:
     def __init__(self, number: int) -> None:
         self.driver = ctypes.CDLL("libcuda.so.1")
         device = c_int()
-        context = c_void_p()
+        self.context = c_void_p()
         call(self.driver, "cuInit", 0)
         call(self.driver, "cuDeviceGet", byref(device), number)
-        call(self.driver, "cuDevicePrimaryCtxRetain", byref(context), device)
-        call(self.driver, "cuCtxSetCurrent", context)
+        call(self.driver, "cuDevicePrimaryCtxRetain", byref(self.context), device)
         self.device = device.value
+        self.make_current()
+
+    def make_current(self) -> None:
+        call(self.driver, "cuCtxSetCurrent", self.context)
 
     def allocate(self, size: int, function: str = "cuMemAlloc_v2") -> c_void_p:
         address = c_void_p()

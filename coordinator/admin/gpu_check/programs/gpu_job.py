@@ -31,7 +31,11 @@ from pathlib import Path
 from cw_snapshot.coordinator.admin.gpu_check.programs.cuda_calls import PART, RANK, WORLD, Gpu, call, expect
 from cw_snapshot.coordinator.admin.gpu_check.programs.cuda_graph import CAPTURE_GLOBAL, CountingGraph
 from cw_snapshot.coordinator.admin.gpu_check.programs.import_states import ORDERS, ExportingProcess
-from cw_snapshot.coordinator.admin.gpu_check.programs.mapped_memory import ExpandableSegment, SharedSegment
+from cw_snapshot.coordinator.admin.gpu_check.programs.mapped_memory import (
+    ExpandableSegment,
+    PeerMemory,
+    SharedSegment,
+)
 from cw_snapshot.coordinator.admin.gpu_check.programs.nvml_users import OwnMonitors, SmiLoop
 
 ALLOCATIONS_MIB = (2, 20, 2, 20, 64, 256, 1024)
@@ -320,7 +324,11 @@ def chosen_works(gpu: Gpu, options: argparse.Namespace) -> list[Callable[[int], 
     if options.share_until:
         works.append(SharedSegment(gpu, options.share_until).step)
     if options.import_state:
-        works.append(ExportingProcess(gpu, options.import_state, options.map_at).step)
+        works.append(
+            ExportingProcess(gpu, options.import_state, options.map_at, options.import_mib << 20).step
+        )
+    if options.peer:
+        works.append(PeerMemory(gpu).step)
     if options.monitor:
         works.append(OwnMonitors().step)
     if options.smi:
@@ -337,9 +345,11 @@ def main() -> None:
     parser.add_argument("--graph", action="store_true", help="launch a CUDA graph at each step")
     parser.add_argument("--nccl-graph", action="store_true", help="also sum with a CUDA graph at each step")
     parser.add_argument("--import-state", choices=ORDERS, help="leave memory of a child in this state")
+    parser.add_argument("--import-mib", type=int, default=PART >> 20, help="the size of that memory")
     parser.add_argument("--map-at", type=Path, help="the child maps that memory once this file exists")
     parser.add_argument("--expandable", action="store_true", help="map and unmap memory at each step")
     parser.add_argument("--share-until", type=Path, help="share memory with a child until this file exists")
+    parser.add_argument("--peer", action="store_true", help="let a second GPU read memory of the first")
     parser.add_argument("--monitor", action="store_true", help="have a child and a thread that poll NVML")
     parser.add_argument("--smi", action="store_true", help="have `nvidia-smi -l` as a child")
     parser.add_argument("--copies", action="store_true")

@@ -2,7 +2,7 @@
 
     mapped_memory.py FD    the other process of :class:`SharedSegment`, on a unix socket
 
-A part is one physical allocation of `PART` bytes. Structures and constants are those of cuda.h.
+A part is one physical allocation, usually of `PART` bytes. Structures and constants are those of cuda.h.
 """
 
 from __future__ import annotations
@@ -47,11 +47,11 @@ def reserve(gpu: Gpu, size: int) -> int:
     return start.value
 
 
-def create(gpu: Gpu) -> c_uint64:
+def create(gpu: Gpu, size: int = PART) -> c_uint64:
     """Return the handle of a new part. It can be exported, as torch's can."""
     handle = c_uint64()
     properties = AllocationProperties(PINNED, POSIX_FILE_DESCRIPTOR, ON_DEVICE, gpu.device)
-    call(gpu.driver, "cuMemCreate", byref(handle), c_size_t(PART), byref(properties), NO_FLAGS)
+    call(gpu.driver, "cuMemCreate", byref(handle), c_size_t(size), byref(properties), NO_FLAGS)
     return handle
 
 
@@ -86,16 +86,22 @@ def content(step: int) -> bytes:
 
 
 class MappedPart:
-    def __init__(self, gpu: Gpu, address: int, handle: c_uint64) -> None:
+    def __init__(self, gpu: Gpu, address: int, handle: c_uint64, size: int = PART) -> None:
         self.address = c_void_p(address)
+        self.end = c_void_p(address + size - PART)
+        """The address of its last `PART` bytes."""
+        self._size = c_size_t(size)
         self._driver = gpu.driver
         self._handle = handle
+        call(gpu.driver, "cuMemMap", self.address, self._size, c_size_t(0), handle, NO_FLAGS)
+        self.open_to(gpu)
+
+    def open_to(self, gpu: Gpu) -> None:
         access = (c_int * 3)(ON_DEVICE, gpu.device, READ_WRITE)
-        call(gpu.driver, "cuMemMap", self.address, c_size_t(PART), c_size_t(0), handle, NO_FLAGS)
-        call(gpu.driver, "cuMemSetAccess", self.address, c_size_t(PART), access, c_size_t(1))
+        call(self._driver, "cuMemSetAccess", self.address, self._size, access, c_size_t(1))
 
     def release(self) -> None:
-        call(self._driver, "cuMemUnmap", self.address, c_size_t(PART))
+        call(self._driver, "cuMemUnmap", self.address, self._size)
         call(self._driver, "cuMemRelease", self._handle)
 
 
@@ -116,6 +122,27 @@ class ExpandableSegment:
             is_intact = self._gpu.holds(oldest.address, content(step - MAPPED_PARTS))
             expect(is_intact, f"wrong mapped memory at step {step}")
             oldest.release()
+
+
+class PeerMemory:
+    """Memory that a second GPU of this process reads, both by a mapping's rights and by peer access."""
+
+    def __init__(self, gpu: Gpu) -> None:
+        self._gpu = gpu
+        self._part = MappedPart(gpu, reserve(gpu, PART), create(gpu))
+        self._plain = gpu.allocate(PART)
+        self._peer = Gpu(1)
+        self._part.open_to(self._peer)
+        call(gpu.driver, "cuCtxEnablePeerAccess", gpu.context, 0)
+        gpu.make_current()
+
+    def step(self, step: int) -> None:
+        for address in (self._part.address, self._plain):
+            self._gpu.write(address, content(step))
+            call(self._gpu.driver, "cuCtxSynchronize")
+            self._peer.make_current()
+            expect(self._peer.holds(address, content(step)), f"the peer reads wrong memory at step {step}")
+            self._gpu.make_current()
 
 
 class SharedSegment:

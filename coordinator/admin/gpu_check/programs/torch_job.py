@@ -2,6 +2,7 @@
 
     torch_job.py ddp [spread]    DDP over NCCL; with `spread` each rank has its own GPU
     torch_job.py expandable      tensors come and go in expandable segments
+    torch_job.py profiled        torch.profiler records the GPU's work in some steps
 
 It computes on the CPU and only copies on the GPU, so that it also runs on the stand-in for CUDA, which has no
 kernels. gpu_train.py is the one with kernels.
@@ -15,6 +16,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import nullcontext
 
 import torch
 import torch.distributed as dist
@@ -25,6 +27,7 @@ WORLD = int(os.environ.get("WORLD_SIZE", "1"))
 NAP_SECONDS = 0.02
 WEIGHTS = 1 << 14
 LIVE_TENSORS = 4
+PROFILE_EVERY = 10
 TENSOR_MIB = (1, 3, 12, 25, 5)
 """Sizes that use both of the allocator's pools, and cross the borders of its 20 MiB parts."""
 INT64_PER_MIB = 1 << 17
@@ -88,9 +91,22 @@ def expandable() -> Callable[[int], None]:
     return one_step
 
 
+def profiled() -> Callable[[int], None]:
+    """Profile from the first step on, so that a take finds CUPTI attached, and CUPTI is used after it."""
+    activities = [torch.profiler.ProfilerActivity.CUDA]
+    lasting = torch.arange(WEIGHTS).cuda()
+
+    def one_step(step: int) -> None:
+        with torch.profiler.profile(activities=activities) if step % PROFILE_EVERY == 1 else nullcontext():
+            expect(lasting.cpu().equal(torch.arange(WEIGHTS)), f"wrong GPU memory at step {step}")
+
+    return one_step
+
+
 def main() -> None:
     torch.set_num_threads(1)
-    one_step = ddp("spread" in sys.argv[2:]) if sys.argv[1] == "ddp" else expandable()
+    jobs = {"ddp": lambda: ddp("spread" in sys.argv[2:]), "expandable": expandable, "profiled": profiled}
+    one_step = jobs[sys.argv[1]]()
     for step in itertools.count(1):
         one_step(step)
         os.write(1, f"{RANK} {step} right\n".encode())

@@ -184,7 +184,7 @@ CuResult on_unmap(Driver<Address, size_t> real, Address address, size_t size) {
 
 CuResult on_access(Driver<Address, size_t, const void*, size_t> real, Address address, size_t size, const void* rights,
                    size_t count) {
-  const auto run = [&] { return real(address, size, rights, count); };
+  const auto run = [&] { return sharing::set_access(real, address, size, rights, count); };
   if (!touches_import(address, size)) return run();
   ImportCall call;
   if (const CuResult failed = call.unlocked(run)) return failed;

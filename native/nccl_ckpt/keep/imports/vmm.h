@@ -15,6 +15,7 @@ using sharing::MemoryHandle;
 
 constexpr CuResult kInvalidValue = 1;
 constexpr int kFileDescriptor = 1;  // CU_MEM_HANDLE_TYPE_POSIX_FILE_DESCRIPTOR
+constexpr int kOnGpu = 1;           // CU_MEM_LOCATION_TYPE_DEVICE
 
 struct MemoryLocation {  // CUmemLocation
   int type;
@@ -74,15 +75,14 @@ inline CuResult set_access(Address address, size_t size, const AccessRight& righ
 }
 
 inline bool is_on_gpu(MemoryHandle handle) {
-  constexpr int kDevice = 1;  // CU_MEM_LOCATION_TYPE_DEVICE
-  struct {                    // CUmemAllocationProp
+  struct {  // CUmemAllocationProp
     int type;
     int handle_types;
     MemoryLocation location;
     uint64_t rest[2];
   } properties{};
   const NamedFunction get{"cuMemGetAllocationPropertiesFromHandle"};
-  return !get(static_cast<void*>(&properties), handle) && properties.location.type == kDevice;
+  return !get(static_cast<void*>(&properties), handle) && properties.location.type == kOnGpu;
 }
 
 }  // namespace cwsnap::keep::vmm

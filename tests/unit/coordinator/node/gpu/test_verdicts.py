@@ -35,6 +35,7 @@ def steps_on(machine) -> list[CheckStep]:
         ("nothing is left", {}, set(GpuAbility)),
         ("equal losses", {}, {GpuAbility.BETWEEN_STEPS}),
         (KeepStepName.GRAPH, {}, KEEPING),
+        (KeepStepName.LARGE, {}, KEEPING),
         (KeepStepName.PARALLEL, {}, KEEPING),
         (KeepStepName.P2P, {"gpus": {"H100": 1}}, set()),
         (KeepStepName.GPU_DIRECT, {}, {GpuAbility.KEEP_ACROSS_NODES}),

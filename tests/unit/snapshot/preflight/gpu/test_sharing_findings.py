@@ -11,7 +11,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.snapshot.gpu.sharing import SharedObjects, SharingKind, parse_table
-from cw_snapshot.snapshot.preflight.gpu import framework_switches, nccl_findings, sharing_findings
+from cw_snapshot.snapshot.preflight.gpu import (
+    framework_switches,
+    gpu_findings,
+    nccl_findings,
+    sharing_findings,
+)
 
 MAGIC = b"cwsnap-shared-1\0"
 SITE = "/opt/venv/lib/python3.12/site-packages"
@@ -44,6 +49,9 @@ def test_a_kind_of_a_newer_library_is_not_taken_for_harmless() -> None:
         (SharingKind.MANAGED, False, "managed-memory", False),
         (SharingKind.UNKNOWN_FUNCTION, False, "gpu-unknown-function", False),
         (SharingKind.OTHER_DLSYM, False, "gpu-unwatched", False),
+        (SharingKind.PEER, False, "gpu-peer-memory", False),
+        (SharingKind.PEER, True, "", False),
+        (SharingKind.PROFILER, False, "gpu-profiler", False),
     ],
 )
 def test_what_refuses_when(
@@ -96,3 +104,41 @@ def test_the_fix_for_graphs_names_the_framework_that_runs() -> None:
     status["refusals"] = ["NCCL calls in a CUDA graph that the GPU can launch"]
     [finding] = (one for one in nccl_findings.before_teardown([], [status]) if one.code == "nccl-feature")
     assert finding.fix.startswith("a take can't count") and "turn CUDA graphs off" in finding.fix
+
+
+def process_with(*files: str) -> SimpleNamespace:
+    mappings = [SimpleNamespace(name=name) for name in files]
+    return SimpleNamespace(
+        member=SimpleNamespace(pid=os.getpid()), comm="", who="", mappings=mappings, files=[]
+    )
+
+
+def codes_of(monkeypatch, process, *table: SharedObjects) -> list[str]:
+    monkeypatch.setattr(sharing_findings, "shared_objects", lambda *_: table)
+    return [finding.code for finding in gpu_findings._check_process(process, [], 0)]
+
+
+def test_nsight_is_refused_and_a_cupti_that_is_only_loaded_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert not codes_of(monkeypatch, process_with(f"{SITE}/nvidia/cu13/lib/libcupti.so.13"))
+    nsight = ["/opt/nvidia/nsight-systems/target-linux-x64/libToolsInjection64.so"] * 2
+    assert codes_of(monkeypatch, process_with(*nsight)) == ["gpu-profiler"]
+
+
+KEEPS = {"CWSNAP_NCCL_KEEP": "1"}
+
+
+@pytest.mark.parametrize(
+    ("environment", "exports", "driver", "warns"),
+    [
+        (KEEPS, True, 615, True),
+        (KEEPS, True, 610, False),
+        (KEEPS, False, 615, False),
+        (KEEPS | {"CWSNAP_NCCL_CHECKED": "2.29.7"}, True, 615, False),
+        ({}, True, 615, False),
+    ],
+)
+def test_keeping_without_a_verdict_on_driver_615(monkeypatch, environment, exports, driver, warns) -> None:
+    monkeypatch.setattr(gpu_findings, "initial_environment", lambda _: environment)
+    monkeypatch.setattr(gpu_findings.CudaBackend, "missing_support", lambda _: ("old" * (driver < 615), ""))
+    table = [SharedObjects(SharingKind.EXPORTED, 1, "libnccl.so.2", by_nccl=True)] * exports
+    assert codes_of(monkeypatch, process_with(), *table) == ["gpu-reexport"] * warns

@@ -1,0 +1,23 @@
+/* How CUPTI 13.0 begins: not when it is loaded, but when a profiler subscribes or enables an activity. */
+#include <dlfcn.h>
+
+static int attach(void)
+{
+	return !dlsym(dlopen("libcuda.so.1", RTLD_NOW), "cuDeviceGet");
+}
+
+int cuptiSubscribe(void)
+{
+	return attach();
+}
+
+int cuptiActivityEnable(void)
+{
+	return attach();
+}
+
+/* CUPTI_ERROR_MAX_LIMIT_REACHED: no record is left. */
+int cuptiActivityGetNextRecord(void)
+{
+	return 12;
+}
