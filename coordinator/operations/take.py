@@ -114,6 +114,10 @@ def plan_take(request: TakeRequest, executor: Executor) -> TakePlan:
         executor.raise_take_failure(done, snapshot="")
         repository_refusals = executor.repository_findings()
     plans = {name: done.results(take_messages.PLAN)[name] for name in participant_names(executor.nodes)}
+    if any("planned_copy" in plan for plan in plans.values()):
+        from cw_snapshot.coordinator.operations.on_nodes.planned_copies import add_up_copies
+
+        plans = add_up_copies(plans)
     all_findings = {name: plan["findings"] for name, plan in plans.items()}
     ends = {name: plan.get("outside_ends", []) for name, plan in plans.items()}
     findings = executor.filter_findings(request.job, all_findings, ends)

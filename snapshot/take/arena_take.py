@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.gpu import arenas
+from cw_snapshot.snapshot.gpu import arenas, host_memory
 from cw_snapshot.snapshot.gpu.arenas import Arena
 from cw_snapshot.snapshot.gpu.backend import DriverFeature, GpuBackend
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
@@ -71,6 +71,8 @@ class ArenaTreeTake(GpuTreeTake):
         if self._arenas:
             ns_pids = (process["pid"] for process in self._driver_threads)
             self._ns_pids = dict(zip(map(int, self._driver.pids), ns_pids, strict=True))
+            work, _ = self.claim()
+            host_memory.note_copy(work.path, fds=arenas.descriptors(self._arenas))
             self._driver.pin(self._copy_limit)
             self._pinned_bytes = self.bytes_by_gpu
             self._reserve_host_memory()  # those bytes count in our cgroups' usage now

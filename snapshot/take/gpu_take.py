@@ -111,7 +111,7 @@ class GpuTreeTake(TreeTake):
     """The GPUs that the job may open, with only the job's own memory counted as used."""
     arena_gpus = 0
     """How many GPUs' memory goes to arenas (arena_take.py); 0 if it goes into the job's processes."""
-    _cuda_processes = 0
+    _cuda_pids: Sequence[int] = ()
     _is_forced_to_fit = False
     """Preflight has found too little host memory. If the take goes on, `--force` has overridden that."""
     _network_needs = NetworkNeeds()
@@ -185,7 +185,7 @@ class GpuTreeTake(TreeTake):
                 [gpu for gpu in gpus if gpu.uuid], contexts, cuda_pids
             )
             self.gpu_bytes = sum(gpu.used for gpu in self._job_gpus)
-            self._cuda_processes = len(cuda_pids)
+            self._cuda_pids = cuda_pids
 
             self._network_needs, warnings = with_communicators(
                 needs, cuda_pids, self._job_gpus, self._root_dir
@@ -204,12 +204,21 @@ class GpuTreeTake(TreeTake):
 
     def count_gpus(self, job: TreeSize) -> TreeSize:
         """Return a tree's size with what :meth:`preflight` has found out about its GPU memory."""
-        return replace(job, gpu_processes=self._cuda_processes, arena_gpus=self.arena_gpus)
+        return replace(job, gpu_processes=len(self._cuda_pids), arena_gpus=self.arena_gpus)
 
     @property
     def bytes_by_gpu(self) -> dict[str, int]:
         """The job's memory on each of its GPUs, by UUID. Known after :meth:`preflight`."""
         return {gpu.uuid: gpu.used for gpu in self._job_gpus}
+
+    def planned_copy(self) -> host_memory.PlannedCopy:
+        """Return what a take would reserve in host memory. Known after :meth:`preflight`."""
+        return host_memory.planned_copy(self._job_gpus, self._charged_pids, arenas=self.arena_gpus > 0)
+
+    @property
+    def _charged_pids(self) -> Sequence[int]:
+        """The processes in whose cgroups the copy of GPU memory counts."""
+        return [os.getpid()] if self.arena_gpus else list(map(int, self._driver.pids)) or self._cuda_pids
 
     def gpu_requirements(self) -> MetadataParts:
         """Return what :meth:`preflight` has found out about the job's GPUs and RDMA devices, in the form of
@@ -266,12 +275,10 @@ class GpuTreeTake(TreeTake):
         if not any(gpu.used for gpu in gpus):
             host_memory.end_reservation(work.path)
             return None
-        arenas = self.arena_gpus > 0
-        charged_pids = [os.getpid()] if arenas else [int(pid) for pid in self._driver.pids]
-        balance = host_memory.reserve_for(work.path, gpus, charged_pids)
+        balance = host_memory.reserve_for(work.path, gpus, self._charged_pids)
         if balance.fits or self._is_forced_to_fit:
             return None
-        return gpu_findings.check_host_memory(balance, arenas=arenas)
+        return gpu_findings.check_host_memory(balance, arenas=self.arena_gpus > 0)
 
     def _without_pinned_bytes(self, gpus: Sequence[GpuDevice]) -> Sequence[GpuDevice]:
         """A hook for leaving out the GPU memory that has its place in host memory already."""
@@ -327,8 +334,10 @@ class GpuTreeTake(TreeTake):
     def hold(self) -> None:
         """Copy GPU memory into host memory, and close the job's GPU devices."""
         self._monitors.before_checkpoint()
-        self._driver.checkpoint(self._copy_limit)
         work, _ = self.claim()
+        if not self.arena_gpus:
+            host_memory.note_copy(work.path, pids=map(int, self._driver.pids))
+        self._driver.checkpoint(self._copy_limit)
         host_memory.end_reservation(work.path)
         processes = forks.wait_for_forked_children(self.tree)
         device_holders = self._driver.find(self._monitors.close_devices(processes))

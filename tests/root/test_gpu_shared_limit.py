@@ -6,12 +6,12 @@ import os
 from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
-from tempfile import NamedTemporaryFile
 
 import pytest
 
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.gpu import host_memory
 from cw_snapshot.snapshot.gpu.host_memory import GpuMemoryGrewError
 from cw_snapshot.snapshot.kernel import tree
 from cw_snapshot.snapshot.preflight.job.job_checks import PreflightRefusedError
@@ -70,12 +70,11 @@ def node(engine, monkeypatch):
     with ExitStack() as stack:
         group = stack.enter_context(control_group("memory"))
         device = stack.enter_context(fake_gpu.device(Path(f"/dev/nvidia-cw-limit-{os.getpid()}")))
-        for job in JOBS:
-            memory = stack.enter_context(NamedTemporaryFile(dir="/dev/shm", prefix="cw-test-gpu-"))
-            os.posix_fallocate(memory.fileno(), 0, GPU_MIB * MIB)
+        memory = stack.enter_context(fake_gpu.outside_memory(len(JOBS), GPU_MIB * MIB))
+        for number, job in enumerate(JOBS):
             command = [
                 "env",
-                f"FAKE_CUDA_MEMORY={memory.name}",
+                f"FAKE_CUDA_MEMORY={memory}/{number}",
                 fakes["job"],
                 device,
                 str(GPU_MIB << 10),
@@ -96,6 +95,18 @@ def test_two_copies_that_fit_only_alone_are_not_made_at_once(node):
     with pytest.raises(PreflightRefusedError, match="not touched") as refused:
         node.prepared("b")
     assert f"for 2 trees in {node.group}" in refused.value.evidence[0]
+    first.abort()
+    node.assert_unharmed()
+
+
+def test_a_copy_that_is_under_way_counts_once(node, monkeypatch):
+    limit_memory(node.group, memory_used(node.group) + GPU_MIB * MIB * 11 // 4)
+    first = node.prepared("a")
+    first.lock()
+    # The neighbour asks when all has arrived, and the first take has yet to end its reservation.
+    monkeypatch.setattr(host_memory, "end_reservation", lambda _: None)
+    first.hold()
+    node.prepared("b").abort()
     first.abort()
     node.assert_unharmed()
 

@@ -22,7 +22,7 @@ from tests.support.lab.slurm_site import slurm_site
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow]
 SCRIPT = """#SBATCH --nodes=2 --ntasks-per-node=2 --gres=gpu:1
 export MASTER_ADDR=$(scontrol show hostnames | head -n 1) MASTER_PORT=29500 WORLD_SIZE=4 NCCL_SOCKET_IFNAME=eth0
-srun sh -c 'RANK=$SLURM_PROCID LOCAL_RANK=$SLURM_LOCALID exec "$@"' task {python} nccl_torch.py {options}
+srun sh -c 'RANK=$SLURM_PROCID LOCAL_RANK=$SLURM_LOCALID FAKE_CUDA_MEMORY={memory}/$SLURM_PROCID exec "$@"' task {python} nccl_torch.py {options}
 """
 
 
@@ -58,12 +58,15 @@ def test_it_is_preempted_and_then_loses_a_node(site, cuda_torch):
         )
         assert site.slurm.state(job) == "RUNNING"
 
-    with fake_gpu.device(Path(f"/dev/nvidia-cw-slurm-{os.getpid()}")) as device:
+    with (
+        fake_gpu.device(Path(f"/dev/nvidia-cw-slurm-{os.getpid()}")) as device,
+        fake_gpu.outside_memory(4, fake_gpu.KIB << 10) as memory,
+    ):
         device.chmod(0o666)
         python = shlex.join(map(str, python_with({**cuda_torch, "FAKE_CUDA_DEVICE": str(device)})))
         for folder in (Path(sys.prefix), Path(cuda_torch["PYTHONPATH"])):
             python = python.replace(str(folder), str(site.share(folder)))
-        job = site.submit(SCRIPT.format(python=python, options="--out out --slow-while slow"))
+        job = site.submit(SCRIPT.format(python=python, memory=memory, options="--out out --slow-while slow"))
         wait_steps()
         urgent = site.preempt("n1")
         site.restart(job)
@@ -80,7 +83,8 @@ def test_it_is_preempted_and_then_loses_a_node(site, cuda_torch):
         assert "from the top" not in site.output(job)
         steps = by_step(site.home / "out")[0]["final"]
         reference = site.submit(
-            SCRIPT.format(python=python, options=f"--out reference --steps {steps}"), "--snapshot=off"
+            SCRIPT.format(python=python, memory=memory, options=f"--out reference --steps {steps}"),
+            "--snapshot=off",
         )
         assert site.finish(reference) == ("COMPLETED", "0:0")
     assert by_step(site.home / "out") == by_step(site.home / "reference")

@@ -91,6 +91,11 @@ class HollowTake:
     def count_gpus(self, size: TreeSize) -> TreeSize:
         return replace(size, gpu_bytes=self.gpu_bytes, gpu_processes=RANKS)
 
+    def planned_copy(self) -> dict[str, object]:
+        room = {"the machine": 2 * self.gpu_bytes}
+        copy = {"boot": str(self.tree.node.number), "available": room, "own_bytes": self.bytes_by_gpu}
+        return copy | {"whole_bytes": {}, "arenas": False}
+
     def lock(self) -> None:
         self.times = GpuPauseTimes(time.monotonic())
 

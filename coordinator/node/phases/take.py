@@ -17,7 +17,7 @@ import logging
 from dataclasses import asdict, replace
 from datetime import timedelta
 from itertools import pairwise
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.jobs import pod_refusals, slurm_refusals
@@ -82,6 +82,9 @@ from cw_snapshot.snapshot.preflight.restorability import NEEDS_NODE
 from cw_snapshot.snapshot.take.tree_take import TreeTake
 from cw_snapshot.snapshot.tree_metadata import as_tree_metadata
 from cw_snapshot.storage.format.manifest import ManifestRef
+
+if TYPE_CHECKING:
+    from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
 
 _log = logging.getLogger(__name__)
 
@@ -267,7 +270,10 @@ class TakeParticipant(Participant):
             )
         if self._request.collapse:
             self.report.collapsing = predictor.planned_collapse(tree_take.tree, predicted)
-        return {**self.report.to_json(), "outside_ends": outside_ends(self.report.findings)}
+        plan: TreeReportJson = {**self.report.to_json(), "outside_ends": outside_ends(self.report.findings)}
+        if tree_take.gpu_bytes:
+            plan["planned_copy"] = dict(cast("GpuTreeTake", tree_take).planned_copy())
+        return plan
 
     def _preflight(self) -> PreflightResult:
         """Inspect the tree and refuse what can't be taken, before anything is stopped."""

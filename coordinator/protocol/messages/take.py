@@ -76,6 +76,8 @@ class TreeReportJson(OutsideEnds):
     durable_seconds: float
     stopped_job: bool
     communicators: NotRequired[str | None]
+    planned_copy: NotRequired[dict[str, Any]]
+    """A `PlannedCopy`, in the dry run of a tree with GPU memory."""
 
 
 class PreflightResult(OutsideEnds):

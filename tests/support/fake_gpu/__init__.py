@@ -66,6 +66,19 @@ def device(path: Path) -> Iterator[Path]:
         path.unlink()
 
 
+@contextmanager
+def outside_memory(ranks: int, size: int) -> Iterator[Path]:
+    """A folder with a file for each rank's FAKE_CUDA_MEMORY. It counts in our cgroup, not in the job's."""
+    with TemporaryDirectory(prefix="cw-test-gpu-", dir="/dev/shm") as name:
+        folder = Path(name)
+        folder.chmod(0o755)
+        for rank in range(ranks):
+            with (folder / str(rank)).open("wb") as file:
+                os.fchmod(file.fileno(), 0o666)
+                os.posix_fallocate(file.fileno(), 0, size)
+        yield folder
+
+
 def uuid(number: int) -> str:
     """Of the GPU whose file is /dev/nvidiaN."""
     return f"GPU-00000000-0000-0000-0000-{number + 1:012x}"
