@@ -7,13 +7,18 @@ from __future__ import annotations
 
 import json
 import shutil
+import signal
+import sys
 
 import pytest
 
+from tests.support import fake_gpu, gpu_twins, real_nccl
+from tests.support.gpu_twins import GpuTwinFiles
 from tests.support.kubernetes import images
 from tests.support.kubernetes.cluster import NODES, until
-from tests.support.kubernetes.deployment import name_of, on_node
+from tests.support.kubernetes.deployment import host_folders, name_of, on_node
 from tests.support.kubernetes.disruptions import dead
+from tests.support.kubernetes.pods import APART
 from tests.support.kubernetes.twin_steps import TwinSteps
 
 pytestmark = [pytest.mark.slow, pytest.mark.root]
@@ -96,3 +101,67 @@ def test_a_resumed_job_that_deletes_a_checkpoint_twice_costs_no_retry(site, labe
         prove()
         assert ours.finish() == twin.finish() is not None
     assert "repeated the work" in ours.team.events("StartedAnew")
+
+
+@pytest.fixture
+def gpus(site):
+    """Give each node GPUs, and its agent the stand-in driver."""
+    cluster = site.cluster
+    cluster.offer_gpus()
+    folder = site.repository.with_name("gpus")  # the agents mount no other shared folder
+    variables = fake_gpu.Machine(folder, 1).environment
+    set_variables = ("set", "env", "-n", "cw-snapshot", "daemonset/agent")
+    cluster.kubectl(*set_variables, *(f"{name}={value}" for name, value in variables.items()))
+    try:
+        site.wait_until_whole()
+        yield
+    finally:
+        cluster.kubectl(*set_variables, *(f"{name}-" for name in variables))
+        site.wait_until_whole()
+        shutil.rmtree(folder)
+
+
+def submit_gpu_job(team, labels) -> GpuTwinFiles:
+    """`gpu_twin.py` in two pods."""
+    team.cluster.kubectl("label", "namespace", team.name, "pod-security.kubernetes.io/enforce-")
+    gpu_twins.install(team.data)
+    rank = f"{sys.executable} gpu_twin.py"
+    script = f"cd /data; first=$((2 * JOB_COMPLETION_INDEX)); {rank} $((first + 1)) & exec {rank} $first"
+    template = team.template(2, script.replace("$(", "$$("))  # Kubernetes expands $(NAME) itself
+    template["metadata"]["labels"] |= labels
+    pod = template["spec"]
+    (container,) = pod["containers"]
+    volumes, mounts = host_folders(images.AGENT_MOUNTS)
+    # Without a device plugin, a pod may open only such devices as this one.
+    pod["volumes"] += [*volumes, {"name": "gpu", "hostPath": {"path": "/dev/full"}}]
+    pod["affinity"] = APART
+    container["volumeMounts"] += [*mounts, {"name": "gpu", "mountPath": "/dev/nvidia0"}]
+    container["resources"] = {"limits": {"nvidia.com/gpu": 2}}
+    variables = {**real_nccl.VARIABLES, "LD_LIBRARY_PATH": "/data", "FAKE_CUDA_DEVICE": "/dev/nvidia0"}
+    container["env"] += [{"name": name, "value": value} for name, value in variables.items()]
+    team.submit("job", template, 2)
+    return GpuTwinFiles(team.data)
+
+
+@real_nccl.needed
+@pytest.mark.skipif(bool(images.RELEASED), reason="the pods get Python as the agents get this checkout")
+@pytest.mark.usefixtures("gpus")
+def test_a_gpu_jobs_network_gpu_memory_and_signals_are_those_of_its_twin(site, labelled) -> None:
+    teams = [labelled("gpus"), labelled("gpus")]
+    ours, twin = map(submit_gpu_job, teams, ({}, {"cw-snapshot/protect": "false"}))
+    for job in (ours, twin):
+        job.wait_for(2)
+    teams[0].wait_for_adoption()
+    on_node(site.cluster, NODES[0], "take", f"{teams[0].name}.{teams[0].records()[0]['run']['name']}")
+    ours.wait_for(2)
+    for team in teams:
+        team.suspend("job", True)
+    until("all pods have ended", lambda: not any(team.all_pods() for team in teams), 120)
+    assert twin.signals == [[signal.SIGTERM], []] * 2
+    ours.assert_no_worse_than(twin)
+
+    teams[0].suspend("job", False)
+    ours.wait_for(2)
+    assert len(ours.of_steps("start")) == 4, "each rank has started once"
+    ours.assert_no_worse_than(twin)
+    assert ours.networks == twin.networks == {"Socket"}

@@ -23,7 +23,7 @@ from tests.support.rdma_fabric import Fabric, Nic
 
 DEVICES = {"n1": "mlx5_0 mlx5_1", "n2": "mlx5_0 mlx5_1", "n3": "ibp9s0 ibp7s0", "n4": "mlx5_0"}
 DEVICE_FILE = "/dev/infiniband/uverbs0"
-_SHOW_DEVICES = """set -e
+SHOW_DEVICES = """set -e
 sysfs=$1 own=$2
 mount -t tmpfs lab "$own"
 cp -ax /dev "$own/dev"
@@ -69,7 +69,7 @@ def connect(
         fabric.bind(name, namespaces.FOLDER / node.namespace)
         agent = agents.agent_pid(lab.folder, node)
         assert procfs.namespace(agent, "mnt") != procfs.namespace(os.getpid(), "mnt")
-        inside = ["nsenter", f"--mount=/proc/{agent}/ns/mnt", "sh", "-c", _SHOW_DEVICES, "sh"]
+        inside = ["nsenter", f"--mount=/proc/{agent}/ns/mnt", "sh", "-c", SHOW_DEVICES, "sh"]
         subprocess.run([*inside, fabric.sysfs(name), own], check=True)
     return fabric, {
         **fabric.env(""),

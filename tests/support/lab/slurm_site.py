@@ -93,7 +93,7 @@ class SlurmSite:
         enter = {node: self.site.enter(node) for node in self.nodes}
         self.slurm = Slurm(folder / "slurm", "cgroup", 120, workers, gpus=True, enter=enter, accounting=True)
         stack.callback(self.slurm.end)
-        stack.callback(self._end_jobs)
+        stack.callback(self.end_jobs)
         # Users may not reach the checkout.
         self.python = self.share(Path(sys.prefix)) / "bin/python"
         shutil.copytree(native_dir(), folder / "native")
@@ -256,7 +256,7 @@ class SlurmSite:
     def signal_unit(self, machine: str, unit: str, number: int) -> None:
         os.kill(int((self.site.folder / machine / f"{unit}.pid").read_text()), number)
 
-    def _end_jobs(self) -> None:
+    def end_jobs(self) -> None:
         for user in (USER, OTHER_USER, "root"):
             self.slurm.run("scancel", f"--user={user}", check=False)
         with suppress(AssertionError):
@@ -270,7 +270,7 @@ class SlurmSite:
             self.type("systemctl enable --now cw-snapshot-agent", node)
             self.slurm.revive(node)
         self.type("systemctl enable --now cw-snapshot-policy")
-        self._end_jobs()
+        self.end_jobs()
         self.plug(True)
         self.write_policy()
         self.new_home()

@@ -1,0 +1,158 @@
+"""A GPU job under `gpu: true` fares no worse than its twin with `--snapshot=off` (P15).
+
+Slurm and NCCL are real. CUDA and InfiniBand are stand-ins.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from cw_snapshot.lab import namespaces
+from cw_snapshot.snapshot.kernel import cgroups
+from tests.support import fake_gpu, gpu_twins, real_nccl
+from tests.support.engine import COMMAND
+from tests.support.gpu_twins import GpuTwinFiles
+from tests.support.groups import limit_memory, memory_used, oom_kills
+from tests.support.lab.nccl_rdma import DEVICE_FILE, SHOW_DEVICES
+from tests.support.lab.slurm_site import ENDED, USER, SlurmSite, slurm_site
+from tests.support.rdma_fabric import Fabric
+
+pytestmark = [pytest.mark.root, pytest.mark.lab, real_nccl.needed]
+MIB = 1 << 20
+
+
+@dataclass(frozen=True)
+class GpuFleet:
+    site: SlurmSite
+    machine: fake_gpu.Machine
+    fabric: Fabric
+    device: Path
+
+
+@pytest.fixture(scope="module")
+def shared_fleet() -> Iterator[GpuFleet]:
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(TemporaryDirectory(prefix="cw-test-gpus-", dir="/var/tmp")))
+        machine = fake_gpu.Machine(folder, 1)
+        folder.chmod(0o755)
+        device = stack.enter_context(fake_gpu.device(Path(f"/dev/nvidia-cw-twins-{os.getpid()}")))
+        device.chmod(0o666)
+        path = f"{folder}:{COMMAND.parent}:/usr/sbin:/usr/bin"
+        site = stack.enter_context(slurm_site(2, **machine.environment | {"PATH": path}))
+        fabric = Fabric(folder / "fabric", hosts=site.nodes, rails=1, link="ib")
+        (folder / "own").mkdir()
+        for node in site.nodes:
+            fabric.bind(node, namespaces.FOLDER / site.lab.node(node).namespace)
+            show = ["sh", "-c", SHOW_DEVICES, "sh", fabric.sysfs(node), folder / "own"]
+            subprocess.run([*site.site.enter(node), *show], check=True)
+            site.type(f"chmod 666 {DEVICE_FILE}", node)
+        site.write_policy(gpu=True)
+        yield GpuFleet(site, machine, fabric, device)
+
+
+@pytest.fixture
+def fleet(shared_fleet: GpuFleet) -> Iterator[GpuFleet]:
+    yield shared_fleet
+    shared_fleet.site.print_logs()
+    shared_fleet.site.end_jobs()
+    shared_fleet.machine.show()
+
+
+class GpuJob(GpuTwinFiles):
+    """`gpu_twin.py` on both nodes, in a folder of its own."""
+
+    def submit(self, fleet: GpuFleet, *options: str) -> str:
+        self.folder.mkdir()
+        shutil.chown(self.folder, USER)
+        gpu_twins.install(self.folder)
+        variables = {**real_nccl.VARIABLES, **fleet.fabric.env(""), "RDMA_FABRIC_DEVICE_FILE": DEVICE_FILE}
+        variables |= {"FAKE_CUDA_DEVICE": str(fleet.device), "NCCL_SOCKET_IFNAME": "eth0"}
+        variables["LD_LIBRARY_PATH"] = f"{self.folder}:{variables['LD_LIBRARY_PATH']}"
+        exports = " ".join(f"{name}='{value}'" for name, value in variables.items())
+        script = f"export {exports}\ncd {self.folder}\nsrun sh -c 'exec python3 gpu_twin.py $SLURM_PROCID'"
+        return fleet.site.submit(script, "--nodes=2", "--ntasks-per-node=2", "--gres=gpu:1", *options)
+
+    def assert_sums_over_rdma(self, fleet: GpuFleet) -> None:
+        self.wait_for(1)
+        writes = fleet.fabric.get("*/*", "writes_imm")
+        self.wait_for(3)
+        assert fleet.fabric.get("*/*", "writes_imm") > writes
+        assert "Socket" not in self.networks
+
+
+def signal_and_preempt(site: SlurmSite, job: GpuJob, number: str) -> None:
+    site.slurm.run("scancel", "--signal=USR1", number)
+    site.wait("all ranks have it", lambda: all(job.signals))
+    urgent = site.preempt("n1")
+    site.wait("the urgent job runs", lambda: site.slurm.state(urgent) == "RUNNING")
+    site.slurm.run("scancel", urgent)
+
+
+def test_network_gpu_memory_and_signals_are_those_of_the_twin(fleet: GpuFleet) -> None:
+    site = fleet.site
+    twin, ours = (GpuJob(site.home / name) for name in ("twin", "ours"))
+    number = twin.submit(fleet, "--snapshot=off")
+    twin.assert_sums_over_rdma(fleet)
+    signal_and_preempt(site, twin, number)
+    site.slurm.run("scancel", number)
+    assert twin.networks == {"IB"}
+    assert twin.signals == [[signal.SIGUSR1, signal.SIGTERM]] * 4
+
+    number = ours.submit(fleet)
+    ours.assert_sums_over_rdma(fleet)
+    site.take(f"{number}.0")
+    ours.assert_sums_over_rdma(fleet)
+    signal_and_preempt(site, ours, number)
+    ours.assert_no_worse_than(twin)
+
+    site.restart(number)
+    ours.assert_sums_over_rdma(fleet)
+    (ours.folder / "end").touch()
+    assert site.finish(number) == ("COMPLETED", "0:0")
+    assert len(ours.of_steps("start")) == 4, "each rank has started once"
+    ours.assert_no_worse_than(twin)
+    assert not fleet.fabric.violations()
+
+
+@pytest.mark.slow
+def test_tasks_whose_gpu_memory_fits_only_alone_are_refused_and_run_on(fleet: GpuFleet) -> None:
+    site = fleet.site
+    tasks, gpu_mib = 3, 96
+    with fake_gpu.outside_memory(tasks, gpu_mib * MIB) as memory:
+        program = f"{fleet.machine.fakes['job']} {fleet.device} {gpu_mib << 10} 500000"
+        task = f"RANK=$SLURM_PROCID FAKE_CUDA_MEMORY={memory}/$SLURM_PROCID exec {program}"
+        number = site.submit(f"srun sh -c '{task}'", "--nodes=1", f"--ntasks={tasks}", "--gres=gpu:1")
+
+        def all_go_on() -> None:
+            def counts() -> list[int]:
+                firsts = [line.split()[0] for line in site.output(number).splitlines()]
+                return [firsts.count(str(rank)) for rank in range(tasks)]
+
+            before = counts()
+            site.wait("all tasks go on", lambda: all(map(int.__gt__, counts(), before)))
+
+        all_go_on()
+        pids = list(map(int, subprocess.check_output(["pidof", fleet.machine.fakes["job"]]).split()))
+        fleet.machine.show({0: tasks * gpu_mib}, apps=[(0, pid, gpu_mib) for pid in pids])
+        (group,) = (folder for folder in cgroups.folders(pids, "memory") if folder.name == f"job_{number}")
+        assert memory_used(group) < gpu_mib * MIB
+        limit_memory(group, memory_used(group) + (tasks - 1) * gpu_mib * MIB)
+
+        take = f"cw-snapshot take {site.wait_adopted(f'{number}.0')} --max-pause 120s --json"
+        for command in (f"{take} --plan", take):
+            answer = site.type(f"{command} || [ $? = 3 ]")
+            assert "does not fit into the host memory" in answer
+            assert f"trees in {group}" in json.dumps(json.loads(answer))
+        all_go_on()
+        assert oom_kills(group) == 0 and site.slurm.state(number) not in ENDED
