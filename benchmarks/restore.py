@@ -48,7 +48,7 @@ class Job:
 
 
 JOBS = (
-    Job("large", 2, 4096, 1.0, 1.15, 1.4),
+    Job("large", 2, 4096, 1.0, 1.1, 1.4),
     Job("1rank", 1, 4096),
     Job("small", 2, 512, agent_goal=1.7),
 )
@@ -112,7 +112,9 @@ def one_node() -> Iterator[Lab]:
         labs.down(name)
 
 
-def measure(e: Engine, rounds: int, job: Job, lab: Lab | None, account: CpuAccount) -> list[Sample]:
+def measure(
+    e: Engine, rounds: int, job: Job, lab: Lab | None, account: CpuAccount, compression: str
+) -> list[Sample]:
     """Seconds of ours and of the peer, for each round.
 
     Both restore the same snapshot, the peer as it was exported, so the same rest of a step is before both.
@@ -132,7 +134,7 @@ def measure(e: Engine, rounds: int, job: Job, lab: Lab | None, account: CpuAccou
     words = [*command, "--steps", "1000000", "--width", str(job.width), "--times"]
     e.job("ddp", words, "--nproc-per-node", str(job.ranks), *where)
     eventually("it trains", lambda: len(losses(out).get(0, [])) > 3)
-    e.ok("take", "ddp", "--max-pause", "60s")
+    e.ok("take", "ddp", "--max-pause", "60s", "--compression", compression)
     stop()
     exported = e.ok("repo", "export", "latest:ddp", e.folder / "plain", "--json").json["folders"]
     (images,) = exported.values()
@@ -196,6 +198,9 @@ def main() -> int:
     parser.add_argument("--job", action="append", choices=names, help="only this job; may be repeated")
     parser.add_argument("--rounds", type=int, help="restores of each job, after one that is discarded (3)")
     parser.add_argument("--only", choices=WAYS, help="only restores by the command itself, or by an agent")
+    parser.add_argument(
+        "--compression", default="auto", help="of the take; `fast` is like a save to the cache"
+    )
     options = parser.parse_args()
     rounds = options.rounds or (1 if options.quick else 3)
     report = Report("restore")
@@ -205,7 +210,7 @@ def main() -> int:
                 continue
             node = one_node() if way == "agent" else nullcontext()
             with cpu_account() as account, engine() as e, node as lab:
-                samples = measure(e, rounds, job, lab, account)
+                samples = measure(e, rounds, job, lab, account, options.compression)
             report.samples += samples
             report.rows += rows_of(job, samples)
     return report.finish(options.json)

@@ -127,8 +127,12 @@ static enum codec choose(struct cw_encoder *encoder, const uint8_t *sample, enum
 {
 	double second, last, whole;
 
-	if (effort == LEAST)
+	if (effort == LEAST) {
+		/* Tensors have no repeats, and that test takes a fifth of the time. */
+		if (ratio(encoder, REPEATS, sample, SAMPLE) == 1)
+			return RAW;
 		return ratio(encoder, QUICK, sample, SAMPLE) <= NON_NUMERIC_RATIO ? ZSTD : RAW;
+	}
 	/* Exponents are in the highest byte: the last of four, and in half precision also the second. */
 	second = plane_ratio(encoder, sample, 1, 4);
 	last = plane_ratio(encoder, sample, 3, 4);

@@ -28,14 +28,18 @@ class Compression(StrEnum):
     AUTO = "auto"
     SMALL = "small"
 
-    def effort(self, *, uploads_wait: bool) -> CompressionEffort:
+    def effort(self, *, uploads_wait: bool, has_deadline: bool = False) -> CompressionEffort:
         """Return how hard to compress the next chunks under this setting.
 
         :param uploads_wait: whether full packs are queued for upload. The store is then the bottleneck, so
             `auto` spends the idle CPU time on compressing harder.
+        :param has_deadline: only the time until the packs are written counts, as in a save to a node's cache.
+            `auto` then compresses tensors only while that shortens the time.
         """
         if self is Compression.FAST:
             return CompressionEffort.LEAST
+        if self is Compression.AUTO and has_deadline:
+            return CompressionEffort.USUAL if uploads_wait else CompressionEffort.LEAST
         if uploads_wait or self is Compression.SMALL:
             return CompressionEffort.MOST
         return CompressionEffort.USUAL

@@ -6,11 +6,10 @@ import math
 from dataclasses import dataclass
 from functools import partial
 
-import numpy as np
-
 from cw_snapshot.storage.errors import MemoryBudgetError
 from cw_snapshot.storage.format.chunker import ChunkerParams
 from cw_snapshot.storage.format.packs import pack_capacity
+from cw_snapshot.storage.pages import page_buffer
 from cw_snapshot.storage.pipeline import BufferPool, PipelineMonitor
 from cw_snapshot.storage.write.batches import BatchBuffer, Buffer
 
@@ -91,9 +90,7 @@ class WriterBuffers:
         self._pack_bytes = pack_bytes
         counts = self._divide(memory)
         self.batches = BufferPool(monitor, partial(BatchBuffer, sizes.read_unit, params), counts.batches)
-        self.packs: BufferPool[Buffer] = BufferPool(
-            monitor, lambda: np.empty(pack_bytes, np.uint8), counts.packs
-        )
+        self.packs: BufferPool[Buffer] = BufferPool(monitor, partial(page_buffer, pack_bytes), counts.packs)
 
     @property
     def capacity_bytes(self) -> int:

@@ -126,6 +126,7 @@ class StreamWriter:
         sizes: WriterSizes | None = None,
         restorable: bool = True,
         folder: str = "",
+        has_deadline: bool = False,
     ) -> None:
         """Start the threads that compress and upload.
 
@@ -139,12 +140,13 @@ class StreamWriter:
         :param restorable: whether this process may itself be taken and restored. `PackUploader` then encrypts
             each full pack anew.
         :param folder: the folder below `packs/` into which all packs must go; empty for any.
+        :param has_deadline: see `Compression.effort`.
         :raises MemoryBudgetError: `memory` is too small.
         """
         self._monitor = monitor
         self._repository = repository
         self._broker = broker
-        self._compression = compression
+        self._effort = partial(compression.effort, has_deadline=has_deadline)
         self._progress = progress
 
         sizes = sizes or WriterSizes()
@@ -335,7 +337,7 @@ class StreamWriter:
         if len(claims) != len(ids):
             raise ValueError(f"{len(claims)} answers came for {len(ids)} claimed chunks")
         new_chunks = chunks.select(_flags_of(claims, Claim.YOURS))
-        compressor.compress(new_chunks, self._compression.effort(uploads_wait=self._uploader.backlogged))
+        compressor.compress(new_chunks, self._effort(uploads_wait=self._uploader.backlogged))
 
         self._add_stats(_stats_of(extents, chunks, new_chunks, claims))
 

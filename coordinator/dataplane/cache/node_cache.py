@@ -215,8 +215,11 @@ class CacheEntry:
             return False
         return True
 
-    def put(self, name: str, data: Bytes) -> None:
-        """Add a repository object, such as a pack, to this entry. Call it within :meth:`in_use`."""
+    def put(self, name: str, data: Bytes, *, directly: bool = False) -> None:
+        """Add a repository object, such as a pack, to this entry. Call it within :meth:`in_use`.
+
+        :param directly: bypass the page cache where possible, and so wait for the disk.
+        """
         target = self.path(name)
         temporary = self.folder / f".{secrets.token_hex(8)}"
         try:
@@ -224,7 +227,13 @@ class CacheEntry:
                 with flocked(self._cache.folder, fcntl.LOCK_EX):  # `in_use` has checked who can write it
                     self._cache.reserve(len(data))
                     file.truncate(len(data))  # from now on, a count of the files includes its full size
-                file.write(data)
+                written = 0
+                if directly:
+                    # Late: commands that touch no pages import this module too.
+                    from cw_snapshot.coordinator.dataplane.cache.direct_write import write_whole_pages
+
+                    written = write_whole_pages(file.fileno(), data)
+                file.write(memoryview(data)[written:])
             # Under the lock, because a count of the files during the rename could miss both names.
             with flocked(self._cache.folder, fcntl.LOCK_EX):
                 temporary.replace(target)

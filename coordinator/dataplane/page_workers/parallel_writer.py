@@ -57,6 +57,9 @@ from cw_snapshot.storage.pages import Run
 from cw_snapshot.storage.write.stats import WriteStats
 from cw_snapshot.storage.write.stream_writer import WriterSizes, large_pack_target
 
+_MOST_THREADS_OF_A_SAVE = 16
+"""The stopped job leaves all cores to the workers. Each holds its GIL for about a twentieth of its CPU time."""
+
 
 class ParallelWriter(MemorySharingWriter):
     """A `TreeWriter` that stores each large stream in a worker process. The workers and this process divide
@@ -80,6 +83,8 @@ class ParallelWriter(MemorySharingWriter):
         restorable: bool = True,
         repeats: UploadRepeats | None = None,
     ) -> None:
+        self.is_save = False
+        """Whether the job leaves once it is stored. Workers that write to the cache then hurry."""
         self._repeats = repeats
         self._settings = settings
         self._report = progress
@@ -206,7 +211,9 @@ class ParallelWriter(MemorySharingWriter):
             self._config,
             cache_backend.entry if cache_backend and not cache_backend.troubles else None,
             settings.compression,
-            threads=min(MOST_THREADS, settings.threads // workers),
+            threads=min(
+                _MOST_THREADS_OF_A_SAVE if self.is_save else MOST_THREADS, settings.threads // workers
+            ),
             uploads=uploads.most,
             memory=self._limit,
             first_uploads=uploads.first,
@@ -214,6 +221,7 @@ class ParallelWriter(MemorySharingWriter):
             pack_target=pack_target,
             folder=self.folder,
             may_repeat=self._repeats is not None,
+            is_save=self.is_save,
         )
 
     def _handle(

@@ -37,6 +37,11 @@ from cw_snapshot.storage.write.batches import StoredStream
 from cw_snapshot.storage.write.stats import WriteStats
 from cw_snapshot.storage.write.stream_writer import StreamWriter, WriterSizes
 
+_MOST_DIRECT_WRITES = 4
+"""How many packs of a save one worker writes past the page cache at once. That keeps a disk busy. If more are
+ready, the disk is slower than the processors, and the page cache takes them for as long as it has room.
+"""
+
 
 class StoreStatus(NamedTuple):
     """A worker's regular report. The answer is a `WorkerShare`."""
@@ -114,6 +119,8 @@ class StoreTask:
     """The folder of the tree's packs, in a large repository."""
     may_repeat: bool = False
     """Whether the parent answers `RequestFailed`, with whether to repeat the request."""
+    is_save: bool = False
+    """Whether the job leaves once its pages are in the cache. They then get there in the least time."""
 
     def run(self, parent: ParentLink) -> tuple[StoredStream, WriteStats]:
         """Return how the pages were cut, and the final counts."""
@@ -126,8 +133,11 @@ class StoreTask:
         numa_nodes.run_on(numa_node)
 
         monitor = PipelineMonitor()
+        is_cached_save = self.is_save and self.cache is not None
+        # Half of the uploading threads stay free for the page cache.
+        direct_writes = min(_MOST_DIRECT_WRITES, (self.first_uploads or self.uploads) // 2)
         backend = (
-            _PackBackend(self.url, self.cache, parent)
+            _PackBackend(self.url, self.cache, parent, direct_writes if is_cached_save else 0)
             if self.cache
             else open_backend(self.url, known_to_work=True)
         )
@@ -150,6 +160,7 @@ class StoreTask:
             ),
             restorable=False,
             folder=self.folder,
+            has_deadline=is_cached_save,
         )
         writer.resize(0)  # until the parent has granted a share
 
@@ -217,8 +228,9 @@ class ParentBroker:
 class _PackBackend(ForwardingBackend):
     """Writes packs to the node's cache, and to the store once that has failed."""
 
-    def __init__(self, url: str, cache: CacheEntry, parent: ParentLink) -> None:
+    def __init__(self, url: str, cache: CacheEntry, parent: ParentLink, direct_writes: int = 0) -> None:
         super().__init__(url, known_to_work=True)
+        self._direct_writes = threading.Semaphore(direct_writes)
         self._cache = cache
         self._parent = parent
         self._uncached = threading.Event()
@@ -226,7 +238,7 @@ class _PackBackend(ForwardingBackend):
     def put(self, name: str, data: Bytes) -> None:
         if not self._uncached.is_set():
             try:
-                self._cache.put(name, data)
+                self._put_into_cache(name, data)
             except (OSError, CwError) as error:
                 self._uncached.set()
                 self._parent.tell(CacheFailed(error.message if isinstance(error, CwError) else str(error)))
@@ -234,3 +246,11 @@ class _PackBackend(ForwardingBackend):
                 self._parent.tell(PackCached(name, layout.content_digest(data), len(data)))
                 return
         super().put(name, data)
+
+    def _put_into_cache(self, name: str, data: Bytes) -> None:
+        directly = self._direct_writes.acquire(blocking=False)
+        try:
+            self._cache.put(name, data, directly=directly)
+        finally:
+            if directly:
+                self._direct_writes.release()

@@ -51,6 +51,7 @@ class TakeStorage:
     def begin(self, tree_take: TreeTake, spare_bytes: int) -> None:
         """Get ready to store a tree. Uploads may use the `spare_bytes` of memory that its shadows leave."""
         self.writer.allow_more(spare_bytes)
+        self.writer.is_save = self._request.stop
         self._upload = TreeUpload(tree_take, self.writer, self._context.settings.threads, self._request.tree)
 
     @property

@@ -18,3 +18,9 @@ def test_effort_follows_the_store(
 ) -> None:
     assert compression.effort(uploads_wait=False) is idle
     assert compression.effort(uploads_wait=True) is waiting
+
+
+def test_with_a_deadline_auto_compresses_tensors_only_while_the_store_is_slower() -> None:
+    efforts = [Compression.AUTO.effort(uploads_wait=wait, has_deadline=True) for wait in (False, True)]
+    assert efforts == [CompressionEffort.LEAST, CompressionEffort.USUAL]
+    assert Compression.SMALL.effort(uploads_wait=False, has_deadline=True) is CompressionEffort.MOST

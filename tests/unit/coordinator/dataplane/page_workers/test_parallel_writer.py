@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import ctypes
+import mmap
 import os
 import signal
 import subprocess
 import threading
+from contextlib import closing
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.cache.node_cache import NodeCache
+from cw_snapshot.coordinator.dataplane.cache.write_backend import WriteBehindBackend
 from cw_snapshot.coordinator.dataplane.page_workers.parallel_writer import ParallelWriter
 from cw_snapshot.coordinator.dataplane.page_workers.process import (
     PROCESS_BYTES,
@@ -23,9 +30,11 @@ from cw_snapshot.coordinator.dataplane.page_workers.store_task import StoreStatu
 from cw_snapshot.coordinator.node.phases import upload
 from cw_snapshot.snapshot.memory.shadows.shadow_pages import TakeStream
 from cw_snapshot.snapshot.memory.shadows.sources import FileBytes
+from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import StoreError
+from cw_snapshot.storage.pages import page_buffer
 from cw_snapshot.storage.read.reader import TreeReader
 from cw_snapshot.storage.write.broker import LocalBroker
 from cw_snapshot.storage.write.stats import WriteStats
@@ -150,3 +159,52 @@ def test_a_take_reports_the_worker_that_died_and_not_one_that_was_stopped(
     node = SimpleNamespace(stopped=True, streams=lambda: streams, shadow_loss_cause=lambda _: None)
     with pytest.raises(PageWorkerDiedError, match="second"):
         upload.TreeUpload(node, writer_for(repository), threads=2, tree=0).finish()
+
+
+def pages_in_page_cache(path: Path) -> int:
+    with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY) as mapped:
+        flags = ctypes.create_string_buffer(-(-len(mapped) // mmap.PAGESIZE))
+        start = ctypes.c_void_p(ctypes.addressof(ctypes.c_char.from_buffer(mapped)))
+        assert not ctypes.CDLL(None).mincore(start, ctypes.c_size_t(len(mapped)), flags)
+    return sum(flag & 1 for flag in flags.raw)
+
+
+@pytest.mark.parametrize("is_save", [True, False])
+def test_a_save_to_the_cache_spends_no_time_on_tensors_or_the_page_cache(
+    repository, tmp_path, is_save
+) -> None:
+    files = {
+        "weights": np.random.default_rng(0).standard_normal(MIB, np.float32).tobytes(),
+        "text": b"a b" * MIB,
+    }
+    with TemporaryDirectory(dir="/var/tmp") as folder:  # on a disk
+        entry = NodeCache(Path(folder), GIB).entry("job", "take")
+        with closing(WriteBehindBackend(repository.backend.location, entry, 2)) as behind:
+            cached_pages = {}
+            upload = behind.upload_cached
+
+            def note_and_upload(name: str, digest: str, size: int) -> None:
+                cached_pages[size] = pages_in_page_cache(entry.path(name))
+                upload(name, digest, size)
+
+            behind.upload_cached = note_and_upload
+            writer = writer_for(Repository(behind, repository.config))
+            writer.is_save = is_save
+            ref = store_files(writer, tmp_path, files)
+            behind.drain(lambda *_: None)
+        is_on_tmpfs = subprocess.check_output(["stat", "-fc%T", folder]) == b"tmpfs\n"
+    assert TreeReader(repository, ref).read_files(list(files)) == files
+    largest = max(cached_pages)
+    assert (largest > 4 * MIB) == is_save and writer.stats.stored_bytes < 5 * MIB
+    assert (cached_pages[largest] < 100) == (is_save and not is_on_tmpfs)
+
+
+def test_what_cannot_be_written_directly_is_written_all_the_same(tmp_path: Path) -> None:
+    entry = NodeCache(tmp_path, GIB).entry("job", "take")
+    name = layout.pack_name("a" * 64)
+    memory = page_buffer(MIB)
+    memory[:] = np.frombuffer(os.urandom(MIB), np.uint8)
+    with entry.in_use():
+        for part in (memory, memory[:-1], memory[1:], memory[:5]):
+            entry.put(name, part.data, directly=True)
+            assert entry.path(name).read_bytes() == part.tobytes()
