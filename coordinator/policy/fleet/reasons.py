@@ -142,6 +142,7 @@ KUBERNETES_TEXTS = _COMMON_TEXTS | {
     ),
     "elastic": ("its number of pods may change", "make minReplicas and maxReplicas equal"),
     "several-containers": ("several containers of a pod have GPUs", "start their work from one container"),
+    "other-gpus": ("its GPUs are AMD's, which can't be taken", "let it write checkpoints of its own"),
     "terminal": ("it has a terminal or an input", "leave out `tty` and `stdin`"),
     "probes": ("its probes would fail during a take or a restore", "remove the training container's probes"),
     "sandbox": ("its pods have a setting with which they can't be saved", "leave that setting out"),

@@ -56,6 +56,7 @@ spec:
     - name: is_left_alone
       expression: >-
         size(variables.with_gpus) > 1 || variables.main.?tty.orValue(false) || variables.main.?stdin.orValue(false) ||
+        variables.main.?resources.?limits[?'amd.com/gpu'].orValue('0') != '0' ||
         has(variables.main.livenessProbe) || has(variables.main.readinessProbe) || has(variables.main.startupProbe)
   # One mutation, so that a failure leaves no pod half wrapped.
   mutations:

@@ -22,6 +22,7 @@ JOB = "batch/v1/Job"
 PYTORCH_JOB = "kubeflow.org/v1/PyTorchJob"
 _OPT_OUT_VALUES = ("false", "off", "no", "0", "disabled")
 _GPU = re.compile(r"(nvidia|amd)\.com/(gpu|mig).*")
+_AMD_GPU = "amd.com/gpu"
 _OUR_WRAPPERS = re.compile("cw-standby|resume-or-run")
 _NATIVE_RUNTIME = re.compile("nvidia.*|amd|runc|crun")
 _TRAINER_NAMES = ("pytorch", "node", "trainer", "train", "training")
@@ -107,6 +108,10 @@ def why_left_alone(pod: Any) -> UnprotectedReason | None:
         return UnprotectedReason("other-owner", owner["kind"])
     if sum(gpus_in(container) > 0 for container in spec["containers"]) > 1:
         return UnprotectedReason("several-containers")
+    # No take supports them, and RCCL exports NCCL's names, which our library would wrap.
+    limits = (trainer.get("resources") or {}).get("limits") or {}
+    if _quantity(limits.get(_AMD_GPU, 0)):
+        return UnprotectedReason("other-gpus", _AMD_GPU)
     if trainer.get("tty") or trainer.get("stdin"):
         return UnprotectedReason("terminal")
     if any(probe in trainer for probe in _PROBES):

@@ -47,6 +47,14 @@ def test_the_second_container_trains(containers):
     assert wrapping.training_container({"metadata": {}, "spec": spec}) == 1
 
 
+@pytest.mark.parametrize(("gpus", "is_wrapped"), [("8", False), ("0", True)])
+def test_a_pod_with_amds_gpus_is_left_alone(table, gpus, is_wrapped):
+    template = {"spec": {"containers": [{"name": "a", "resources": {"limits": {"amd.com/gpu": gpus}}}]}}
+    pod = table.pod("pod", table.job(1, template=template))
+    assert wrapping.is_wrapped(pod) == is_wrapped
+    assert is_wrapped or wrapping.why_left_alone(pod).code == "other-gpus"
+
+
 def test_no_pod_is_wrapped_twice_or_loses_a_word(table):
     wrapped = 0
     for seed in range(200):
