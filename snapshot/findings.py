@@ -28,7 +28,7 @@ blocks of its GPU memory allocator.
 """
 WITHIN_STEP = "cut-within-step"
 """The code of the finding that a tree asked to be paused between two steps, but was taken like any other."""
-_NOTES = frozenset({"short-transfer", "gpus", BETWEEN_STEPS})
+_NOTES = frozenset({"short-transfer", "gpus", "nccl-costs", BETWEEN_STEPS})
 """The codes of the warnings that healthy jobs get too. They are labelled "note" instead of "warning", since
 nothing needs fixing.
 """

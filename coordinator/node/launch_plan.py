@@ -18,7 +18,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from cw_snapshot.coordinator.node.gpu import choice
+from cw_snapshot.coordinator.node.gpu.fleet_start import HOOK_FOLDER
 from cw_snapshot.coordinator.node.same_step.injection import with_hooks, zone_variables
+from cw_snapshot.coordinator.protocol.messages.quiesce import BETWEEN_STEPS_LABEL
 from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, with_libraries
 from cw_snapshot.snapshot.gpu.offer import OFFERED_JOB, offered
@@ -42,6 +44,8 @@ class LaunchOptions:
     """False if another tree's agent is too old to have NCCL connect the ranks at start-up."""
     is_unchanged: bool = False
     """Whether an administrator has protected the job, not its owner. NCCL's variables are then offered."""
+    prepared: Mapping[str, str] = field(default_factory=dict)
+    """For an unchanged job, the variables of the GPU features that its first node allows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,8 +67,8 @@ def plan_launch(options: LaunchOptions, environment: Mapping[str, str]) -> dict[
     if not options.gpu:
         return plan
     if options.is_unchanged:
-        offer = offered(f"{options.job}-{options.tree}", plan)
-        return {**plan, **offer, OFFERED_JOB: options.job, WANTS_LIBRARIES: "1"}
+        offer = offered(f"{options.job}-{options.tree}")
+        return {**options.prepared, **plan, **offer, OFFERED_JOB: options.job, WANTS_LIBRARIES: "1"}
     gpu_variables = choice.job_variables(options.job, options.tree, plan, options.labels)
     if not options.connects_early:
         gpu_variables.pop("NCCL_RUNTIME_CONNECT", None)
@@ -73,7 +77,7 @@ def plan_launch(options: LaunchOptions, environment: Mapping[str, str]) -> dict[
 
 def shared_variables(*, gpu: bool) -> dict[str, str]:
     """Return the variables that the plans of all trees of all unchanged jobs add."""
-    return offered(host="", environment={}) if gpu else {}
+    return offered(host="") if gpu else {}
 
 
 def apply_plan(
@@ -86,6 +90,8 @@ def apply_plan(
     environment = with_hooks(
         {**plan, **rseq.job_variables(plan)}, labels, mounted.folder if mounted else None
     )
+    if mounted and HOOK_FOLDER in environment:
+        environment[HOOK_FOLDER] = with_hooks({}, {BETWEEN_STEPS_LABEL: "on"}, mounted.folder)["PYTHONPATH"]
     if environment.get(wall_clock.VARIABLE):
         environment = wall_clock.with_library(environment, mounted.clock_library() if mounted else None)
     if WANTS_LIBRARIES in environment:

@@ -39,6 +39,7 @@ from cw_snapshot.coordinator.records.operation_types import OperationResultJson,
 from cw_snapshot.coordinator.records.requester import VIA
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.findings import HALF_WRITTEN, Finding, label, merge_similar
+from cw_snapshot.snapshot.gpu.offer import COSTS
 from cw_snapshot.storage.catalog.owners import latest
 from cw_snapshot.storage.format.commit import snapshot_time
 
@@ -245,6 +246,8 @@ class CommandTaskExecutor(TaskExecutor):
         assert report["snapshot"] is not None
         stats.record_take(report["snapshot"], begun, pause, report.get("durable_seconds") or 0.0)
         stats.refusal = _refusal_in(report)
+        costs = (finding["what"] for finding in report.get("findings", []) if finding["code"] == COSTS)
+        stats.gpu_costs = max(costs, key=len, default="")
         phases = {
             "preflight": report.get("preflight_seconds"),
             "pause": pause,

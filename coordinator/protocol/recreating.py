@@ -20,6 +20,10 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from cw_snapshot.coordinator.protocol.messages.quiesce import RankReply, RankStatus
 
+_SIMULATE = 2
+_LAUNCH = 3
+"""The values of the argument `connect` with which ranks also repeat their collectives, in that way."""
+
 
 def levels(statuses: Sequence[RankStatus]) -> dict[str, int]:
     """Return a level for each communicator. Those of one level share no process, so they are made at the same
@@ -80,6 +84,10 @@ class RecreationPlan:
         # first use. All must support that: they would wait in vain for a rank with an older library.
         connects: list[bool] = [status.get("connects", False) for status in statuses]
         self._common_arguments: dict[str, int | str] = {"connect": 1} if all(connects) else {}
+        # A rank that launches a collective would wait in vain for one that only simulates it.
+        if all("simulates" in status for status in statuses):
+            all_simulate = all(status["simulates"] for status in statuses)
+            self._common_arguments = {"connect": _SIMULATE if all_simulate else _LAUNCH}
         level_of = levels(statuses)
 
         def empty_arguments(status: RankStatus) -> dict[str, str]:

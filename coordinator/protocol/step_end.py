@@ -67,6 +67,7 @@ class StepEndSearch:
         if not any(report["wanted"] for report in seeking.values()):
             return _ended(seeking, ["the job has not asked for it"])
         why = [f"the agent of {name} is too old" for name in sorted(reports.keys() - seeking.keys())]
+        why += [f"{name}: {report['obstacle']}" for name, report in seeking.items() if "obstacle" in report]
         why = why or self._obstacles(names, ranks)
         if why:
             return _ended(seeking, why)

@@ -1,5 +1,5 @@
 # Preloaded into every process of a GPU job, so it brings its own C++ library and exports only what it wraps.
-file(GLOB sources CONFIGURE_DEPENDS *.cc driver/*.cc graphs/*.cc keep/*.cc keep/imports/*.cc network/*.cc nvml/*.cc)
+file(GLOB sources CONFIGURE_DEPENDS *.cc driver/*.cc fleet/*.cc graphs/*.cc keep/*.cc keep/imports/*.cc network/*.cc nvml/*.cc)
 add_library(cwnccl SHARED ${sources})
 find_package(Threads REQUIRED)
 target_link_libraries(cwnccl PRIVATE Threads::Threads)

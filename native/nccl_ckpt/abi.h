@@ -21,6 +21,8 @@ enum Result : int {
 
 inline bool accepted(Result result) { return result == kSuccess || result == kInProgress; }
 
+constexpr size_t kTypeSizes[] = {1, 1, 4, 4, 8, 8, 2, 4, 8, 2, 1, 1};  // by ncclDataType_t
+
 using Handle = struct ncclComm*;
 using Stream = struct CUstream_st*;
 using Context = struct CUctx_st*;
@@ -44,9 +46,15 @@ CW_EXPORT Result ncclCommUserRank(Handle, int*);
 CW_EXPORT Result ncclCommCuDevice(Handle, int*);
 CW_EXPORT Result ncclCommRegister(Handle, void* buffer, size_t, void** registration);
 CW_EXPORT Result ncclRedOpCreatePreMulSum(int* op, void* scalar, int type, int residence, Handle);
+CW_EXPORT Result ncclAllReduce(const void*, void*, size_t count, int type, int op, Handle, Stream);
+CW_EXPORT Result ncclReduceScatter(const void*, void*, size_t count, int type, int op, Handle, Stream);
+CW_EXPORT Result ncclReduce(const void*, void*, size_t count, int type, int op, int root, Handle, Stream);
+CW_EXPORT Result ncclAllGather(const void*, void*, size_t count, int type, Handle, Stream);
+CW_EXPORT Result ncclBroadcast(const void*, void*, size_t count, int type, int root, Handle, Stream);
 CW_EXPORT Result ncclSend(const void*, size_t count, int type, int peer, Handle, Stream);
 CW_EXPORT Result ncclRecv(void*, size_t count, int type, int peer, Handle, Stream);
 CW_EXPORT Result ncclGroupStart();
 CW_EXPORT Result ncclGroupEnd();
+CW_EXPORT Result ncclGroupSimulateEnd(void* estimate);
 
 }  // namespace cwsnap

@@ -7,10 +7,12 @@
 
 #include "addresses.h"
 #include "driver/shared_objects.h"
+#include "fleet/collectives.h"
 #include "graphs/graphs.h"
 #include "keep/keep.h"
 #include "keep/moves.h"
 #include "network/choice.h"
+#include "network/offer.h"
 #include "take.h"
 #include "verbs_calls.h"
 
@@ -141,7 +143,8 @@ void arm_to_keep(Process& self, const std::map<uint64_t, std::vector<CommRank*>>
 }
 
 // `arm UP_MS [connect=1] ID=HEX ...` gives the order for DOWN and UP, and how long to wait for each communicator's
-// peers. With `connect=1`, UP connects them.
+// peers. With `connect=1`, UP connects them for sends and receives. With 2 it also simulates their collectives, and
+// with 3 it launches them.
 void arm(Process& self, Text words) {
   require_state(self, {State::frozen});
   const int64_t up_ms = number(next(words, ' '), kLongestMs);
@@ -163,11 +166,11 @@ void arm(Process& self, Text words) {
     return arm_to_keep(self, left, keeping);
   }
   std::vector<Armed> plan;
-  bool connects = false;
+  uint64_t connects = 0;
   while (!words.empty()) {
     Text value = next(words, ' '), name = next(value, '=');
     if (name == "connect") {
-      connects = number(value, 1);
+      connects = number(value, 3);
       continue;
     }
     const auto ranks = left.extract(comm_id(name));
@@ -175,9 +178,11 @@ void arm(Process& self, Text words) {
     plan.push_back({ranks.mapped(), unique_ids(value, name)});
   }
   require(left.empty(), "it has made a communicator since the quiesce point");
+  require(connects != 2 || collectives::can_simulate(self), "NCCL would launch what it is to simulate");
   addresses::arm(plan);
   self.plan = plan;
   self.connects = connects;
+  self.repeats = connects == 2 ? Repeats::by_simulating : connects == 3 ? Repeats::by_launching : Repeats::nothing;
   self.enter(State::armed);
 }
 
@@ -237,7 +242,16 @@ std::string keep_field(const Process& self, const std::string& obstacle) {
   return ",\"keep\":{\"obstacle\":" + json(obstacle) + ",\"released\":" + (self.released ? "true" : "false") + "}";
 }
 
-std::string status(Process& self, bool verbs, const std::string& keep_obstacle) {
+// The status's field `offer` with a comma before it; nothing without an offer.
+std::string offer_field() {
+  constexpr const char* kDecisions[] = {"", "open", "accepted", "declined"};
+  const network::offer::State state = network::offer::state();
+  if (state == network::offer::State::none) return "";
+  return ",\"offer\":{\"decision\":" + json(kDecisions[static_cast<int>(state)]) +
+         ",\"added\":" + json(network::offer::added_variables()) + "}";
+}
+
+std::string status(Process& self, bool verbs, const std::string& keep_obstacle, const std::string& offer) {
   using std::to_string;
   const bool busy = self.busy();  // first, because it notices communicators that have become ready
   std::string comms, counts, refusals, settings;
@@ -265,8 +279,9 @@ std::string status(Process& self, bool verbs, const std::string& keep_obstacle) 
          ",\"connects\":true,\"release\":" + to_string(self.release) + ",\"settings\":{" + settings +
          "},\"address\":" + json(addresses::usual()) + ",\"why_no_rdma\":" + json(network::why_no_rdma()) +
          ",\"fabric\":" + (sharing::nccl_uses_fabric() ? "true" : "false") +
+         ",\"simulates\":" + (collectives::can_simulate(self) ? "true" : "false") +
          ",\"ranks_per_root\":" + to_string(self.ranks_per_root) +
-         steps_field(self.steps) + keep_field(self, keep_obstacle) + "}";
+         steps_field(self.steps) + keep_field(self, keep_obstacle) + offer + "}";
 }
 
 }  // namespace
@@ -319,10 +334,11 @@ std::string Commands::answer(Text line) {
   // These take the loader's lock, so not under ours.
   const bool verbs = verbs::in_use();
   const std::string keep_obstacle = keep::wanted() ? keep::obstacle() : "";
+  const std::string offer = offer_field();
   const Lock lock(process().mutex);
   try {
     execute(process(), line);
-    return status(process(), verbs, keep_obstacle);
+    return status(process(), verbs, keep_obstacle, offer);
   } catch (const std::exception& error) {
     return "{\"error\":" + json(error.what()) + "}";
   }

@@ -3,7 +3,9 @@
 #include <cstdlib>
 
 #include "control.h"
+#include "fleet/collectives.h"
 #include "gate.h"
+#include "hash.h"
 #include "network/choice.h"
 #include "network/named_config.h"
 #include "network/offer.h"
@@ -16,13 +18,6 @@ constexpr int kNoColor = -1;
 constexpr int kFirstWithSeveralRoots = 22304;
 constexpr int kShrinkAborts = 1;  // NCCL_SHRINK_ABORT
 constexpr uint64_t kFixedMagic = 0x0280028002800280;  // of an id from NCCL_COMM_ID (NCCL's bootstrap.cc)
-
-// FNV-1a.
-uint64_t hash(const void* data, size_t size) {
-  uint64_t value = 0xcbf29ce484222325;
-  for (size_t i = 0; i < size; ++i) value = (value ^ static_cast<const uint8_t*>(data)[i]) * 0x100000001b3;
-  return value;
-}
 
 uint64_t child_id(CommRank& parent, uint64_t way, int color) {
   const uint64_t parts[] = {parent.id, way, ++parent.children[way], static_cast<uint64_t>(color)};
@@ -52,6 +47,7 @@ int ranks_per_root() {
 void remember_settings(Process& self) {
   if (self.release || REAL(ncclGetVersion)(&self.release)) return;
   if (self.release >= kFirstWithSeveralRoots) self.ranks_per_root = ranks_per_root();
+  collectives::read_settings(self);
   for (const char* name : {"NCCL_NET_PLUGIN", "NCCL_NET_PLUGIN_REF_COUNT", "NCCL_RUNTIME_CONNECT",
                            "NCCL_SOCKET_IFNAME", "CWSNAP_NET_IFNAME"})
     if (const char* value = getenv(name)) self.settings[name] = value;

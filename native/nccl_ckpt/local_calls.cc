@@ -6,9 +6,8 @@
 namespace cwsnap {
 namespace {
 
-constexpr int kFirstOp = 1 << 20;                                   // far above the built-in ones
-constexpr int kOnHost = 1;                                          // ncclScalarHostImmediate
-constexpr size_t kTypeSizes[] = {1, 1, 4, 4, 8, 8, 2, 4, 8, 2, 1, 1};  // by ncclDataType_t
+constexpr int kFirstOp = 1 << 20;  // far above the built-in ones
+constexpr int kOnHost = 1;         // ncclScalarHostImmediate
 
 Result property(Handle handle, int CommRank::*field, int* out, Real<Result(Handle, int*)>& ask) {
   if (!is_ours(handle)) return ask(handle, out);

@@ -40,6 +40,14 @@ struct PreMulSum {
   int type, residence, real;
 };
 
+enum class CollectiveKind { all_reduce, reduce_scatter, reduce, all_gather, broadcast };
+
+// The calls of one kind whose sizes have the same highest bit.
+struct UsedCollective {
+  uint64_t calls = 0;
+  uint64_t bytes = 0;  // of the first
+};
+
 // One rank of a communicator. Never freed: NCCL or a stuck thread may still write to it.
 struct CommRank {
   Handle handle = nullptr;  // the job's
@@ -62,6 +70,7 @@ struct CommRank {
   std::map<int, uint64_t> sent, received;  // by peer
   uint64_t all_to_alls = 0;
   std::map<int, uint64_t> gathers, scatters;  // by root
+  std::map<std::pair<CollectiveKind, int>, UsedCollective> used;  // see fleet/collectives.h
   std::map<uintptr_t, Registration> registrations;
   std::map<int, PreMulSum> ops;
   std::map<std::string, int> refusals;  // how often each is in force
@@ -87,6 +96,9 @@ constexpr int kCollective = -1;
 constexpr char kInGraph[] = "NCCL calls in a CUDA graph";
 
 enum class State { running, frozen, armed, going_down, down, going_up, lost };
+
+// How UP repeats the job's collectives (fleet/collectives.h).
+enum class Repeats { nothing, by_simulating, by_launching };
 
 // What a thread's open unit has done. It is settled when the unit closes.
 struct Effect {
@@ -132,12 +144,14 @@ struct Process {
   std::map<std::string, std::string> settings;
   int release = 0;
   int ranks_per_root = 0;  // 0 if this NCCL has only one root for a communicator
+  bool connects_lazily = false, forbids_simulating = false;  // see fleet/collectives.h
 
   Counts targets;
   std::vector<Armed> plan;
   Done overdue;  // a teardown that we did not wait for
   int64_t up_ms = 0;
   bool connects = false;  // in UP; only if all peers' libraries do
+  Repeats repeats = Repeats::nothing;
   bool preparing = false, wants_up = false, verbs_closed = false;
   uint32_t keeping = 0;   // the number of a take that keeps the communicators (keep/keep.h)
   bool released = false;  // that take's `release` is done

@@ -120,6 +120,12 @@ int cuda::driver_version() {
   return version;
 }
 
+int cuda::device_count() {
+  int count = 0;
+  find();
+  return call_driver("cuDeviceGetCount", &count) ? 0 : count;
+}
+
 Context cuda::current() {
   Context context = nullptr;
   call_driver("cuCtxGetCurrent", &context);
@@ -157,6 +163,13 @@ bool cuda::is_busy(Stream stream) {
 void cuda::destroy(Stream stream) {
   if (stream) call_driver("cuStreamDestroy_v2", stream);
 }
+
+void* cuda::allocate_pinned(size_t bytes) {
+  void* start = nullptr;
+  return call_driver("cuMemAllocHost_v2", &start, bytes) ? nullptr : start;
+}
+
+void cuda::free_pinned(void* start) { call_driver("cuMemFreeHost", start); }
 
 bool cuda::capturing(Stream stream) {
   const auto function = reinterpret_cast<int (*)(Stream, int*)>(is_capturing.load());

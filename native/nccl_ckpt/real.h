@@ -59,6 +59,7 @@ class Real<Returned(Arguments...)> {
 namespace cuda {
 void find();  // once NCCL has loaded the driver
 int driver_version();  // as cuDriverGetVersion numbers it; 0 if the job has not loaded the driver
+int device_count();    // 0 if the job has not started CUDA
 Context current();
 Context primary(int device);
 int use(Context);  // these two return a CUresult
@@ -66,6 +67,8 @@ int synchronize(Context);
 Stream new_stream();  // waits for none of the job's; failing that, the null stream
 bool is_busy(Stream);
 void destroy(Stream);
+void* allocate_pinned(size_t);  // null if that fails
+void free_pinned(void*);
 bool capturing(Stream);
 }  // namespace cuda
 

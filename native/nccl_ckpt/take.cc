@@ -12,6 +12,7 @@
 #include <cstdio>
 
 #include "addresses.h"
+#include "fleet/collectives.h"
 #include "keep/keep.h"
 #include "left_imports.h"
 #include "sockets.h"
@@ -203,6 +204,23 @@ Result exchange_nothing(const Peers& peers, Handle real, Stream stream) {
   return accepted(result) ? ended : result;
 }
 
+// Runs `work` with a new stream for each of our ranks, and then waits for what it has launched on them.
+Result on_new_streams(const Armed& armed, const Slots& slots, int64_t limit_ms, const Done& done,
+                      const std::function<Result(const std::vector<Stream>&)>& work) {
+  std::vector<Stream> streams;
+  for (const CommRank* comm : armed.ranks)
+    streams.push_back(cuda::use(comm->context) ? nullptr : cuda::new_stream());
+  Result result = work(streams);
+  RunningTimeout patience(limit_ms);
+  for (size_t i = 0; i < streams.size() && *done; ++i) {
+    cuda::use(armed.ranks[i]->context);
+    for (; !result && cuda::is_busy(streams[i]); nap())
+      result = patience.over() ? kTimeout : settle((*slots)[i].get(), patience);
+    cuda::destroy(streams[i]);
+  }
+  return result;
+}
+
 // NCCL connects two ranks in their first send and receive, and blocks each until the other has come (its
 // group.cc). A job that is past its own first calls may rely on that not happening again.
 Result connect(const Armed& armed, const Slots& slots, int64_t limit_ms, Done& done) {
@@ -211,19 +229,46 @@ Result connect(const Armed& armed, const Slots& slots, int64_t limit_ms, Done& d
     for (const CommRank* comm : armed.ranks) peers.emplace_back(*comm);
   });
   if (std::none_of(peers.begin(), peers.end(), std::mem_fn(&Peers::any))) return kSuccess;
-  std::vector<Stream> streams;
-  for (const CommRank* comm : armed.ranks)
-    streams.push_back(cuda::use(comm->context) ? nullptr : cuda::new_stream());
-  Result result = complete(armed, slots, limit_ms, done, [=](size_t i) {
-    return exchange_nothing(peers[i], (*slots)[i].get(), streams[i]);
+  return on_new_streams(armed, slots, limit_ms, done, [&](const std::vector<Stream>& streams) {
+    return complete(armed, slots, limit_ms, done,
+                    [=](size_t i) { return exchange_nothing(peers[i], (*slots)[i].get(), streams[i]); });
   });
-  RunningTimeout patience(limit_ms);
-  for (size_t i = 0; i < streams.size() && *done; ++i) {
-    cuda::use(armed.ranks[i]->context);
-    for (; !result && cuda::is_busy(streams[i]); nap())
-      result = patience.over() ? kTimeout : settle((*slots)[i].get(), patience);
-    cuda::destroy(streams[i]);
-  }
+}
+
+// Likewise for collectives (fleet/collectives.h). Each has a group of its own, since NCCL chooses one algorithm for
+// the sum of a group's similar calls.
+Result simulate_collectives(const Armed& armed, const Slots& slots, int64_t limit_ms, Done& done) {
+  const auto repeated = locked([&] { return collectives::to_repeat(*armed.ranks[0], true); });
+  if (repeated.empty()) return kSuccess;
+  std::vector<Handle> reals;
+  for (const Slot& slot : *slots) reals.push_back(slot.get());
+  return on_new_streams(armed, slots, limit_ms, done, [&](const std::vector<Stream>& streams) {
+    const auto result = std::make_shared<Result>(kSuccess);
+    done = in_background([=] {
+      for (const auto& collective : repeated)
+        if (!*result) *result = collectives::simulate(collective, armed, reals, streams);
+    });
+    return await(done, limit_ms) ? *result : kTimeout;
+  });
+}
+
+Result launch_collectives(const Armed& armed, const Slots& slots, int64_t limit_ms, Done& done) {
+  const auto repeated = locked([&] { return collectives::to_repeat(*armed.ranks[0], false); });
+  if (repeated.empty()) return kSuccess;
+  // On the host, because the job may have filled its GPU. Our ranks share it, since nobody reads the results.
+  cuda::use(armed.ranks[0]->context);
+  char* const in = static_cast<char*>(cuda::allocate_pinned(2 * collectives::kBufferBytes));
+  if (!in) return kCudaError;
+  const Result result = on_new_streams(armed, slots, limit_ms, done, [&](const std::vector<Stream>& streams) {
+    for (const auto& collective : repeated) {
+      const auto call = [=](size_t i) {
+        return collective.call(in, in + collectives::kBufferBytes, (*slots)[i].get(), streams[i]);
+      };
+      if (const Result failed = complete(armed, slots, limit_ms, done, call)) return failed;
+    }
+    return kSuccess;
+  });
+  if (!result) cuda::free_pinned(in);  // otherwise a kernel may still use it
   return result;
 }
 
@@ -239,6 +284,11 @@ std::string create(const Process& self, const Armed& armed, std::map<CommRank*, 
   if (!result && self.connects) {
     step = "the first ncclSend and ncclRecv";
     result = connect(armed, slots, limit_ms, done);
+  }
+  if (!result && self.repeats != Repeats::nothing) {
+    step = "the first collectives";
+    const auto repeat = self.repeats == Repeats::by_simulating ? simulate_collectives : launch_collectives;
+    result = repeat(armed, slots, limit_ms, done);
   }
   for (size_t i = 0; i < slots->size() && !result; ++i) made[armed.ranks[i]] = (*slots)[i].get();
   if (!result) return "";
@@ -280,8 +330,10 @@ void conclude(Process& self, const std::map<CommRank*, Handle>& made, std::strin
     const Result failed = comm->gone ? kSuccess : install(*comm, real);
     if (failed) why = failure("ncclRedOpCreatePreMulSum", failed);
     if (failed || comm->gone) unwanted.push_back(real);
-    // Our last empty send may still be on its way, and its receiver waits for it.
-    if (comm->gone && self.connects && Peers(*comm).any())
+    // Our last send may still be on its way, and its receiver waits for it.
+    const bool has_launched = self.repeats == Repeats::by_launching && !comm->used.empty();
+    const bool has_sent = self.connects && (Peers(*comm).any() || has_launched);
+    if (comm->gone && has_sent)
       grace_ms = std::min(self.up_ms / 4, kLongestGraceMs);
   }
   const auto& living = self.living;

@@ -1,4 +1,5 @@
 // Wraps NCCL's collectives, sends and receives. Each wrapper translates its arguments and passes them on.
+#include "fleet/collectives.h"
 #include "gate.h"
 #include "rescue.h"
 
@@ -27,15 +28,28 @@ Result transfer(Handle& handle, Stream stream, Prepare prepare, Function functio
   return result;
 }
 
-template <typename Function>
-Result collective(Handle& handle, Stream stream, Function function) {
-  return transfer(handle, stream, [](Call& call) { call.count(call.comm->calls); }, function);
+// The arguments by which NCCL chooses a collective's algorithm.
+struct Extent {
+  CollectiveKind kind;
+  size_t count;
+  int type;
+};
+constexpr Extent kConfigured{};  // its configuration may choose another
+
+void count_collective(Call& call, const Extent& extent) {
+  call.count(call.comm->calls);
+  collectives::note(call, extent.kind, extent.count, extent.type);
 }
 
 template <typename Function>
-Result reduction(Handle& handle, Stream stream, int& op, Function function) {
+Result collective(const Extent& extent, Handle& handle, Stream stream, Function function) {
+  return transfer(handle, stream, [&](Call& call) { count_collective(call, extent); }, function);
+}
+
+template <typename Function>
+Result reduction(const Extent& extent, Handle& handle, Stream stream, int& op, Function function) {
   const auto prepare = [&](Call& call) {
-    call.count(call.comm->calls);
+    count_collective(call, extent);
     if (const auto own = call.comm->ops.find(op); own != call.comm->ops.end()) op = own->second.real;
   };
   return transfer(handle, stream, prepare, function);
@@ -72,28 +86,30 @@ Result directed(Handle& handle, Stream stream, decltype(&CommRank::sent) counts,
 
 CW_EXPORT Result ncclAllReduce(const void* in, void* out, size_t count, int type, int op, Handle comm,
                                Stream stream) {
-  return reduction(comm, stream, op, [&] {
+  return reduction({CollectiveKind::all_reduce, count, type}, comm, stream, op, [&] {
     return REAL(ncclAllReduce)(in, out, count, type, op, comm, stream);
   });
 }
 
 CW_EXPORT Result ncclReduceScatter(const void* in, void* out, size_t count, int type, int op, Handle comm,
                                    Stream stream) {
-  return reduction(comm, stream, op, [&] {
+  return reduction({CollectiveKind::reduce_scatter, count, type}, comm, stream, op, [&] {
     return REAL(ncclReduceScatter)(in, out, count, type, op, comm, stream);
   });
 }
 
 CW_EXPORT Result ncclReduce(const void* in, void* out, size_t count, int type, int op, int root, Handle comm,
                             Stream stream) {
-  return reduction(comm, stream, op, [&] {
+  return reduction({CollectiveKind::reduce, count, type}, comm, stream, op, [&] {
     return REAL(ncclReduce)(in, out, count, type, op, root, comm, stream);
   });
 }
 
 CW_EXPORT Result ncclAllGather(const void* in, void* out, size_t count, int type, Handle comm,
                                Stream stream) {
-  return collective(comm, stream, [&] { return REAL(ncclAllGather)(in, out, count, type, comm, stream); });
+  return collective({CollectiveKind::all_gather, count, type}, comm, stream, [&] {
+    return REAL(ncclAllGather)(in, out, count, type, comm, stream);
+  });
 }
 
 CW_EXPORT Result ncclAlltoAll(const void* in, void* out, size_t count, int type, Handle comm, Stream stream) {
@@ -102,7 +118,7 @@ CW_EXPORT Result ncclAlltoAll(const void* in, void* out, size_t count, int type,
 
 CW_EXPORT Result ncclBroadcast(const void* in, void* out, size_t count, int type, int root, Handle comm,
                                Stream stream) {
-  return collective(comm, stream, [&] {
+  return collective({CollectiveKind::broadcast, count, type}, comm, stream, [&] {
     return REAL(ncclBroadcast)(in, out, count, type, root, comm, stream);
   });
 }
@@ -122,7 +138,9 @@ CW_EXPORT Result ncclScatter(const void* in, void* out, size_t count, int type, 
 }
 
 CW_EXPORT Result ncclBcast(void* buffer, size_t count, int type, int root, Handle comm, Stream stream) {
-  return collective(comm, stream, [&] { return REAL(ncclBcast)(buffer, count, type, root, comm, stream); });
+  return collective({CollectiveKind::broadcast, count, type}, comm, stream, [&] {
+    return REAL(ncclBcast)(buffer, count, type, root, comm, stream);
+  });
 }
 
 CW_EXPORT Result ncclSend(const void* in, size_t count, int type, int peer, Handle comm, Stream stream) {
@@ -141,28 +159,28 @@ CW_EXPORT Result ncclRecv(void* out, size_t count, int type, int peer, Handle co
 
 CW_EXPORT Result ncclAllReduceConfig(const void* in, void* out, size_t count, int type, int op, Handle comm,
                                      Stream stream, const void* config) {
-  return reduction(comm, stream, op, [&] {
+  return reduction(kConfigured, comm, stream, op, [&] {
     return REAL(ncclAllReduceConfig)(in, out, count, type, op, comm, stream, config);
   });
 }
 
 CW_EXPORT Result ncclReduceScatterConfig(const void* in, void* out, size_t count, int type, int op,
                                          Handle comm, Stream stream, const void* config) {
-  return reduction(comm, stream, op, [&] {
+  return reduction(kConfigured, comm, stream, op, [&] {
     return REAL(ncclReduceScatterConfig)(in, out, count, type, op, comm, stream, config);
   });
 }
 
 CW_EXPORT Result ncclReduceConfig(const void* in, void* out, size_t count, int type, int op, int root,
                                   Handle comm, Stream stream, const void* config) {
-  return reduction(comm, stream, op, [&] {
+  return reduction(kConfigured, comm, stream, op, [&] {
     return REAL(ncclReduceConfig)(in, out, count, type, op, root, comm, stream, config);
   });
 }
 
 CW_EXPORT Result ncclAllGatherConfig(const void* in, void* out, size_t count, int type, Handle comm,
                                      Stream stream, const void* config) {
-  return collective(comm, stream, [&] {
+  return collective(kConfigured, comm, stream, [&] {
     return REAL(ncclAllGatherConfig)(in, out, count, type, comm, stream, config);
   });
 }
@@ -176,7 +194,7 @@ CW_EXPORT Result ncclAlltoAllConfig(const void* in, void* out, size_t count, int
 
 CW_EXPORT Result ncclBroadcastConfig(const void* in, void* out, size_t count, int type, int root, Handle comm,
                                      Stream stream, const void* config) {
-  return collective(comm, stream, [&] {
+  return collective(kConfigured, comm, stream, [&] {
     return REAL(ncclBroadcastConfig)(in, out, count, type, root, comm, stream, config);
   });
 }

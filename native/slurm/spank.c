@@ -113,8 +113,10 @@ static void remove_ours(void)
 	cw_remove_added("");
 	if (!getenv("LD_PRELOAD") || snprintf(others, sizeof(others), "%s", getenv("LD_PRELOAD")) >= TEXT)
 		return;
+	/* A job that has asked for the clock's library keeps it. */
+	const char *ours = getenv("CWSNAP_HIDE_GAP") ? "*/libcwnccl.so" : "*/libcw@(nccl|clock).so";
 	for (char *library; (library = strsep(&rest, ": "));)
-		if (*library && fnmatch("*/libcwnccl.so", library, 0))
+		if (*library && fnmatch(ours, library, FNM_EXTMATCH))
 			strcat(*kept ? strcat(kept, ":") : kept, library);
 	*kept ? setenv("LD_PRELOAD", kept, 1) : unsetenv("LD_PRELOAD");
 }
@@ -147,6 +149,23 @@ static int variable_matches(spank_t spank, const char *name, const char *pattern
 	return !fnmatch(pattern, value, 0);
 }
 
+/* Append the variables that this node's verdicts allow (coordinator/node/gpu/fleet_start.py). */
+static void add_gpu_features(spank_t spank, const char *rules, char *state)
+{
+	const char *slash = strrchr(rules, '/');
+	char path[TEXT], line[TEXT / 4] = "";
+	int lines = variable_matches(spank, "SLURM_JOB_NUM_NODES", "1") ? 1 : 2;
+
+	snprintf(path, sizeof(path), "%.*sgpu-features", slash ? (int)(slash - rules) + 1 : 0, rules);
+	FILE *file = fopen(path, "re");
+	while (file && lines && fgets(line, sizeof(line), file) && strchr(line, '\n'))
+		lines--;
+	if (!lines && *line != '\n')
+		snprintf(state + strlen(state), TEXT - strlen(state), " %.*s", (int)strcspn(line, "\n"), line);
+	if (file)
+		fclose(file);
+}
+
 /* Each line of the rules is PARTITION ACCOUNT USER OPTIONS. The first that matches counts; "-" means no. */
 static void decide(spank_t spank, uint32_t job, const char *rules, char *state)
 {
@@ -158,6 +177,8 @@ static void decide(spank_t spank, uint32_t job, const char *rules, char *state)
 		    variable_matches(spank, "SLURM_JOB_ACCOUNT", account) && variable_matches(spank, "SLURM_JOB_USER", user)) {
 			if (strcmp(options, "-"))
 				snprintf(state, TEXT, "%u %s %s", job, choice, options);
+			if (strstr(options, "CWSNAP_NCCL_OFFER="))
+				add_gpu_features(spank, rules, state);
 			break;
 		}
 	if (file)

@@ -42,15 +42,22 @@ static int preload(const char *name, int is_last)
 /* Before Linux 5.13, criu can't dump glibc's restartable sequences (snapshot/kernel/rseq.py). */
 static void avoid_rseq(void)
 {
-	const char *others = cw_variable("GLIBC_TUNABLES");
 	struct utsname system;
 	int major, minor;
 	char *list;
 
 	if (uname(&system) || sscanf(system.release, "%d.%d", &major, &minor) != 2 || major * 1000 + minor >= 5013)
 		return;
+	cw_add_variable("GLIBC_TUNABLES", "glibc.pthread.rseq=0");
+	const char *others = cw_variable("GLIBC_TUNABLES");
 	if (!strstr(others, "glibc.pthread.rseq=") && asprintf(&list, "%s%sglibc.pthread.rseq=0", others, *others ? ":" : "") > 0)
 		setenv("GLIBC_TUNABLES", list, 1);
+}
+
+/* No take supports them, and RCCL exports NCCL's names, which our library would wrap. */
+static int has_only_amd_gpus(void)
+{
+	return !access("/dev/kfd", F_OK) && access("/dev/nvidiactl", F_OK) && access("/proc/driver/nvidia", F_OK);
 }
 
 /* Add to the offer what only this task knows (docs/internals/nccl-offer.md). */
@@ -72,19 +79,21 @@ int cw_set_variables(const struct task *task)
 {
 	char host[128];
 
-	avoid_rseq();
-	if (task->size > 1 && !getenv(GAP_VARIABLE) && cw_may_use_jax(task->command[0]))
-		setenv(GAP_VARIABLE, "jaxlib", 1);
-	if (*cw_variable(GAP_VARIABLE))
-		preload("libcwclock.so", 1);
 	/* A step inherits what its batch script was given, and a job of an older release passes its host on. */
 	cw_remove_added("");
 	if (!strncmp(cw_variable("NCCL_HOSTID"), HOST_PREFIX, strlen(HOST_PREFIX)))
 		unsetenv("NCCL_HOSTID");
+	avoid_rseq();
+	if (task->size > 1 && !getenv(GAP_VARIABLE) && cw_may_use_jax(task->command[0]))
+		cw_add_variable(GAP_VARIABLE, "jaxlib");
+	if (*cw_variable(GAP_VARIABLE))
+		preload("libcwclock.so", 1);
 	/* Such a script is never taken itself. */
 	int spans_nodes = task->is_batch && atoi(cw_variable("SLURM_JOB_NUM_NODES")) > 1;
-	if (!*task->gpu_variables || spans_nodes)
+	if (!*task->gpu_variables || spans_nodes || has_only_amd_gpus())
 		return 0;
+	/* Tasks that share a node share memory, and each is a tree. Kept communicators can't span that. */
+	int shares_nodes = !task->is_batch && task->size > (unsigned)atoi(cw_variable("SLURM_STEP_NUM_NODES"));
 	/* One for each node, so that its tasks still use NVLink. */
 	snprintf(host, sizeof(host), HOST_PREFIX "%s-%s", cw_variable("SLURM_JOB_ID"), cw_variable("SLURM_NODEID"));
 	char *rest = strdupa(task->gpu_variables);
@@ -92,7 +101,7 @@ int cw_set_variables(const struct task *task)
 		char *name = strsep(&value, "=");
 		if (value && !strcmp(name, OFFER_VARIABLE))
 			complete_offer(task, value, host);
-		else if (value)
+		else if (value && !(shares_nodes && !strcmp(name, "CWSNAP_NCCL_KEEP")))
 			cw_add_variable(name, value);
 	}
 	/* An older runner publishes NCCL's variables themselves. */

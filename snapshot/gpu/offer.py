@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from cw_snapshot.snapshot.gpu.environment import FRAMEWORK_SWITCHES, NEEDED
+from cw_snapshot.snapshot.gpu.environment import NEEDED
 
 OFFER = "CWSNAP_NCCL_OFFER"
 """The environment variable with NCCL's variables: `NAME=VALUE` between commas."""
@@ -15,19 +15,22 @@ OFFERED_JOB = "CWSNAP_NCCL_JOB"
 """The environment variable by which ranks with an offer know that they are of one job."""
 DECLINED = "its own settings: "
 """Begins the refusal in the status of a rank that has declined the offer. The reason follows."""
+COSTS = "nccl-costs"
+"""The code of a take's note that says what a job pays for having accepted the offer."""
 
 
-def offered(host: str, environment: Mapping[str, str]) -> dict[str, str]:
+def offered(host: str) -> dict[str, str]:
     """Return the variables for a tree of a fleet's GPU job, whose owner has not asked for snapshots. It gets
-    none of NCCL's, and torch's monitor stays on.
+    none of NCCL's, and none of a framework's, which reads them before the offer could be declined.
 
     :param host: the tree's NCCL_HOSTID; empty if cw-task will add it.
     """
     of_nccl = {name: value for name, value in NEEDED.items() if name.startswith("NCCL_")}
+    # It connects what the job never uses, which costs GPU memory. UP connects what it has used instead.
+    del of_nccl["NCCL_RUNTIME_CONNECT"]
     if host:
         of_nccl["NCCL_HOSTID"] = host
-    switches = {name: value for name, value in FRAMEWORK_SWITCHES.items() if name not in environment}
-    return {**switches, OFFER: ",".join(map("=".join, of_nccl.items()))}
+    return {OFFER: ",".join(map("=".join, of_nccl.items()))}
 
 
 def with_offer_accepted(environment: Mapping[str, str]) -> dict[str, str]:

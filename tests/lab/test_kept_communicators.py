@@ -90,6 +90,7 @@ def test_twenty_takes_make_no_communicator_and_nothing_grows(job: NcclJob, net: 
         ("plugin", "n2,n1"),
         slow("plugin", "n3,n1 n2 n1,n3"),
         slow("sockets", "n2,n1 n3,n2 n1,n2"),
+        slow("lazy-sockets", "n2,n1 n3,n2"),
     ],
 )
 def test_restores_with_other_addresses(job: NcclJob, net: str, places: str) -> None:
@@ -98,6 +99,8 @@ def test_restores_with_other_addresses(job: NcclJob, net: str, places: str) -> N
     """
     if net == "plugin":
         job.use_plugin()
+    if net == "lazy-sockets":  # as in a fleet's job
+        job.engine.environment["NCCL_RUNTIME_CONNECT"] = "1"
     job.start("strangers", 2, "n1,n2")
     at_start = inits(job)
     for distance, place in enumerate(places.split(), 1):

@@ -36,6 +36,7 @@ def nodes(job: NcclJob, make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch) -> F
         ("splits", "sockets", "n2,n1 n3,n2"),
         ("1f1b", "plugin", "n2,n3"),
         slow("1f1b", "lasting-plugin", "n2,n3"),
+        slow("splits", "lazy-sockets", "n2,n1 n3"),
         slow("threads", "sockets", "n1,n2 n3 n1,n2"),
         slow("splits", "plugin", "n2,n1 n3 n3,n1"),
         slow("dp", "lasting-plugin", "n2,n1 n3 n2,n3"),
@@ -43,8 +44,10 @@ def nodes(job: NcclJob, make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch) -> F
 )
 def test_restores_with_other_addresses(job: NcclJob, program: str, net: str, places: str) -> None:
     """Swapped, new, together on one node and apart again. Each restored job is taken anew."""
-    if net != "sockets":
+    if net.endswith("plugin"):
         job.use_plugin(stays=net == "lasting-plugin")
+    if net == "lazy-sockets":  # as in a fleet's job
+        job.engine.environment["NCCL_RUNTIME_CONNECT"] = "1"
     job.start(program, 2, "n1,n2")
     for place in places.split():
         job.take("--stop")

@@ -119,8 +119,9 @@ def prepare(ranks: Sequence[Rank], lease_ms: int = LONG_MS) -> list[str]:
 
 
 def arm(ranks: Sequence[Rank], up_ms: int = LONG_MS, lease_ms: int = LONG_MS) -> None:
+    connect = 2 if all(rank.tell()["simulates"] for rank in ranks) else 3
     for rank, words in zip(ranks, prepare(ranks, lease_ms), strict=True):
-        rank.tell(f"arm {up_ms} connect=1 {words}")
+        rank.tell(f"arm {up_ms} connect={connect} {words}")
 
 
 def step(ranks: Sequence[Rank], command: str, state: str) -> list[str]:

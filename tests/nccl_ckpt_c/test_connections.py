@@ -63,6 +63,45 @@ def test_collectives_that_are_sends_connect_their_peers(start: Start, call: str,
         assert ranks[int(receiver)](f"direct('Recv', a, {sender})") == 0
 
 
+def lazy_pair(start: Start, config: str = "None", **variables: str) -> list[Rank]:
+    ranks = [start(NCCL_RUNTIME_CONNECT="1", **variables) for _ in range(2)]
+    join(ranks, "a", config)
+    return ranks
+
+
+@pytest.mark.parametrize("words", [1, 1 << 18], ids=["small", "large"])
+@pytest.mark.parametrize("variables", [{}, {"NCCL_CHECK_POINTERS": "1"}], ids=["simulated", "launched"])
+def test_a_collective_does_not_block_after_a_take_although_nccl_connects_lazily(
+    start: Start, words: int, variables: dict
+) -> None:
+    ranks = lazy_pair(start, **variables)
+    each(ranks, f"buffer = (c_long * {words})(); 0")
+    each(ranks, f"call('AllReduce', buffer, buffer, c_long({words}), INT64, 0, a, None)")
+    each(ranks, "real.fake_stream_wait(None)")
+    for _ in range(2):
+        counts = ranks[0].tell()["counts"]
+        take(ranks)
+        assert ranks[0].tell()["counts"] == counts
+        assert [rank("reduce(a)") for rank in ranks] == [0, 0]  # one after the other
+        each(ranks, "real.fake_stream_wait(None)")
+
+
+def test_a_collective_that_was_rejected_connects_nobody(start: Start, faults: Path) -> None:
+    ranks = lazy_pair(start)
+    faults.write_text("ncclAllReduce 0 4 once")
+    assert ranks[0]("reduce(a)") == 4
+    down(ranks, up_ms=5000)
+    up(ranks)
+
+
+@pytest.mark.parametrize(
+    ("config", "variables"),
+    [("config(0)", {}), ("None", {"NCCL_COMM_BLOCKING": "0"}), ("None", {"NCCL_CHECK_POINTERS": "1"})],
+)
+def test_a_rank_says_if_nccl_would_not_only_simulate(start: Start, config: str, variables: dict) -> None:
+    assert not lazy_pair(start, config, **variables)[0].tell()["simulates"]
+
+
 def test_a_send_that_was_rejected_connects_nobody(pair: list[Rank], faults: Path) -> None:
     faults.write_text("ncclSend 0 4 once")
     assert pair[0](SEND) == 4

@@ -70,7 +70,7 @@ def test_an_obstacle_falls_back_to_destroying(job: NcclJob, tmp_path: Path, sett
     job.engine.environment |= {name: value, "NCCL_RUNTIME_CONNECT": "1"}
     job.start("dp", 2)
     planned = about_nccl(job.engine.ok(*TAKE, "--plan").json)
-    assert why in planned["nccl-not-kept"] and "nccl-connect" in planned
+    assert why in planned["nccl-not-kept"]
     taken = job.engine.ok(*TAKE)
     assert taken.json["communicators"] == "recreated"
     assert [one["code"] for one in taken.json["findings"]].count("nccl-not-kept") == 1

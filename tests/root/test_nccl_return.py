@@ -35,8 +35,14 @@ def job(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> Iterator[NcclJob]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("program", "plugin"), [("overlap", True), ("ring", False), slow("ring", True)])
-def test_calls_that_did_not_block_before_do_not_afterwards(job: NcclJob, program: str, plugin: bool) -> None:
+@pytest.mark.parametrize(
+    ("program", "plugin", "lazily"),
+    [("overlap", True, "0"), ("overlap", False, "1"), ("ring", False, "0"), slow("ring", True, "0")],
+)
+def test_calls_that_did_not_block_before_do_not_afterwards(
+    job: NcclJob, program: str, plugin: bool, lazily: str
+) -> None:
+    job.engine.environment["NCCL_RUNTIME_CONNECT"] = lazily
     if plugin:
         job.use_plugin(stays=False)
     job.start(program, 2)

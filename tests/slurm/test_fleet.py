@@ -90,6 +90,11 @@ def test_only_a_task_that_may_use_jax_gets_the_library_for_its_clock(site):
     job = site.submit(f"{show}\nPATH=$PWD/venv/bin:$PATH {show}", "-n2")
     site.finish(job)
     assert site.output(job).split() == [":", ":", "jaxlib:libcwclock.so", "jaxlib:libcwclock.so"]
+    (site.home / "show").write_text("#!/bin/sh\necho $CWSNAP_HIDE_GAP:$LD_PRELOAD\n")
+    submit = "[ $SLURM_PROCID = 1 ] || sbatch -n1 -o passed show"
+    site.finish(site.submit(f"PATH=$PWD/venv/bin:$PATH srun sh -c '{submit}'", "-n2"))
+    passed = site.home / "passed"
+    assert site.wait("the submitted job has run", lambda: passed.exists() and passed.read_text()) == ":\n"
 
 
 def test_a_gpu_job_gets_no_variable_of_nccl_and_passes_nothing_on(site):
@@ -101,7 +106,7 @@ def test_a_gpu_job_gets_no_variable_of_nccl_and_passes_nothing_on(site):
     assert site.finish(site.submit(script, "--gres=gpu:1")) == ("COMPLETED", "0:0")
     given = (site.home / "given").read_text()
     assert "libcwnccl.so" in given and "CWSNAP_NCCL_OFFER=" in given
-    assert not re.search("(?m)^(NCCL|TORCH)_", given)
+    assert not re.search("(?m)^(NCCL|TORCH|VLLM)_", given)
     assert (site.home / "passed").read_text().split() == [
         "LD_PRELOAD=libm.so.6",
         "VLLM_ALLREDUCE_USE_SYMM_MEM=1",

@@ -17,7 +17,7 @@ import pytest
 from cw_snapshot.snapshot.gpu.environment import NEEDED, with_libraries
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.snapshot.gpu.offer import OFFERED_JOB, offered
-from cw_snapshot.snapshot.preflight.gpu import nccl_findings
+from cw_snapshot.snapshot.preflight.gpu import nccl_findings, offer_findings
 from tests.nccl_ckpt_c.conftest import Rank, each, take, until
 from tests.support import fake_nccl, real_nccl
 from tests.support.build import compile_c
@@ -49,7 +49,7 @@ class Hosts:
         (folder / "nccl.conf").touch()
 
     def start(self, host: str, *, preloaded: bool = True, in_fleet: bool = False, **variables: str) -> Rank:
-        ours = {**offered(host, {}), OFFERED_JOB: "job"} if in_fleet else {**NEEDED, "NCCL_HOSTID": host}
+        ours = {**offered(host), OFFERED_JOB: "job"} if in_fleet else {**NEEDED, "NCCL_HOSTID": host}
         environment = {**ours, **real_nccl.VARIABLES, **self.fabric.env(host)}
         environment |= {
             "FAKE_NCCL_SHM_TAG": real_nccl.SHM_TAG,
@@ -390,6 +390,83 @@ def test_in_doubt_a_fleets_job_keeps_infiniband_and_its_own_variables(hosts, fir
     assert all(reasons)
     assert cause in "".join(reasons)
     assert hosts.said() == []
+
+
+def gpu_bytes(rank: Rank, comm: str) -> int:
+    """Return what NCCL has allocated on the GPU for a communicator, by its own count."""
+    return int(rank(f"call('CommMemStats', {comm}, 3, byref(count := c_long())) or count.value"))
+
+
+@real_nccl.needed
+@pytest.mark.parametrize(("places", "launches"), [("aa", False), ("ab", False), ("aa", True)])
+def test_a_fleets_job_is_connected_only_for_what_it_uses_also_after_a_take(hosts, places, launches):
+    ranks = [hosts.start(host, in_fleet=True) for host in places]
+    join(ranks)
+    join(ranks, "idle")
+    if launches:
+        join(ranks, "non_blocking", "config(0, 0x8000000080000000, 0)")
+    hosts.uses_rdma(ranks)
+    before = [gpu_bytes(ranks[0], comm) for comm in ("world", "idle")]
+    assert before[0] > before[1] or places == "ab"  # the buffers for the network are on the host
+    take(ranks)
+    assert [gpu_bytes(ranks[0], comm) for comm in ("world", "idle")] == before
+    assert [rank("reduce(world, stream=0)") for rank in ranks] == [0, 0]  # neither waits for the other
+    assert [hosts.uses_rdma(ranks, comm) for comm in ("idle", "world")] == [places == "ab"] * 2
+    take(ranks)
+    assert gpu_bytes(ranks[0], "idle") == before[0]
+
+
+@real_nccl.needed
+@pytest.mark.parametrize("places", [("a", "b"), ("without", "neither")], ids=["infiniband", "no-rdma"])
+@pytest.mark.parametrize("offered_rank", [0, 1])
+def test_an_offer_follows_a_peer_whose_older_node_has_set_the_variables(hosts, places, offered_rank):
+    ranks = [hosts.start(host, in_fleet=rank == offered_rank) for rank, host in enumerate(places)]
+    join(ranks)
+    assert our_variables(ranks[offered_rank])["NCCL_RUNTIME_CONNECT"] == "0"
+    take(ranks)
+    assert hosts.uses_rdma(ranks) == (places[0] == "a")
+
+
+@real_nccl.needed
+@pytest.mark.parametrize(
+    ("launcher", "expected"), [({}, {"NCCL_CUMEM_HOST_ENABLE": "0"}), ({"WORLD_SIZE": "2"}, {})]
+)
+def test_a_process_that_may_have_been_taken_declines_all_but_what_would_hang(hosts, launcher, expected):
+    rank = hosts.start("without", in_fleet=True, NCCL_NVLS_ENABLE="2", FAKE_CUDA_ONE_GPU="1", **launcher)
+    join([rank])
+    assert why_declined(rank)
+    assert our_variables(rank) == {"NCCL_NVLS_ENABLE": "2", **expected}
+
+
+@real_nccl.needed
+def test_only_what_we_have_set_counts_as_a_cost(hosts):
+    ranks = [hosts.start(host, in_fleet=True, NCCL_RAS_ENABLE="0", CWSNAP_NCCL_KEEP="1") for host in "ab"]
+    join(ranks)
+    [note] = offer_findings.costs([ranks[0].tell()])
+    assert all(cost in note.what for cost in ("without NVLS", "our net plugin", "CUDA graphs"))
+    assert "RAS" not in note.what
+
+
+@pytest.mark.parametrize(
+    ("variables", "logged", "said"),
+    [
+        ({}, "accepted: NCCL_", "has set NCCL's variables"),
+        (
+            {"NCCL_NVLS_ENABLE": "2"},
+            "declined: the job sets NCCL_NVLS_ENABLE=2",
+            "no snapshots: the job sets",
+        ),
+    ],
+)
+def test_the_decision_is_logged_and_a_rank_that_declines_prepares_nothing(hosts, variables, logged, said):
+    hosts.libraries = fake_nccl.build(hosts.folder / "fake")["nccl"].parent  # it logs nothing itself
+    verbose = {"NCCL_DEBUG": "INFO", "NCCL_DEBUG_FILE": ""}
+    rank = hosts.start("without", in_fleet=True, CWSNAP_NCCL_KEEP="1", **verbose, **variables)
+    join([rank])
+    [decision] = offer_findings.decisions([rank.tell()])
+    assert decision.startswith(logged)
+    assert sum(said in line for line in hosts.said()) == 1
+    assert ("keep" in rank.tell()) == (not variables)
 
 
 @real_nccl.needed

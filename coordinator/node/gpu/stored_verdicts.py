@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import hashlib
 import json
+from datetime import timedelta
 from functools import cache
 from pathlib import Path
 from typing import Literal, TypedDict
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.node.gpu import fleet_start
 from cw_snapshot.coordinator.node.gpu.machine import difference, this_machine
 from cw_snapshot.coordinator.protocol.messages.checks import check
 from cw_snapshot.coordinator.protocol.messages.gpu import (
@@ -29,6 +32,7 @@ from cw_snapshot.coordinator.records.jobs.local import check_name
 from cw_snapshot.errors import CwError, ExitCode
 
 THIS_NODE = "this node"
+_PUBLISH_EVERY = timedelta(minutes=10)
 
 
 class VerdictForOtherMachineError(CwError):
@@ -107,4 +111,19 @@ def store(_node: str, settings: Settings, question: StoreVerdictQuestion) -> NoA
         with dropping(CwError):  # there is none, or it is damaged
             verdict = _merged(_read(path), verdict)
         write_json(path, _VerdictFile(version=1, verdict=verdict))
+        fleet_start.publish(holding_here(settings), settings)
     return {}
+
+
+def keep_publishing(settings: Settings) -> None:
+    """Start a thread that publishes what the verdicts allow a fleet's jobs. It repeats that, since the driver
+    may be loaded after the agent has started, or be replaced.
+    """
+
+    def publish() -> None:
+        while True:
+            with dropping(OSError):
+                fleet_start.publish(holding_here(settings), settings)
+            runtime.sleep(_PUBLISH_EVERY.total_seconds())
+
+    runtime.start_thread(publish, name="GPU features")

@@ -13,18 +13,22 @@ next (coordinator/protocol/quiesce.py).
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from datetime import timedelta
 
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.gpu import choice
+from cw_snapshot.coordinator.node.gpu.fleet_takes import FleetFeatures, VettedRanks
 from cw_snapshot.coordinator.node.phases.refusals import remaining_refusals
 from cw_snapshot.coordinator.node.phases.step_ends import TreeStepEnd, for_coordinator
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.brief_statuses import StatusReporter
 from cw_snapshot.coordinator.protocol.messages.quiesce import (
+    BETWEEN_STEPS_LABEL,
     QuiesceReply,
     QuiesceReport,
     RankGroupJson,
@@ -53,8 +57,10 @@ from cw_snapshot.snapshot.gpu.nccl.status import NcclStatus
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.process_info import gather
 from cw_snapshot.snapshot.kernel.tree import Tree
-from cw_snapshot.snapshot.preflight.gpu import nccl_findings
+from cw_snapshot.snapshot.preflight.gpu import nccl_findings, offer_findings
 from cw_snapshot.snapshot.preflight.job.job_checks import PreflightRefusedError
+
+_log = logging.getLogger(__name__)
 
 
 class NoQuiescePointError(CwError):
@@ -132,6 +138,7 @@ class TreeCommunicators:
     :param find_tree: returns the tree as it is now; None if it does not run here.
     :param limit: the setting `nccl_timeout`.
     :param confer: exchanges one round with the coordinator; None if this tree is the whole job.
+    :param settings: the node's, by which it finds its verdicts.
     :param step_wait: without a coordinator, how long to wait for the end of a step.
     """
 
@@ -141,6 +148,7 @@ class TreeCommunicators:
         find_tree: Callable[[], Tree | None],
         limit: timedelta,
         confer: Callable[[QuiesceReport], QuiesceReply] | None,
+        settings: Settings,
         step_wait: timedelta = timedelta(),
     ) -> None:
         self._job = job
@@ -166,6 +174,7 @@ class TreeCommunicators:
         self._findings_if_destroyed: list[Finding] = []
         """Preflight's findings that apply only if the communicators turn out not to be kept."""
         self._step_end = TreeStepEnd()
+        self._fleet_features = FleetFeatures(settings)
         self._has_sent_down = False
         self._lost_error: NcclLostError | None = None
         self._cause_evidence: list[str] = []
@@ -173,7 +182,7 @@ class TreeCommunicators:
 
     def _find_ranks(self) -> NcclRanks:
         tree = self._find_tree()
-        return NcclRanks(member.pid for member in (tree.living if tree else ()))
+        return VettedRanks((member.pid for member in (tree.living if tree else ())), self._fleet_features)
 
     def filter_findings(self, findings: list[Finding], *, plan_only: bool = False) -> list[Finding]:
         """Return preflight's findings without those that :meth:`down` resolves, plus those that prevent it.
@@ -183,6 +192,8 @@ class TreeCommunicators:
         """
         statuses = self._find_ranks().send("status")
         self.at_preflight = statuses
+        for decision in offer_findings.decisions(statuses):
+            _log.info("job %s: the offer of NCCL's variables is %s", self._job, decision)
         remaining = nccl_findings.before_teardown(findings, statuses)
         remaining, self._findings_if_destroyed = nccl_findings.split_for_keeping(remaining, statuses)
         return [*remaining, *nccl_findings.predict_not_kept(statuses)] if plan_only else remaining
@@ -221,14 +232,19 @@ class TreeCommunicators:
         self.ranks = self._find_ranks()
         wanted = wants_between_steps(labels)
         checked_versions = choice.checked_abilities(labels).get(choice.GpuAbility.BETWEEN_STEPS)
-        if checked_versions:
+        obstacle = ""
+        if any("offer" in status and "steps" in status for status in self.at_preflight):  # a fleet's job
+            obstacle = self._fleet_features.obstacle(BETWEEN_STEPS_LABEL, self.at_preflight)
+            wanted = not obstacle
+        elif checked_versions:
             # `--gpu` has chosen this, not the user. So a job without optimizers, or with an NCCL that was not
             # checked, goes without it and gets no warning.
             statuses = self.ranks.send("status")
             counts_steps = any("steps" in status for status in statuses)
             wanted = counts_steps and nccl_versions(statuses) <= set(checked_versions)
         # A tree without a GPU has no memory to leave out, so its cut needs no search and no finding.
-        self._step_end = TreeStepEnd(wanted=wanted and (bool(self.ranks.pids) or self._has_gpu_open()))
+        wanted = wanted and (bool(self.ranks.pids) or self._has_gpu_open())
+        self._step_end = TreeStepEnd(wanted=wanted, obstacle=obstacle)
         self._step_end.seek(self.ranks, self._confer, _ms(self._lease))
 
     def _has_gpu_open(self) -> bool:
@@ -265,7 +281,7 @@ class TreeCommunicators:
         self._up_limit = deadlines.nccl_up(self._limit, gpu_bytes)
         _expect(self.ranks.send(f"arm {_ms(self._up_limit)}", arguments_with_ids(reply)), "armed")
         self.marks["cut"] = runtime.monotonic()
-        return [*findings, *self._step_end.trim(self.ranks, self._limit)]
+        return [*findings, *offer_findings.costs(statuses), *self._step_end.trim(self.ranks, self._limit)]
 
     def _reach_quiesce_point(self) -> tuple[list[NcclStatus], RankReply]:
         """Freeze the ranks and follow the coordinator. Return their last statuses, and its last reply.

@@ -42,7 +42,7 @@ class NcclTakeParticipant(GpuTakeParticipant):
         self._cut_findings: list[Finding] = []
         step_wait = deadlines.step_wait(self._settings.step_wait, stop=request.stop)
         self._nccl = TreeCommunicators(
-            request.job, self._living_tree, request.nccl, context.confer, step_wait
+            request.job, self._living_tree, request.nccl, context.confer, self._settings, step_wait
         )
 
     def _handlers(self) -> dict[Phase, PhaseHandler]:

@@ -12,7 +12,12 @@ from datetime import timedelta
 from typing import cast
 
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceReply, QuiesceReport, RankStatus
+from cw_snapshot.coordinator.protocol.messages.quiesce import (
+    QuiesceReply,
+    QuiesceReport,
+    RankStatus,
+    StepEndReport,
+)
 from cw_snapshot.coordinator.protocol.nic_choice import BUSY_REPORT
 from cw_snapshot.snapshot.findings import BETWEEN_STEPS, WITHIN_STEP, Finding, Severity
 from cw_snapshot.snapshot.gpu.nccl.control import POLL_SECONDS, NcclRanks, polls
@@ -40,10 +45,12 @@ class TreeStepEnd:
     since only the coordinator knows about the other trees.
 
     :param wanted: the tree was started with `--between-steps`.
+    :param obstacle: why this node does not allow it, even if other trees want it.
     """
 
-    def __init__(self, *, wanted: bool = False) -> None:
+    def __init__(self, *, wanted: bool = False, obstacle: str = "") -> None:
         self._wanted = wanted
+        self._obstacle = obstacle
         self._why = ["the take did not look for the end of a step"]
         """Why the ranks don't stand at the end of a step; empty if they do."""
         self.stands_since: float | None = None
@@ -66,8 +73,10 @@ class TreeStepEnd:
         while True:
             now = runtime.monotonic()
             standing_since = {key: standing_since.get(key, now) for key in _standing(statuses)}
-            rank_statuses = for_coordinator(statuses)
-            reply = confer({**BUSY_REPORT, "seeking": {"wanted": self._wanted, "ranks": rank_statuses}})
+            seeking = StepEndReport(wanted=self._wanted, ranks=for_coordinator(statuses))
+            if self._obstacle:
+                seeking["obstacle"] = self._obstacle
+            reply = confer({**BUSY_REPORT, "seeking": seeking})
             if reply["step"] != "seek":
                 break
             runtime.sleep(POLL_SECONDS)

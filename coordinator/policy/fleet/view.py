@@ -35,6 +35,8 @@ class FleetJob:
     grace_seconds: float | None = None
     """What its scheduler would give it; None if it gets no notices."""
     needed_grace_seconds: int | None = None
+    gpu_costs: str = ""
+    """What it pays between takes; known from its first take on."""
 
     def judged(self, facts: ProtectionFacts, texts: ReasonTexts, now: float) -> FleetJob:
         """Return the job with the verdict on these facts."""
@@ -47,6 +49,7 @@ class FleetJob:
             saved_at_notice=protection.is_saved_at_notice,
             grace_seconds=facts.terms.grace_seconds if facts.terms else None,
             needed_grace_seconds=None if needed_grace is None else math.ceil(needed_grace),
+            gpu_costs=max((take.gpu_costs for take in facts.takes), key=len, default=""),
         )
         reason = protection.reason
         if reason is None:
@@ -103,6 +106,15 @@ class FleetView:
         for job in sorted(self.jobs, key=lambda job: -(job.needed_grace_seconds or 0)):
             if job.is_short_of_grace:
                 groups.setdefault(job.grace_seconds, []).append(job)
+        return list(groups.values())
+
+    @property
+    def by_gpu_costs(self) -> list[list[FleetJob]]:
+        """Return the jobs that pay something, in groups that pay the same."""
+        groups: dict[str, list[FleetJob]] = {}
+        for job in self.jobs:
+            if job.gpu_costs:
+                groups.setdefault(job.gpu_costs, []).append(job)
         return list(groups.values())
 
     @property

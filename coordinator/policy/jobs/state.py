@@ -73,6 +73,8 @@ class JobStats:
     """When the take of the job's newest snapshot began, in seconds since 1970; 0 if there is none."""
     refusal: str = ""
     """Why a restore would refuse the newest snapshot, as its take has found; empty if it would not."""
+    gpu_costs: str = ""
+    """How the NCCL of an unchanged job runs worse than without us, as its last take has found."""
     good: int = 0
     """The number of takes that succeeded."""
     failed: dict[str, int] = field(default_factory=dict)
@@ -167,6 +169,7 @@ class JobStats:
             failure=self.public_failure(PolicyTask.TAKE.value),
             refusal=self.refusal,
             cost=self.save_cost(),
+            gpu_costs=self.gpu_costs,
         )
 
     def record_take(self, snapshot: str, at: float, pause: float | None, durable: float) -> None:

@@ -126,6 +126,7 @@ class KubernetesFleet:
                 stale_at=fresh_until if math.isfinite(fresh_until) else None,  # JSON has no infinity
                 cost=stats.save_cost(),
                 refusal=stats.refusal,
+                gpu_costs=stats.gpu_costs,
             )
             takes_with_runs.append((takes, job.labels.get(RUN_LABEL, "")))
         self._takes = takes_with_runs

@@ -69,7 +69,15 @@ def judged_runs(facts: KubernetesFacts, agents: Set[str], now: float) -> Iterato
 
 def _take_status(takes: PodJobTakes, record: PodRunRecord | None) -> TakeStatus:
     has_snapshot = record.generation.has_snapshot if record else takes.has_snapshot
-    return TakeStatus(takes.job, has_snapshot, takes.fresh_until(), takes.failure, takes.refusal, takes.cost)
+    return TakeStatus(
+        takes.job,
+        has_snapshot,
+        takes.fresh_until(),
+        takes.failure,
+        takes.refusal,
+        takes.cost,
+        gpu_costs=takes.gpu_costs,
+    )
 
 
 def _objection(listed: ListedRun, record: PodRunRecord | None, *, is_taken: bool) -> UnprotectedReason | None:

@@ -27,7 +27,7 @@ from cw_snapshot.coordinator.cluster.slurm_steps import ANSWER_TIME, StepSurvey,
 from cw_snapshot.coordinator.config import node_lists
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.slurm_allocation import UNCHANGED_LABEL
-from cw_snapshot.coordinator.node.gpu import choice
+from cw_snapshot.coordinator.node.gpu.fleet_start import as_fleet_job
 from cw_snapshot.coordinator.policy.fleet import reasons
 from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
 from cw_snapshot.coordinator.policy.slurm.attempts import AttemptTracker
@@ -221,7 +221,7 @@ class StepAdopter:
         owner = of_uid(selected.job.uid)
         gpu = selected.rule.gpu and first_task["gpu"]
         labels = selected.job.labels | {UNCHANGED_LABEL: "yes"}
-        labels = choice.as_gpu_job(labels) if gpu else labels
+        labels = as_fleet_job(labels) if gpu else labels
         questions = {
             node: AdoptTasksQuestion(job=job_id, tasks=[], owner=owner, labels=labels)
             for node in survey.nodes

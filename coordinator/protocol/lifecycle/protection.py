@@ -39,6 +39,8 @@ class TakeStatus:
     """None until a take has been measured."""
     has_handler: bool = True
     """Whether it catches its stop signal. That is assumed unless known, since it doubles the needed grace."""
+    gpu_costs: str = ""
+    """How its NCCL runs worse than without us, as its last take has found."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -97,6 +97,8 @@ class RankStatus(TypedDict):
     """True if our preloaded NCCL wrapper (libcwnccl.so) in this process can connect the ranks of a recreated
     communicator at once. Older releases leave that to the first NCCL call that needs a connection.
     """
+    simulates: NotRequired[bool]
+    """Only from a wrapper that connects them for collectives too: whether it need not launch any for that."""
     ranks_per_root: NotRequired[int]
     """How many ranks of a recreated communicator may share a root; 0 if it can have only one."""
     steps: NotRequired[StepsStatus]
@@ -126,6 +128,8 @@ class StepEndReport(TypedDict):
     wanted: bool
     """The node's tree was started with `--between-steps`."""
     ranks: list[RankStatus]
+    obstacle: NotRequired[str]
+    """Why the node does not allow it, for a fleet's job."""
 
 
 class RankGroupJson(TypedDict):

@@ -211,6 +211,8 @@ class PodRunRecord:
     """When each earlier generation that has snapshots was given up, by its job id."""
     last_number: int = 0
     """No generation has had a higher number. It matters only if the present one's is lower."""
+    gpu_variables: dict[str, str] = field(default_factory=dict)
+    """They prepare all ranks for the GPU features that the first pod's node allows."""
     version: Literal[1] = 1
 
     @property
@@ -264,6 +266,7 @@ class PodJobTakes:
     cost: SaveCost | None = None
     refusal: str = ""
     """Why a restore would refuse its newest snapshot."""
+    gpu_costs: str = ""
     version: Literal[1] = 1
 
     def save_cost(self) -> SaveCost | None:

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -96,11 +96,13 @@ class PodRunControl:
     Every method raises a CwError while the API server is away. The pod then asks again.
 
     :param namespace: the Kubernetes namespace of the agents.
+    :param gpu_variables: returns what this node has published for a GPU job of so many pods.
     """
 
     api: KubernetesApi
     documents: PodRunDocuments
     namespace: str
+    gpu_variables: Callable[[int], dict[str, str]] = field(default=lambda _: {})
 
     def start(self, pod: AskingPod, waited: float) -> PodStartOrder:
         """Tell a pod how to start. `waited` is the seconds since it began to ask."""
@@ -258,7 +260,8 @@ class PodRunControl:
             policies = parse_policy(config.get("data", {}).get("policy.yaml", ""), Path("policy.yaml"))
         except PolicyFileError:
             return PodRunRecord(run, UnprotectedReason("not-selected", "the policy file is not valid"))
-        return record_by_policy(run, pod_object, policies)
+        record = record_by_policy(run, pod_object, policies)
+        return replace(record, gpu_variables=self.gpu_variables(run.size)) if run.gpus else record
 
     def _decide(self, pod: AskingPod, record: PodRunRecord, rank: int, began: float) -> PodStartOrder:
         """Decide on the pod's start within one update of the run's record, and report a start anew."""

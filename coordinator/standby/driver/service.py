@@ -49,6 +49,7 @@ from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.snapshot.files.container.areas import WRAPPED_POD_MOUNT
 from cw_snapshot.snapshot.files.library_builds import BUILDS, CURRENT, LibraryBuilds
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
+from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.native import native_dir
 from cw_snapshot.snapshot.runtimes import lookup
 
@@ -201,10 +202,21 @@ class PodDriver:
         """Return the job's environment with what takes need. It is the same whichever agents are away."""
         has_jax_peers = has_jax and record.run.size > 1
         options = LaunchOptions(
-            record.job, rank, record.run.gpus, has_jax_peers=has_jax_peers, is_unchanged=True
+            record.job,
+            rank,
+            record.run.gpus and not _has_only_amd_gpus(pid),
+            has_jax_peers=has_jax_peers,
+            is_unchanged=True,
+            prepared=record.gpu_variables,
         )
         mounted = mounted_files(pid, Path(WRAPPED_POD_MOUNT), self.settings)
         return apply_plan(plan_launch(options, environment), options.labels, mounted)
+
+
+def _has_only_amd_gpus(pid: int) -> bool:
+    """Admission leaves such pods alone, unless a claim hides the vendor. RCCL must not meet our library."""
+    devices = procfs.PROC / f"{pid}/root/dev"
+    return os.path.lexists(devices / "kfd") and not os.path.lexists(devices / "nvidiactl")
 
 
 def _unprotected_start(pod: AskingPod) -> PodStart:

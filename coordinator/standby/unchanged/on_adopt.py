@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.node.gpu import choice
+from cw_snapshot.coordinator.node.gpu.fleet_start import as_fleet_job
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records import audit
@@ -59,7 +59,7 @@ def _record_tree(caller: StandbyClient) -> JobRecord:
             folder="",
             log=container_log(folder),
             status=folder / "status.json",
-            labels=choice.as_gpu_job(target.labels) if request.gpu else target.labels,
+            labels=as_fleet_job(target.labels) if request.gpu else target.labels,
             owner=target.owner,
             standby=caller.key,
             start_findings=caller.findings,

@@ -4,6 +4,8 @@
 #include <cstring>
 
 #include "../driver/hooks.h"
+#include "../network/offer.h"
+#include "../network/variables.h"
 #include "../verbs_calls.h"
 #include "imports.h"
 #include "keep.h"
@@ -11,6 +13,8 @@
 
 namespace cwsnap::keep {
 namespace {
+
+using network::is_zero;
 
 // Others have seen graphs with P2P fail after a restore with driver 580, and pass with 610.
 constexpr int kFirstDriver = 610;
@@ -43,17 +47,12 @@ std::string nccl_version() {
   return std::to_string(code / 10000) + "." + std::to_string(code / 100 % 100) + "." + std::to_string(code % 100);
 }
 
-bool is_zero(const char* variable) {
-  const char* value = getenv(variable);
-  char* end = nullptr;
-  return value && !strtoll(value, &end, 0) && end != value;
-}
-
 }  // namespace
 
 bool wanted() {
   static const bool is_set = getenv("CWSNAP_NCCL_KEEP") && !strcmp(getenv("CWSNAP_NCCL_KEEP"), "1");
-  return is_set;
+  // NCCL imports nothing before that decision.
+  return is_set && network::offer::state() != network::offer::State::declined;
 }
 
 bool has_unchecked_nccl() {

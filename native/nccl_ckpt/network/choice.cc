@@ -66,7 +66,7 @@ class Chooser {
     REAL(ncclGetVersion)(&release_);
     if (offer::state() == offer::State::open) {
       offer::try_variables(release_);
-      plan_ = plan_for(release_);
+      plan_ = plan_for(release_, left_to_us());
       automatic = left_to_us() || (plan_.way == Way::verbs && names_own_transport());
       return;
     }
@@ -97,10 +97,12 @@ class Chooser {
 
   // Accepts or declines the offer. `all` is null if the communicator has no rank in another process.
   const char* decide_offer(const vote::Electorate* all, int ranks) {
+    if (all && all->has_rank_without_offer()) offer::connect_at_init();
     if (const std::string why = obstacle_to_offer(all, ranks); !why.empty()) return decline(why);
     // A root of `--gpu` counts no ballots on a node without RDMA. Its ranks have the variables, and so must we.
     const bool needs_no_vote = !all || (all->mark() == Mark::without_rdma && !has_devices());
     const Verdict hosts = needs_no_vote ? Verdict::same : first_round(*all);
+    if (all && all->has_rank_without_offer()) offer::connect_at_init();
     if (hosts == Verdict::unknown) return decline(kNotAllVote);
     if (hosts == Verdict::same) return offer::accept() && automatic ? within_host() : nullptr;
 
@@ -131,7 +133,7 @@ class Chooser {
  private:
   std::string obstacle_to_offer(const vote::Electorate* all, int ranks) {
     if (const std::string why = offer::obstacle(ranks); !why.empty()) return why;
-    if (all && all->has_root_of_other_job(offer::job())) return "it shares a communicator with another step or job";
+    if (all && all->has_root_of_other_job()) return "it shares a communicator with another step or job";
     const Plan plan = current_plan();
     if (automatic) return has_devices() && plan.way == Way::none ? plan.why : "";
     if (own_network_can_be_taken()) return "";
@@ -277,7 +279,7 @@ const char* choose(const UniqueId* ids, int id_count, int size, int rank, const 
   const ConfigStart start = ConfigStart::of(config);
   // A call that NCCL will refuse must not wait for others first.
   const bool may_vote = !start.net_name && start.valid() && rank >= 0 && rank < size;
-  const vote::Electorate all{ids, id_count, size, !in_group && blocks(start)};
+  const vote::Electorate all{ids, id_count, size, !in_group && blocks(start), offer::job()};
   if (offered == offer::State::open) {
     if (!may_vote) return only.decline("its first communicator names a network, or is invalid");
     return only.decide_offer(size > 1 ? &all : nullptr, size);

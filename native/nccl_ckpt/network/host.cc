@@ -57,7 +57,7 @@ bool has_devices() {
   return !in_sysfs("/class/infiniband_verbs/uverbs*").empty();
 }
 
-Plan plan_for(int release) {
+Plan plan_for(int release, bool may_keep) {
   if (!has_devices()) return {Way::none, "the job has no RDMA device on this node"};
   if (has_other_kind_of_port())
     return {Way::none, "this node has ports that are neither InfiniBand nor RoCE, such as EFA, and no take can "
@@ -67,7 +67,7 @@ Plan plan_for(int release) {
   if (obstacle.empty() && release >= kFirstUntested) obstacle = "our verbs library is tested up to NCCL 2.32";
   const char* references = getenv("NCCL_NET_PLUGIN_REF_COUNT");
   const bool plugin_stays = references && strtol(references, nullptr, 0) > 0;
-  if (obstacle.empty() && keep::wanted() && !keep::has_unchecked_nccl() && plugin_stays)
+  if (obstacle.empty() && may_keep && keep::wanted() && !keep::has_unchecked_nccl() && plugin_stays)
     obstacle = "--keep-communicators needs connections that can be reopened";
   if (obstacle.empty()) return {Way::verbs, ""};
   if (!plugin_stays)

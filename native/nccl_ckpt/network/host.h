@@ -22,7 +22,8 @@ struct Plan {
 bool has_devices();
 
 // The best way for the loaded NCCL, whose release is numbered as by ncclGetVersion. It opens no device.
-Plan plan_for(int release);
+// With `may_keep`, a job that is to keep its communicators gets the way that allows that.
+Plan plan_for(int release, bool may_keep = true);
 
 // Tries the ports for that way.
 rdma::ProbeResult probe(Way);

@@ -1,12 +1,18 @@
 #include "offer.h"
 
+#include <strings.h>
+#include <unistd.h>
+
 #include <atomic>
+#include <cstdio>
 #include <cstdlib>
 #include <mutex>
 #include <utility>
 #include <vector>
 
 #include "../../slurm/added_variables.h"
+#include "../hash.h"
+#include "../keep/keep.h"
 #include "../real.h"
 #include "variables.h"
 
@@ -19,6 +25,8 @@ constexpr char kJob[] = "CWSNAP_NCCL_JOB";
 constexpr char kPartial[] = "CWSNAP_NCCL_PARTIAL";
 constexpr char kThreadNames[] = "NCCL_SET_THREAD_NAME";
 constexpr char kIbDisable[] = "NCCL_IB_DISABLE";
+constexpr char kHostMemory[] = "NCCL_CUMEM_HOST_ENABLE";
+constexpr char kRuntimeConnect[] = "NCCL_RUNTIME_CONNECT";
 constexpr int kFirstWithCheckpoints = 12080;  // the CUDA version of driver 570
 
 // Never freed: NCCL's threads outlive `exit`.
@@ -26,6 +34,8 @@ struct Decision {
   std::mutex mutex;
   std::atomic<State> state{getenv(kOffer) ? State::open : State::none};
   std::string why;
+  std::string added;  // CWSNAP_ADDED, once the offer is accepted
+  bool connects_at_init = false;
   std::string own_ib_disable;  // the job's 0, which we have replaced
   std::vector<const char*> network_variables;  // that the job has left to the choice of a network
 };
@@ -48,15 +58,30 @@ int world_size() {
   return 0;
 }
 
+// Such a process is taken before its first communicator (snapshot/preflight/gpu/offer_findings.py), and can't tell
+// whether it was.
+bool seems_to_work_alone() {
+  for (const char* name : {"WORLD_SIZE", "OMPI_COMM_WORLD_SIZE", "SLURM_STEP_NUM_TASKS"})
+    if (atoi(variable(name).c_str()) > 1) return false;
+  return cuda::device_count() == 1;
+}
+
+// Only for a job that has asked for NCCL's log on its own output, which otherwise stays as it is without us.
+void log_decision(const std::string& text) {
+  const std::string level = variable("NCCL_DEBUG");
+  const bool is_verbose = !strcasecmp(level.c_str(), "INFO") || !strcasecmp(level.c_str(), "TRACE");
+  if (is_verbose && variable("NCCL_DEBUG_FILE").empty())
+    dprintf(STDERR_FILENO, "pid %d NCCL INFO cw-snapshot %s\n", getpid(), text.c_str());
+}
+
 }  // namespace
 
 State state() { return decision().state; }
 
 uint64_t job() {
   if (state() == State::none) return 0;
-  uint64_t digest = 0xcbf29ce484222325;  // FNV-1a, which no release of the C++ library changes
-  for (const unsigned char letter : variable(kJob)) digest = (digest ^ letter) * 0x100000001b3;
-  return digest | 1;
+  const std::string name = variable(kJob);
+  return hash(name.data(), name.size()) | 1;
 }
 
 void name_threads() {
@@ -81,13 +106,15 @@ void try_variables(int release) {
     const char* name = strsep(&value, "=");
     if (value) cw_add_variable(name, value);
   }
+  // Buffers that a CUDA graph has registered can't be kept.
+  if (keep::wanted() && !keep::has_unchecked_nccl()) cw_add_variable("NCCL_GRAPH_REGISTER", "0");
   if (is_our_ib_disable()) self.network_variables.push_back(kIbDisable);
   for (const char* name : {"NCCL_NET_PLUGIN", "NCCL_IBVERBS_LIB", "NCCL_GIN_TYPE"})
     if (!getenv(name)) self.network_variables.push_back(name);
 }
 
 std::string obstacle(int ranks) {
-  for (const char* name : {"NCCL_NVLS_ENABLE", "NCCL_CUMEM_HOST_ENABLE"})
+  for (const char* name : {"NCCL_NVLS_ENABLE", kHostMemory})
     if (strtol(variable(name).c_str(), nullptr, 0)) return "the job sets " + std::string(name) + "=" + variable(name);
   if (getenv("NCCL_COMM_ID")) return "the job sets NCCL_COMM_ID";
   if (variable("CUDA_VISIBLE_DEVICES").rfind("MIG-", 0) == 0) return "its GPU is partitioned (MIG)";
@@ -100,10 +127,22 @@ std::string obstacle(int ranks) {
   return "";
 }
 
+void connect_at_init() {
+  Decision& self = decision();
+  const std::lock_guard lock(self.mutex);
+  if (self.state != State::open) return;
+  self.connects_at_init = true;
+  cw_add_variable(kRuntimeConnect, "0");
+}
+
 bool accept() {
   Decision& self = decision();
   const std::lock_guard lock(self.mutex);
-  if (self.state == State::open) self.state = State::accepted;
+  if (self.state == State::open) {
+    self.added = variable(CW_ADDED_VARIABLE);
+    self.state = State::accepted;
+    log_decision("has set NCCL's variables for snapshots, since all ranks can be taken");
+  }
   return self.state == State::accepted;
 }
 
@@ -114,9 +153,14 @@ bool decline(const std::string& why) {
     const bool names_threads = getenv(kThreadNames);
     cw_remove_added("NCCL_");
     if (names_threads) cw_add_variable(kThreadNames, "1");  // by them, a take knows that it must refuse
+    if (self.connects_at_init) cw_add_variable(kRuntimeConnect, "0");
+    // Without it, a communicator hangs once the driver has restored the process. It concerns only memory that ranks
+    // of one host share, so it costs a process with one GPU nothing.
+    if (seems_to_work_alone()) cw_add_variable(kHostMemory, "0");
     if (!self.own_ib_disable.empty()) setenv(kIbDisable, self.own_ib_disable.c_str(), 1);
     self.why = why;
     self.state = State::declined;
+    log_decision("leaves NCCL as it is, and takes no snapshots: " + why);
   }
   return self.state == State::accepted;
 }
@@ -125,6 +169,12 @@ void note_network_variables() {
   Decision& self = decision();
   const std::lock_guard lock(self.mutex);
   for (const char* name : std::exchange(self.network_variables, {})) cw_note_added(name);
+  if (self.state == State::accepted) self.added = variable(CW_ADDED_VARIABLE);
+}
+
+std::string added_variables() {
+  const std::lock_guard lock(decision().mutex);
+  return decision().added;
 }
 
 std::string why_declined() { return state() == State::declined ? decision().why : ""; }

@@ -26,12 +26,18 @@ void try_variables(int release);
 // Why no take of this process could succeed, apart from its network; else empty. `ranks` is the communicator's size.
 std::string obstacle(int ranks);
 
+// For a rank with a peer that has the variables of `--gpu`: ranks that differ in NCCL_RUNTIME_CONNECT hang.
+void connect_at_init();
+
 // Several threads may decide. The first counts, and each returns whether the offer is accepted.
 bool accept();
 bool decline(const std::string& why);
 
 // Lists the variables that the choice of a network has set since `try_variables`, so that children don't get them.
 void note_network_variables();
+
+// The `NAME=VALUE` words that we have added to the environment; empty unless the offer was accepted.
+std::string added_variables();
 
 // Empty unless the offer was declined.
 std::string why_declined();

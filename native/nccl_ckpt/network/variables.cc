@@ -56,6 +56,12 @@ std::string variable(const char* name) {
   return value ? value : "";
 }
 
+bool is_zero(const char* name) {
+  const char* value = getenv(name);
+  char* end = nullptr;
+  return value && !strtoll(value, &end, 0) && end != value;
+}
+
 bool is_our_ib_disable() { return variable("NCCL_IB_DISABLE") == kOurOff || variable("NCCL_IB_DISABLE") == kOurOn; }
 
 void load_files(int release) {

@@ -8,6 +8,9 @@ namespace cwsnap::network {
 // Empty if it is unset.
 std::string variable(const char* name);
 
+// Whether it is set, and NCCL reads it as 0.
+bool is_zero(const char* name);
+
 // Whether NCCL_IB_DISABLE has one of our two spellings, and so is not the user's.
 bool is_our_ib_disable();
 

@@ -27,6 +27,10 @@ constexpr size_t kJobAt = kTagAt - sizeof(uint64_t);
 constexpr int64_t kFirstBytesMs = 10'000;
 constexpr int64_t kImpatientMs = 20'000;
 
+// A voter with an offer adds this to its ballot's `ranks`, if the root has an offer too and so knows it. Such voters
+// get their verdict as a capital letter if another voter has no offer.
+constexpr int64_t kHasOffer = 1ll << 40;
+
 struct Ballot {
   char tag[sizeof kTag];
   uint64_t magic;  // the id's random number, by which NCCL knows its ranks too
@@ -51,16 +55,18 @@ struct Tally {
   uint64_t magic = 0;
   std::atomic<bool> ended{false};
   ino_t listener = 0;  // known from the first connection on; later another socket may get the port
-  std::vector<int> waiting;
+  std::vector<std::pair<int, bool>> waiting;  // each voter's connection, and whether it has an offer
   Ballot first{};
   bool same = true;
 
   void announce(Verdict verdict) {
-    for (const int connection : waiting) {
-      send(connection, &verdict, sizeof verdict, MSG_NOSIGNAL);
+    const bool is_mixed = std::any_of(waiting.begin(), waiting.end(), [](auto voter) { return !voter.second; });
+    for (const auto& [connection, has_offer] : waiting) {
+      const char letter = static_cast<char>(verdict) + (has_offer && is_mixed ? 'A' - 'a' : 0);
+      send(connection, &letter, sizeof letter, MSG_NOSIGNAL);
       close(connection);
     }
-    waiting = std::vector<int>();
+    waiting = decltype(waiting)();
   }
 
   void end() {
@@ -68,12 +74,14 @@ struct Tally {
     announce(Verdict::unknown);
   }
 
-  void count(int connection, const Ballot& ballot) {
+  void count(int connection, Ballot ballot) {
+    const bool has_offer = ballot.ranks >= kHasOffer;
+    if (has_offer) ballot.ranks -= kHasOffer;
     if (waiting.empty()) {
       first = ballot;
       same = true;
     }
-    waiting.push_back(connection);
+    waiting.emplace_back(connection, has_offer);
     same &= ballot.value == first.value;
     if (ended || ballot.ranks <= 0 || ballot.ranks != first.ranks) return end();
     // Not at the first difference: the root may be gone when a late rank comes, which would then know nothing.
@@ -124,7 +132,7 @@ Sender peek(int connection, Ballot& ballot) {
 
 // Returns the connection on which the verdict will come, or -1.
 template <typename Predicate>
-int send_ballot(const Root& root, uint64_t value, int ranks, Predicate gives_up) {
+int send_ballot(const Root& root, uint64_t value, int64_t ranks, Predicate gives_up) {
   const int connection = socket(root.address.sin6_family, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
   if (connection < 0) return -1;
   Ballot ballot{{}, root.magic, value, ranks};
@@ -150,6 +158,12 @@ bool ended_at_own_root(const Electorate& all) {
 
 Mark mark_of(const UniqueId& id) {
   return memcmp(id.bytes + kTagAt, kTag, sizeof kTag) ? Mark::none : static_cast<Mark>(id.bytes[kMarkAt]);
+}
+
+uint64_t job_of(const UniqueId& id) {
+  uint64_t job;
+  memcpy(&job, id.bytes + kJobAt, sizeof job);
+  return mark_of(id) == Mark::none ? 0 : job;
 }
 
 }  // namespace
@@ -178,34 +192,39 @@ Mark Electorate::mark() const {
   return found;
 }
 
-bool Electorate::has_root_of_other_job(uint64_t job) const {
-  return std::any_of(ids, ids + id_count, [&](const UniqueId& id) {
-    uint64_t roots_job;
-    memcpy(&roots_job, id.bytes + kJobAt, sizeof roots_job);
-    return mark_of(id) != Mark::none && roots_job && roots_job != job;
-  });
+bool Electorate::has_root_of_other_job() const {
+  return std::any_of(ids, ids + id_count, [&](const UniqueId& id) { return job_of(id) && job_of(id) != job; });
+}
+
+bool Electorate::has_rank_without_offer() const {
+  const auto has_no_offer = [](const UniqueId& id) { return mark_of(id) != Mark::none && !job_of(id); };
+  return met_voter_without_offer || std::any_of(ids, ids + id_count, has_no_offer);
 }
 
 Verdict Electorate::vote(uint64_t value) const {
   const Root root(ids[0]);
+  const int64_t offer_flag = job && job_of(ids[0]) ? kHasOffer : 0;
   RunningTimeout patience(kImpatientMs);
   const auto gives_up = [&] { return (!may_block && patience.over()) || ended_at_own_root(*this); };
   // Without our ballot, NCCL's first message ends the vote for the others too.
-  const int connection = send_ballot(root, value, ranks, gives_up);
+  const int connection = send_ballot(root, value, ranks + offer_flag, gives_up);
   if (connection < 0) return Verdict::unknown;
   // Only the root gives up, or some ranks could get a verdict that others miss.
   bool asked_to_end = false;
   while (!ready_in_a_tick(connection, POLLIN)) {
     if (asked_to_end || !gives_up()) continue;
     RunningTimeout for_connecting(kFirstBytesMs);
-    const int second = send_ballot(root, 0, 0, [&] { return for_connecting.over(); });
+    const int second = send_ballot(root, 0, offer_flag, [&] { return for_connecting.over(); });
     if (second < 0) break;
     close(second);
     asked_to_end = true;
   }
-  Verdict verdict = Verdict::unknown;
-  recv(connection, &verdict, sizeof verdict, 0);
+  char letter = static_cast<char>(Verdict::unknown);
+  recv(connection, &letter, sizeof letter, 0);
   close(connection);
+  const bool is_capital = letter < 'a';
+  met_voter_without_offer |= is_capital;
+  const auto verdict = static_cast<Verdict>(is_capital ? letter - 'A' + 'a' : letter);
   return verdict == Verdict::same || verdict == Verdict::different ? verdict : Verdict::unknown;
 }
 

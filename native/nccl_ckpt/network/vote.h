@@ -24,9 +24,13 @@ struct Electorate {
   int id_count;
   int ranks;
   bool may_block;  // else this thread may have to start the other ranks too, and waits only for a short time
+  uint64_t job;    // this rank's, as for `mark`
+  mutable bool met_voter_without_offer = false;
 
   Mark mark() const;
-  bool has_root_of_other_job(uint64_t job) const;
+  bool has_root_of_other_job() const;
+  // Whether a root, or a rank in a vote so far, has the variables of `--gpu` instead of an offer.
+  bool has_rank_without_offer() const;
   // Waits for all ranks. They all get the same verdict, and may then vote again.
   Verdict vote(uint64_t value) const;
 };

@@ -48,6 +48,15 @@ class NcclKeepStatus(TypedDict):
     """Whether the rank has given up its connections and its peers' GPU memory for this take."""
 
 
+class NcclOfferStatus(TypedDict):
+    """Reported only by a rank of a fleet's job (docs/internals/nccl-offer.md)."""
+
+    decision: str
+    """`open`, `accepted` or `declined`. The cause for declining is among the rank's refusals."""
+    added: str
+    """The `NAME=VALUE` words that we have added to its environment, once it has accepted."""
+
+
 class NcclStatus(TypedDict, total=False):
     """The status of one process. If it does not answer, there are only `pid`, `state` and `why`."""
 
@@ -81,10 +90,13 @@ class NcclStatus(TypedDict, total=False):
     """Why the choice of a network fell back to TCP, or empty."""
     steps: NcclSteps
     keep: NcclKeepStatus
+    offer: NcclOfferStatus
     fabric: bool
     """Whether NCCL has imported memory by a fabric handle."""
     ranks_per_root: int
     """How many ranks may share a root; 0 if NCCL has only one."""
+    simulates: bool
+    """Whether NCCL can simulate collectives to connect them. Such a library can also launch them."""
 
 
 FIRST_FIELDS = frozenset({"state", "why", "busy", "comms", "counts", "refusals", "verbs"})

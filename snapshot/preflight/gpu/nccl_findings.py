@@ -92,7 +92,7 @@ def before_teardown(findings: Sequence[Finding], statuses: Sequence[NcclStatus])
             return finding.pid in closing_pids
         # Once ranks have decided, a process without a communicator is one of their helpers.
         if finding.code == offer_findings.UNDECIDED:
-            return bool(statuses)
+            return any(map(offer_findings.has_decided, statuses))
         # NCCL's connections close with its communicators. after_teardown() counts the rest.
         if finding.code == _TOO_MANY_CONNECTIONS:
             return bool(statuses)

@@ -107,6 +107,9 @@ def _why_connects_lazily(status: NcclStatus, settings: Mapping[str, str]) -> str
     wrapper_can_connect = status.get("connects")
     if not wrapper_can_connect:
         return "has an older libcwnccl.so"
+    repeats_collectives = "simulates" in status
+    if repeats_collectives:
+        return ""
     # NCCL connects lazily unless this variable turns that off.
     setting = settings.get("NCCL_RUNTIME_CONNECT", "")
     return (

@@ -69,6 +69,7 @@ def agent_command(
     \b
     cw-snapshot agent --user-socket /run/cw-snapshot/agent.sock
     """
+    from cw_snapshot.coordinator.node.gpu.stored_verdicts import keep_publishing
     from cw_snapshot.coordinator.records.jobs.removal import expire_in_background
 
     network_options = {
@@ -125,6 +126,7 @@ def agent_command(
             serve_tasks(context.settings)
         _start_self_check(node, context.settings, serves_pods=bool(standby_dir))
         expire_in_background(context.settings)
+        keep_publishing(context.settings)
         start_missing_watchers(context.settings)
         click.echo("ready")
         stop_requested.wait()

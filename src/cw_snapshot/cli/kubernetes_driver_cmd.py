@@ -7,6 +7,7 @@ A *wrapped* pod is one whose command was put behind cw-standby when the pod was 
 from __future__ import annotations
 
 import signal
+from functools import partial
 from pathlib import Path
 
 import click
@@ -49,6 +50,7 @@ def kubernetes_driver_command(
     cw-snapshot kubernetes-driver --node n1 --namespace cw-snapshot --standby-dir /opt/cws \\
         --read-only-dir /opt/cws-read-only --kubelet-dir /var/lib/kubelet
     """
+    from cw_snapshot.coordinator.node.gpu import fleet_start
     from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
     from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments, runs_namespace
     from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
@@ -60,7 +62,8 @@ def kubernetes_driver_command(
     volume = StandbyVolume(read_only_dir, node)
     context.prepare_state_dir()
     documents = PodRunDocuments(KubernetesStore(api, runs_namespace(namespace)))
-    PodDriver(context.settings, PodRunControl(api, documents, namespace), node).serve(standby_dir)
+    control = PodRunControl(api, documents, namespace, partial(fleet_start.published, context.settings))
+    PodDriver(context.settings, control, node).serve(standby_dir)
     # Serve volumes last. A pod starts once it has its volume, and asks the service above whether to resume.
     server = serve_kubelet(volume, kubelet_dir)
     signal.signal(signal.SIGTERM, lambda *_: server.stop(None))

@@ -120,7 +120,8 @@ def test_all_ranks_get_the_same_variables_for_nccl_without_any_agent(labelled) -
     team = labelled("gpus")
     team.cluster.offer_gpus()
     template = team.template(
-        script=f"[ -e $LD_PRELOAD ] && echo $LD_PRELOAD $CWSNAP_NCCL_JOB ${{CWSNAP_NCCL_OFFER%,*}} "
+        script="[ -e $LD_PRELOAD -a -e $CWSNAP_HOOK_FOLDER/sitecustomize.py ] && "
+        "echo $LD_PRELOAD $CWSNAP_NCCL_JOB ${CWSNAP_NCCL_OFFER%,*} $CWSNAP_NCCL_CHECKED "
         f">/data/$JOB_COMPLETION_INDEX; {IDLE}"
     )
     (training,) = template["spec"]["containers"]
@@ -128,8 +129,12 @@ def test_all_ranks_get_the_same_variables_for_nccl_without_any_agent(labelled) -
     training |= {"name": "second", "resources": {"limits": {"nvidia.com/gpu": 1}}}
     template["spec"] |= {"containers": [sidecar, training], "affinity": APART}
     with team.site.agents_away(*NODES):
+        for node in NODES:  # each has published something else
+            published = f"\nCWSNAP_NCCL_CHECKED={node} CWSNAP_HOOK_FOLDER=/on/the/host\n"
+            (team.cluster.folder / node / "var/lib/cw-snapshot/gpu-features").write_text(published)
         team.submit("job", template, 2)
         assert team.written("0") == team.written("1")
+        assert team.written("0").split()[-1] in NODES
         assert team.written("0").startswith("/.cw-snapshot/builds/")
         assert "NCCL_NVLS_ENABLE=0" in team.written("0")
         until("the driver says why", lambda: "no working agent" in team.events("Unprotected"))

@@ -1,6 +1,8 @@
 /* libcuda.so.1 as a job sees it: contexts and synchronization. */
 #include "inside.h"
 
+#include <sys/mman.h>
+
 #define INVALID_CONTEXT 201
 
 void (*fake_cuda_wait)(void *stream);
@@ -61,6 +63,12 @@ int cuCtxSynchronize(void)
 	if (fake_cuda_wait)
 		fake_cuda_wait(NULL);
 	return OK;
+}
+
+int cuMemAllocHost_v2(void **address, size_t size)
+{
+	*address = mmap(NULL, size, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+	return *address == MAP_FAILED ? 2 : OK;
 }
 
 int cuStreamIsCapturing(void *stream, int *status)

@@ -34,12 +34,6 @@ int cuMemAlloc_v2(void **address, size_t size)
 	return used <= GPU_BYTES ? OK : 2;
 }
 
-int cuMemAllocHost_v2(void **address, size_t size)
-{
-	*address = mmap(NULL, size, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
-	return *address == MAP_FAILED ? 2 : OK;
-}
-
 int cuMemcpyHtoD_v2(char *to, const char *from, size_t size)
 {
 	pthread_mutex_lock(&fake_calls);

@@ -264,7 +264,7 @@ static void trace(const char *name, const struct call *call)
 	const char *folder = getenv("FAKE_NCCL_TRACE");
 	char path[512];
 
-	if (!folder || !call->count)
+	if (!folder || !call->count || (!call->from && !call->to))
 		return;
 	snprintf(path, sizeof(path), "%s/%d", folder, fake_rank());
 	FILE *file = fopen(path, "ae");
@@ -320,6 +320,22 @@ int ncclGroupEnd(void)
 		launch(connected(group.calls), false);
 	group.calls = NULL;
 	return fake_nccl_fault(__func__) ?: result;
+}
+
+/* Connects, and launches nothing. But NCCL does launch the calls of a non-blocking communicator. */
+int ncclGroupSimulateEnd(void *estimate)
+{
+	if (group.depth != 1)
+		return complain(INVALID_USAGE, "misuse: the group is not the outermost");
+	group.depth = 0;
+	for (struct call *call = connected(group.calls), *next; call; call = next) {
+		if (!call->comm->blocking)
+			complain(INVALID_USAGE, "misuse: a simulation on a non-blocking communicator");
+		next = call->next;
+		free(call);
+	}
+	group.calls = NULL;
+	return fake_nccl_fault(__func__);
 }
 
 #define SUBMIT(shape, from, to, how, root) \

@@ -11,6 +11,7 @@ FAKE_CUDA_DEVICE  a device file: with its first CUDA call the process becomes on
 FAKE_CUDA_DMABUF  if set, GPUs export dma-bufs; with `pcie` also those that are mapped through PCIe
 FAKE_CUDA_FABRIC  a folder that all nodes see: GPUs have fabric handles, as with multi-node NVLink (memory.cc)
 FAKE_CUDA_FAULTS  a file of faults (fake_faults.c) for export, import, map, access, unmap, release and dmabuf
+FAKE_CUDA_ONE_GPU if set, cuDeviceGetCount counts one GPU
 FAKE_CUDA_VERSION from 99000 on, cuGetProcAddress has a made-up variant of an import (lookup.cc)
 FAKE_NCCL_TRACE   a folder: each collective or transfer adds a numbered line to the file named as $RANK
 FAKE_NCCL_SHM_TAG four letters with which the names of NCCL's files in /dev/shm begin (shm_names.cc)

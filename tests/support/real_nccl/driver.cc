@@ -14,9 +14,13 @@ CUcontext context_of(int device) { return reinterpret_cast<CUcontext>(intptr_t{d
 CUresult cuGetErrorName(CUresult, const char** to) { return reply(to, "CUDA_ERROR_OF_THE_STAND_IN"); }
 CUresult cuGetErrorString(CUresult, const char** to) { return reply(to, "an error of the stand-in for CUDA"); }
 
+CUresult cuMemAllocHost(void** to, size_t bytes) { return static_cast<CUresult>(cudaHostAlloc(to, bytes, 0)); }
+CUresult cuMemFreeHost(void* start) { return static_cast<CUresult>(cudaFreeHost(start)); }
+
 // Devices and contexts.
 
 CUresult cuDeviceGet(CUdevice* to, int number) { return reply(to, number); }
+CUresult cuDeviceGetCount(int* to) { return reply(to, getenv("FAKE_CUDA_ONE_GPU") ? 1 : gpu::kCount); }
 CUresult cuDeviceGetAttribute(int* to, CUdevice_attribute which, CUdevice) {
   return reply(to, gpu::attribute(which));
 }

@@ -130,7 +130,11 @@ class MigrationParticipant(Participant):
         self._resets: list[list[Any]] = []
         """On a source, the connections that lead out of the job, which are reset after a commit."""
         self._nccl = TreeCommunicators(
-            request.job, self._tree_here, request.nccl or context.settings.nccl_timeout, context.confer
+            request.job,
+            self._tree_here,
+            request.nccl or context.settings.nccl_timeout,
+            context.confer,
+            context.settings,
         )
         """Used only with `migrate --gpu`."""
 

@@ -156,6 +156,10 @@ def fleet(view: FleetView | None, setbacks: Sequence[CountedOutcome]) -> Iterato
         for jobs in view.short_of_grace
     ]
     rows += [
+        tag("p", tag("b", fleet_jobs_text(jobs)), f": for its takes, {jobs[0].gpu_costs}")
+        for jobs in view.by_gpu_costs
+    ]
+    rows += [
         tag(
             "p.watch",
             tag("b", fleet_jobs_text([job])),

@@ -148,6 +148,8 @@ def _fleet_lines(fleet: FleetView, headline: str) -> Iterator[str]:
     for jobs in fleet.short_of_grace:
         yield f"  {fleet_jobs_text(jobs)}: {jobs[0].short_grace_text}"
         yield f"    Fix: {SHORT_GRACE_FIX}"
+    for jobs in fleet.by_gpu_costs:
+        yield f"  {fleet_jobs_text(jobs)}: for its takes, {jobs[0].gpu_costs}"
     for job in fleet.restarted[:_NAMED_JOBS]:
         yield f"  {fleet_jobs_text([job])} has started from the top: {truncate(job.started_anew, LONGEST)}"
 

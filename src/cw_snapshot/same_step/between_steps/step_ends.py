@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import ctypes
 import functools
+import os
 import threading
 from collections import deque
 from typing import Any, Callable
@@ -111,6 +112,8 @@ def start() -> None:
     try:
         _patch()
     except Exception as error:
+        if "CWSNAP_HOOK_FOLDER" in os.environ:  # the owner of a fleet's job has not asked for the hook
+            return
         say(
             f"takes will not cut between steps: libcwnccl.so is not preloaded, or torch is too old: {error!r}"
         )

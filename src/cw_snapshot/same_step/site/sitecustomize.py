@@ -56,6 +56,15 @@ class _AfterTorch:
         return spec
 
 
+def _leave_environment() -> None:
+    """Take this folder out of PYTHONPATH, if libcwnccl.so has added it for this process alone."""
+    if os.environ.pop("CWSNAP_HOOK_ADDED", None) is None:
+        return
+    _, _, others = os.environ.pop("PYTHONPATH", "").partition(":")
+    if others:
+        os.environ["PYTHONPATH"] = others
+
+
 def _run_hidden_module() -> None:
     """Run the job's own `sitecustomize`, if it has one further down the path."""
     this_module = sys.modules.pop("sitecustomize")
@@ -72,4 +81,5 @@ def _run_hidden_module() -> None:
 if __name__ == "sitecustomize":
     if sys.hexversion >= 0x03090000:
         sys.meta_path.insert(0, _AfterTorch())  # type: ignore[arg-type]
+    _leave_environment()
     _run_hidden_module()

@@ -66,7 +66,7 @@ def test_a_slurm_task_starts_as_any_other_tree(given, gpu, is_old_kernel, monkey
 
 def test_a_fleets_job_gets_no_variable_of_nccl_or_torch():
     plan = plan_launch(LaunchOptions("job", 1, gpu=True, is_unchanged=True), {})
-    assert not [name for name in plan if name.startswith(("NCCL_", "TORCH_"))]
+    assert not [name for name in plan if name.startswith(("NCCL_", "TORCH_", "VLLM_"))]
     assert "NCCL_HOSTID=job-1" in plan[OFFER].split(",")
 
 
@@ -92,3 +92,22 @@ def test_a_step_replaces_what_its_script_was_given_but_not_what_the_script_has_s
 def test_the_rules_of_an_older_runner_still_set_the_variables():
     task = task_variables("NCCL_RAS_ENABLE=0", NCCL_HOSTID="cw-slurm-6-0")
     assert (task["NCCL_RAS_ENABLE"], task["NCCL_HOSTID"]) == ("0", "cw-slurm-7-3")
+
+
+@pytest.mark.parametrize(("nodes", "keeps"), [("4", True), ("2", False)])
+def test_tasks_that_share_a_node_are_not_prepared_for_keeping(nodes, keeps):
+    task = task_variables(f"{OFFER}=NCCL_RAS_ENABLE=0 CWSNAP_NCCL_KEEP=1", SLURM_STEP_NUM_NODES=nodes)
+    assert ("CWSNAP_NCCL_KEEP" in task) == keeps
+
+
+@pytest.mark.root
+@pytest.mark.parametrize(("devices", "is_offered"), [("kfd", False), ("kfd nvidiactl", True)])
+def test_a_task_on_a_node_with_only_amds_gpus_gets_nothing(devices, is_offered):
+    script = f"mount -t tmpfs none /dev && cd /dev && touch {devices} && exec {native_dir() / 'cw-task'}"
+    variables = {
+        "PATH": os.environ["PATH"],
+        "SLURM_CW_SNAPSHOT": f"7 default 1 {OFFER}=NCCL_RAS_ENABLE=0",
+        "SLURM_CW_SNAPSHOT_TASK": "0 3 4 /usr/bin/env",
+    }
+    printed = subprocess.check_output(["unshare", "--mount", "sh", "-c", script], env=variables, text=True)
+    assert ("libcwnccl" in printed, f"\n{OFFER}=" in printed) == (is_offered, is_offered)

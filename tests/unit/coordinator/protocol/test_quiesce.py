@@ -175,3 +175,11 @@ def test_ranks_connect_in_up_only_if_all_can(cut):
     newer = {"connects": True}
     assert rounds(cut, 0, newer | {"fresh": "ff"}, newer)["values"] == [{"connect": 1, "A": "ff"}]
     assert rounds(cut, 1, {"fresh": "ff"}, newer)["values"] == [{"A": "ff"}]
+
+
+def test_ranks_connect_for_collectives_only_if_all_can(cut):
+    able = {"connects": True, "simulates": True}
+    first = able | {"fresh": "ff"}
+    assert rounds(cut, 0, first, able)["values"] == [{"connect": 2, "A": "ff"}]
+    assert rounds(cut, 1, first, {"connects": True})["values"] == [{"connect": 1, "A": "ff"}]
+    assert rounds(cut, 2, first, able | {"simulates": False})["values"] == [{"connect": 3, "A": "ff"}]

@@ -137,3 +137,10 @@ def test_only_free_blocks_of_the_default_pool_are_zeroed() -> None:
         segment("large", (0, 1), inactive=20 << 20),
     ]
     assert free_blocks(segments) == {1: [(16 << 20, 7), (1 << 20, 7), (1 << 19, 7)]}
+
+
+def test_one_node_that_does_not_allow_it_ends_the_search_for_all() -> None:
+    reports = {f"n{rank}": ModelRank(rank, 0, with_nccl=True).report(2) for rank in range(2)}
+    reports["n1"]["seeking"] |= {"wanted": False, "obstacle": "it has no verdict"}
+    replies = rounds()(reports, 0).values()
+    assert [(reply["step"], reply["why"]) for reply in replies] == [("sought", ["n1: it has no verdict"])] * 2

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from random import Random
 
@@ -174,6 +175,16 @@ def test_ranks_on_gpus_get_our_variables_only_if_all_do(run, wrapped, answer):
     run.api.install()  # a later policy does not count
     run.create("b", 1, wrapped=wrapped)
     assert run.ask("a") == run.ask("b") == answer
+
+
+def test_the_first_pods_node_chooses_the_gpu_features_for_all(run):
+    run.api.install((DEFAULT_POLICY.parent / "../gpu/policy.yaml").read_text())
+    run.job = run.api.job(2, template=WITH_GPUS)
+    for rank, name in enumerate("ab"):
+        run.control = replace(run.control, gpu_variables=lambda pods, name=name: {name: str(pods)})
+        run.create(name, rank)
+        run.ask(name)
+    assert run.record.gpu_variables == {"a": "2"}
 
 
 @pytest.mark.parametrize("seed", range(20))

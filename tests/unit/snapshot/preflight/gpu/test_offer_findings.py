@@ -24,6 +24,7 @@ def findings(environment, *, has_library=True, gpus=1):
         ({"SLURM_STEP_NUM_TASKS": "8"}, True, 1, ["nccl-undecided"]),
         ({"WORLD_SIZE": "2"}, True, 1, ["nccl-undecided"]),
         ({"SLURM_STEP_NUM_TASKS": "8"}, False, 1, ["nccl-no-library"]),
+        ({"NCCL_CUMEM_HOST_ENABLE": "1"}, True, 1, ["nccl-undecided"]),
         ({}, False, 2, ["nccl-no-library"]),
     ],
 )
@@ -48,4 +49,11 @@ def test_a_restore_does_not_miss_the_offered_variables():
         return {finding["code"] for finding in found if finding["code"].startswith("nccl")}
 
     assert codes({}) == {"nccl", "nccl-environment"}
-    assert not codes(offered("host", {}))
+    assert not codes(offered("host"))
+
+
+def test_a_rank_that_only_ends_steps_has_not_decided(monkeypatch):
+    monkeypatch.setattr(nccl_findings.nccl_settings, "findings", lambda _: [])
+    undecided = findings({"WORLD_SIZE": "2"})
+    rank = {"pid": 8, "comms": [], "refusals": [], "verbs": False, "offer": {"decision": "open", "added": ""}}
+    assert nccl_findings.before_teardown(undecided, [rank]) == undecided
