@@ -58,7 +58,7 @@ from cw_snapshot.storage.write.stats import WriteStats
 from cw_snapshot.storage.write.stream_writer import WriterSizes, large_pack_target
 
 _MOST_THREADS_OF_A_SAVE = 16
-"""The stopped job leaves all cores to the workers. Each holds its GIL for about a twentieth of its CPU time."""
+"""The stopped job leaves all cores to the workers. Each holds its GIL for a twentieth of its CPU time."""
 
 
 class ParallelWriter(MemorySharingWriter):
