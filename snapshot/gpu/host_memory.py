@@ -126,7 +126,7 @@ def _copied_bytes(reservations: Iterable[HostMemoryReservation]) -> int:
     return (own | whole).total()
 
 
-class PlannedCopy(TypedDict):
+class PlannedHostCopy(TypedDict):
     """What a tree's take would reserve, as its plan tells the coordinator."""
 
     boot: str
@@ -138,7 +138,7 @@ class PlannedCopy(TypedDict):
     arenas: bool
 
 
-def planned_copy(gpus: Sequence[GpuDevice], charged_pids: Sequence[int], *, arenas: bool) -> PlannedCopy:
+def planned_copy(gpus: Sequence[GpuDevice], charged_pids: Sequence[int], *, arenas: bool) -> PlannedHostCopy:
     groups = cgroups.memory_of(charged_pids)
     reservation = HostMemoryReservation.of(gpus, groups)
     return {
@@ -150,7 +150,7 @@ def planned_copy(gpus: Sequence[GpuDevice], charged_pids: Sequence[int], *, aren
     }
 
 
-def planned_fits(copies: Mapping[str, PlannedCopy]) -> dict[str, HostMemoryFit]:
+def planned_fits(copies: Mapping[str, PlannedHostCopy]) -> dict[str, HostMemoryFit]:
     """Return for each tree how its copy would fit beside those of the other trees on its machine."""
     by_machine: dict[str, list[HostMemoryReservation]] = {}
     for copy in copies.values():

@@ -211,7 +211,7 @@ class GpuTreeTake(TreeTake):
         """The job's memory on each of its GPUs, by UUID. Known after :meth:`preflight`."""
         return {gpu.uuid: gpu.used for gpu in self._job_gpus}
 
-    def planned_copy(self) -> host_memory.PlannedCopy:
+    def planned_copy(self) -> host_memory.PlannedHostCopy:
         """Return what a take would reserve in host memory. Known after :meth:`preflight`."""
         return host_memory.planned_copy(self._job_gpus, self._charged_pids, arenas=self.arena_gpus > 0)
 

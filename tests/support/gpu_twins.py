@@ -6,6 +6,7 @@ import json
 import re
 import shutil
 import signal
+from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -50,8 +51,11 @@ class GpuTwinFiles:
     def signals(self) -> list[list[signal.Signals]]:
         return [list(map(signal.Signals, (self.folder / f"signals.{rank}").read_bytes())) for rank in RANKS]
 
-    def assert_no_worse_than(self, twin: GpuTwinFiles) -> None:
-        """Compare GPU memory and signals. The network's name differs where our plugin carries RDMA."""
+    def assert_no_worse_than(self, twin: GpuTwinFiles, allowed: Collection[signal.Signals] = ()) -> None:
+        """Compare GPU memory and signals. The network's name differs where our plugin carries RDMA.
+
+        :param allowed: signals that only this job may have got.
+        """
         assert 0 < max(self.of_steps("gpu_bytes")) <= max(twin.of_steps("gpu_bytes"))
         assert self.of_steps("masks") == twin.of_steps("masks")
-        assert self.signals == twin.signals
+        assert [[number for number in own if number not in allowed] for own in self.signals] == twin.signals

@@ -1,7 +1,7 @@
 """Writing a file past the page cache (O_DIRECT, open(2)).
 
-The kernel then neither clears new pages nor copies into them, which is a third of a save's CPU time. And it
-keeps no dirty pages in memory that the node's next job is about to need.
+The kernel then neither clears new pages nor copies into them, which costs a quarter of a save's CPU time. And
+it keeps no dirty pages in memory that the node's next job is about to need.
 """
 
 from __future__ import annotations

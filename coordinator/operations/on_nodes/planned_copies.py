@@ -10,7 +10,7 @@ from typing import cast
 
 from cw_snapshot.coordinator.protocol.messages.checks import check
 from cw_snapshot.coordinator.protocol.messages.take import TreeReportJson
-from cw_snapshot.snapshot.gpu.host_memory import PlannedCopy, planned_fits
+from cw_snapshot.snapshot.gpu.host_memory import PlannedHostCopy, planned_fits
 from cw_snapshot.snapshot.preflight.gpu.gpu_findings import HOST_MEMORY, MEMORY_FITS, check_host_memory
 
 
@@ -20,8 +20,8 @@ def add_up_copies(plans: Mapping[str, TreeReportJson]) -> dict[str, TreeReportJs
     copies = {}
     for tree, plan in added_up.items():
         if "planned_copy" in plan:  # neither a tree without GPU memory nor an older agent sends it
-            copies[tree] = cast(PlannedCopy, plan.pop("planned_copy"))
-            check(copies[tree], PlannedCopy, f"The plan of {tree}")
+            copies[tree] = cast(PlannedHostCopy, plan.pop("planned_copy"))
+            check(copies[tree], PlannedHostCopy, f"The plan of {tree}")
     for tree, fit in planned_fits(copies).items():
         together = check_host_memory(fit, arenas=copies[tree]["arenas"]).to_json()
         added_up[tree]["findings"] = [

@@ -77,7 +77,7 @@ class TreeReportJson(OutsideEnds):
     stopped_job: bool
     communicators: NotRequired[str | None]
     planned_copy: NotRequired[dict[str, Any]]
-    """A `PlannedCopy`, in the dry run of a tree with GPU memory."""
+    """A `PlannedHostCopy`, in the dry run of a tree with GPU memory."""
 
 
 class PreflightResult(OutsideEnds):

@@ -79,8 +79,8 @@ bool is_only_ours(const char* name) {
 void note_if_cupti_attaches(const char* name, const void* caller) {
   if (strcmp(name, "cuDeviceGet") && strcmp(name, "cuGetExportTable")) return;
   const std::string path = path_of(caller);
-  // For good: we don't see whether it detaches.
-  if (path.find("libcupti", path.rfind('/') + 1) != path.npos) new sharing::Counted(sharing::Kind::profiler, path, false);
+  if (path.find("libcupti", path.rfind('/') + 1) == path.npos) return;
+  new sharing::Counted(sharing::Kind::profiler, path, false);  // for good: we don't see whether it detaches
 }
 
 // Our dlsym jumps here, so the return address is in the job's code.

@@ -110,7 +110,8 @@ uint32_t count_of_nccls(Kind kind) {
 void clear_table() {
   // The child keeps the functions that its parent has found, and may start CUDA with them.
   for (Row& row : table.rows) {
-    const bool stays = row.kind == Kind::unknown_function || row.kind == Kind::other_dlsym || row.kind == Kind::profiler;
+    const bool stays =
+        row.kind == Kind::unknown_function || row.kind == Kind::other_dlsym || row.kind == Kind::profiler;
     if (row.count && !stays) row.count = 0;
   }
   adding_row.clear();

@@ -158,10 +158,11 @@ def test_a_gpu_jobs_network_gpu_memory_and_signals_are_those_of_its_twin(site, l
         team.suspend("job", True)
     until("all pods have ended", lambda: not any(team.all_pods() for team in teams), 120)
     assert twin.signals == [[signal.SIGTERM], []] * 2
-    ours.assert_no_worse_than(twin)
+    # A pod's first rank is the parent of a CUDA process (docs/reference/what-a-job-notices.md).
+    ours.assert_no_worse_than(twin, allowed=[signal.SIGCHLD])
 
     teams[0].suspend("job", False)
     ours.wait_for(2)
     assert len(ours.of_steps("start")) == 4, "each rank has started once"
-    ours.assert_no_worse_than(twin)
+    ours.assert_no_worse_than(twin, allowed=[signal.SIGCHLD])
     assert ours.networks == twin.networks == {"Socket"}

@@ -97,6 +97,6 @@ for step in itertools.count():
     if numbers[1]:
         break
     time.sleep(0.1)
-# Others may still be receiving. In a pod the second rank is the first one's child, and must cause no SIGCHLD.
+# Others may still be receiving. In a pod the second rank is the first one's child, so it must end last.
 time.sleep(0.5 + 2 * (rank % GPUS_OF_A_NODE))
 os._exit(0)

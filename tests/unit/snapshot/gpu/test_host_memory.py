@@ -1,8 +1,10 @@
 """How the reservations of several trees add up."""
 
+import os
 from dataclasses import replace
 
 from cw_snapshot.coordinator.operations.on_nodes.planned_copies import add_up_copies
+from cw_snapshot.snapshot.gpu import arenas, host_memory
 from cw_snapshot.snapshot.gpu.host_memory import HostMemoryReservation, tightest_fit
 from cw_snapshot.snapshot.kernel.cgroups import MemoryGroup
 
@@ -58,3 +60,13 @@ def test_a_plan_adds_up_the_trees_of_each_machine():
         "d": ["gpu-memory-fits"],
     }
     assert all(plan.keys() == {"findings"} for plan in plans.values())
+
+
+def test_an_arena_has_arrived_as_far_as_it_is_pinned(tmp_path):
+    arena = arenas.create(os.getpid(), "0", 8 << 20)
+    assert host_memory._arrived_bytes(tmp_path) == 0
+    host_memory.note_copy(tmp_path, fds=[arena.fd])
+    assert host_memory._arrived_bytes(tmp_path) == 0
+    os.posix_fallocate(arena.fd, 0, 2 << 20)
+    assert host_memory._arrived_bytes(tmp_path) == 2 << 20
+    arenas.close([arena])
