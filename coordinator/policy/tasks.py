@@ -40,6 +40,7 @@ from cw_snapshot.coordinator.records.operation_types import OperationResultJson,
 from cw_snapshot.coordinator.records.requester import VIA
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.snapshot.findings import HALF_WRITTEN, Finding, label, merge_similar
+from cw_snapshot.snapshot.gpu.offer import COSTS
 from cw_snapshot.storage.catalog.owners import latest
 from cw_snapshot.storage.format.commit import snapshot_time
 
@@ -253,6 +254,8 @@ class CommandTaskExecutor(TaskExecutor):
         take = cast("TakeReportJson", report)
         stats.record_caching(take.get("recoverable_seconds") if take.get("caches_keep_saves") else None)
         stats.refusal = _refusal_in(report)
+        costs = (finding["what"] for finding in report.get("findings", []) if finding["code"] == COSTS)
+        stats.gpu_costs = max(costs, key=len, default="")
         phases = {
             "preflight": report.get("preflight_seconds"),
             "pause": pause,
