@@ -1,5 +1,6 @@
 #define _GNU_SOURCE
 #include "gate.h"
+#include "../native/criu_cow/resume/signals.h"
 #include "worker.h"
 
 #include <dirent.h>
@@ -77,14 +78,14 @@ pid_t cw_driver_thread(pid_t pid, pid_t told)
 
 static int has(const struct cw_gate *gate, pid_t tid)
 {
-	for (size_t i = 0; i < gate->count; i++)
-		if (gate->held[i].tid == tid)
+	for (size_t i = 0; i < gate->held.count; i++)
+		if (gate->held.thread[i].tid == tid)
 			return 1;
 	return 0;
 }
 
 /* Returns 1 when the thread is held, 0 when it has exited. */
-static int hold(struct cw_held *held, pid_t pid, int64_t deadline)
+static int hold(struct cw_held_thread *held, pid_t pid, int64_t deadline)
 {
 	int status;
 
@@ -110,20 +111,49 @@ static int hold(struct cw_held *held, pid_t pid, int64_t deadline)
 
 static int add(struct cw_gate *gate, pid_t pid, pid_t tid, int64_t deadline)
 {
-	if (gate->count == gate->room) {
+	if (gate->held.count == gate->room) {
 		size_t room = gate->room ? 2 * gate->room : 64;
-		struct cw_held *more = realloc(gate->held, room * sizeof(*more));
+		struct cw_held_thread *more = realloc(gate->held.thread, room * sizeof(*more));
 		if (!more)
 			return -ENOMEM;
-		gate->held = more;
+		gate->held.thread = more;
 		gate->room = room;
 	}
-	struct cw_held *held = &gate->held[gate->count];
-	*held = (struct cw_held){ .tid = tid };
+	struct cw_held_thread *held = &gate->held.thread[gate->held.count];
+	*held = (struct cw_held_thread){ .tid = tid };
 	int outcome = hold(held, pid, deadline);
 	/* A thread that does not stop in time is still traced, and must be released. */
-	gate->count += outcome == 1 || outcome == -ETIMEDOUT;
+	gate->held.count += outcome == 1 || outcome == -ETIMEDOUT;
 	return outcome;
+}
+
+/* We can release a thread only once it has stopped or, if it was killed, exited. Until then its process can't
+ * be reaped. After the deadline we rely on our own exit, which releases all tracees. */
+static void release_thread(const struct cw_held_thread *held, int64_t deadline)
+{
+	int signal = held->signal, status;
+
+	while (ptrace(PTRACE_DETACH, held->tid, NULL, (void *)(long)signal) && cw_now_ms() < deadline) {
+		pid_t found = waitpid(held->tid, &status, __WALL | WNOHANG);
+		if (found < 0 || (found > 0 && !WIFSTOPPED(status)))
+			return;
+		if (found > 0)
+			signal = status >> 16 ? 0 : WSTOPSIG(status);
+		else
+			cw_nap();
+	}
+}
+
+static void release_threads(struct cw_gate *gate)
+{
+	int64_t deadline = cw_now_ms() + LET_GO_MS;
+
+	/* The first is the main thread: if killed, it exits after all others. */
+	for (size_t i = gate->held.count; i-- > 0;)
+		if (gate->held.thread[i].tid)
+			release_thread(&gate->held.thread[i], deadline);
+	free(gate->held.thread);
+	*gate = (struct cw_gate){ 0 };
 }
 
 int cw_gate_close(struct cw_gate *gate, pid_t pid, pid_t but, int64_t limit_ms)
@@ -132,7 +162,7 @@ int cw_gate_close(struct cw_gate *gate, pid_t pid, pid_t but, int64_t limit_ms)
 	char path[64];
 	int outcome = 1;
 
-	gate->pid = pid;
+	gate->held.pid = pid;
 	gate->but = but;
 	snprintf(path, sizeof(path), "/proc/%d/task", pid);
 	/* Repeat until no new thread appears: a running one may have created more. */
@@ -153,46 +183,35 @@ int cw_gate_close(struct cw_gate *gate, pid_t pid, pid_t but, int64_t limit_ms)
 		closedir(tasks);
 	}
 	if (outcome < 0)
-		cw_gate_open(gate, 0);
+		release_threads(gate);
 	return outcome;
-}
-
-/* We can release a thread only once it has stopped or, if it was killed, exited. Until then its process can't
- * be reaped. After the deadline we rely on our own exit, which releases all tracees. */
-static void release_threads(const struct cw_held *held, int64_t deadline)
-{
-	int signal = held->signal, status;
-
-	while (ptrace(PTRACE_DETACH, held->tid, NULL, (void *)(long)signal) && cw_now_ms() < deadline) {
-		pid_t found = waitpid(held->tid, &status, __WALL | WNOHANG);
-		if (found < 0 || (found > 0 && !WIFSTOPPED(status)))
-			return;
-		if (found > 0)
-			signal = status >> 16 ? 0 : WSTOPSIG(status);
-		else
-			cw_nap();
-	}
 }
 
 void cw_gate_secure(const struct cw_gate *gate)
 {
-	for (size_t i = 0; i < gate->count; i++)
-		syscall(SYS_tgkill, gate->pid, gate->held[i].tid, SIGSTOP);
+	for (size_t i = 0; i < gate->held.count; i++)
+		syscall(SYS_tgkill, gate->held.pid, gate->held.thread[i].tid, SIGSTOP);
+}
+
+static void cancel_stops(const struct cw_gate *gate)
+{
+	if (!gate->held.count || syscall(SYS_tgkill, gate->held.pid, gate->held.thread[0].tid, SIGCONT))
+		kill(gate->held.pid, SIGCONT);
+}
+
+void cw_gate_wake(const struct cw_gate *gate)
+{
+	cancel_stops(gate);
+	cw_gate_secure(gate);
 }
 
 void cw_gate_open(struct cw_gate *gate, int stop)
 {
-	int64_t deadline = cw_now_ms() + LET_GO_MS;
-
-	if (gate->count) {
-		stop |= cw_task_state(gate->pid, gate->but) == 'T';
-		kill(gate->pid, SIGCONT); /* cancels the threads' pending stops */
-		if (stop)
-			kill(gate->pid, SIGSTOP);
+	if (gate->held.count && (stop || cw_task_state(gate->held.pid, gate->but) == 'T')) {
+		cancel_stops(gate);
+		kill(gate->held.pid, SIGSTOP);
+	} else if (gate->held.count) {
+		cw_continue(&gate->held);
 	}
-	/* The first is the main thread: if killed, it exits after all others. */
-	for (size_t i = gate->count; i-- > 0;)
-		release_threads(&gate->held[i], deadline);
-	free(gate->held);
-	*gate = (struct cw_gate){ 0 };
+	release_threads(gate);
 }

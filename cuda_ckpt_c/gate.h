@@ -7,23 +7,23 @@
  *
  * If cw-gpu is killed, the take or restore starts another cw-gpu to resume the threads. cw-gpu cancels the
  * pending signals with SIGCONT before it releases threads; any other SIGCONT cancels them too.
+ *
+ * The job sees none of our SIGCONTs, which some take for a preemption. Each goes to a held thread, and a SIGSTOP
+ * takes it back before that thread runs (kernel/signal.c, prepare_signal).
  */
 #ifndef CW_GATE_H
 #define CW_GATE_H
+
+#include "../native/criu_cow/resume/held.h"
 
 #include <stddef.h>
 #include <stdint.h>
 #include <sys/types.h>
 
-struct cw_held {
-	pid_t tid;
-	int signal; /* was about to be delivered */
-};
-
 struct cw_gate {
-	pid_t pid, but;
-	struct cw_held *held;
-	size_t count, room;
+	struct cw_held_process held;
+	size_t room;
+	pid_t but;
 };
 
 /* Hold every thread of pid but one. Returns 0, or -errno with nothing held: -EPERM when another process
@@ -32,6 +32,9 @@ int cw_gate_close(struct cw_gate *gate, pid_t pid, pid_t but, int64_t limit_ms);
 
 /* Make them stop if we die. Repeat after each SIGCONT, which cancels that. */
 void cw_gate_secure(const struct cw_gate *gate);
+
+/* End the process's stop, so that the one other thread runs. */
+void cw_gate_wake(const struct cw_gate *gate);
 
 /* Release them. The process ends up stopped if `stop` is set or if it is stopped now. */
 void cw_gate_open(struct cw_gate *gate, int stop);

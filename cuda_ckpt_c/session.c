@@ -1,7 +1,6 @@
 #include "session.h"
 
 #include <limits.h>
-#include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -258,7 +257,7 @@ static int hold_threads(struct cw_session *session, int64_t limit_ms)
 		struct cw_gpu_process *process = &session->process[i];
 		pid_t pid = session->worker[i].target;
 
-		if (!is_ours(session, i) || process->gate.count)
+		if (!is_ours(session, i) || process->gate.held.count)
 			continue;
 		if (!process->driver_thread)
 			process->driver_thread = cw_driver_thread(pid, 0);
@@ -281,8 +280,7 @@ int cw_close(struct cw_session *session, int64_t limit_ms)
 		return 1;
 	for (size_t i = 0; i < session->count; i++)
 		if (is_ours(session, i))
-			kill(session->worker[i].target, SIGCONT);
-	secure(session);
+			cw_gate_wake(&session->process[i].gate);
 	return 0;
 }
 
@@ -291,7 +289,7 @@ int cw_open(struct cw_session *session, int64_t limit_ms)
 	int64_t deadline = cw_now_ms() + limit_ms;
 
 	for (size_t i = 0; i < session->count; i++)
-		session->chosen[i] = session->process[i].gate.count > 0;
+		session->chosen[i] = session->process[i].gate.held.count > 0;
 	open_all(session, 1);
 	/* A released thread runs briefly before it stops; criu must not seize any of them before all have. */
 	for (size_t i = 0; i < session->count; i++)

@@ -26,7 +26,8 @@ _OUR_ENTRIES = frozenset(
     | {"epochs.json", "machine.json", "audit.jsonl", "lost+found", "running", "large-logs", "spares", "logs"}
     | {"operations-index.json", "operations-unpublished", "uses-cluster-store", "last-read", "fences.json"}
     | {"agent-cache.json", "caches-in-use", "gpu-verdicts", "leases", "mirror", "moves", "probes.json"}
-    | {"recoveries", "same-step", "slurm-rules", "slurm-rules.new", "self-check", "unchanged", "gpu-drivers"}
+    | {"recoveries", "same-step", "slurm-rules", "slurm-rules.new", "self-check", "unchanged"}
+    | {"gpu-drivers", "gpu-features"}
 )
 _AMBIGUOUS_ENTRIES = frozenset(
     {"agent.log", "cache", "network", "node-states", "outcomes", "runs", "saves", "slurm", "takes"}

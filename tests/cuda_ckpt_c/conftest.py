@@ -14,7 +14,10 @@ from tests.support.build import compile_c
 from tests.support.engine import eventually
 from tests.support.shared import shared
 
-PROGRAM = ("cw-gpu.c", "session.c", "gate.c", "worker.c", "cwcuda.c", "arenas.c")
+PROGRAM = (
+    *("cw-gpu.c", "session.c", "gate.c", "worker.c", "cwcuda.c", "arenas.c"),
+    *(f"../native/criu_cow/{name}" for name in ("resume/held.c", "resume/signals.c", "base/tasks.c")),
+)
 
 
 @pytest.fixture(scope="session")

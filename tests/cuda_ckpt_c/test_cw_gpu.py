@@ -64,6 +64,23 @@ def test_into_a_stop_and_out_of_it(cw_gpu: Path, start: Start, tmp_path: Path) -
     hold.leave()
 
 
+def test_the_job_gets_no_sigcont(
+    cw_gpu: Path, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("FAKE_JOB_LEAVES_AT_SIGCONT", "1")
+    job = start(0)
+    hold = Hold(cw_gpu, tmp_path / "hold.log", job)
+    hold.steps("prepare", "lock", "checkpoint", "back")  # as in a take that is aborted
+    computes_on(job)
+    hold.steps("lock", "checkpoint")
+    os.kill(job.pid, signal.SIGSTOP)
+    hold.steps("open", "close", "restore", "back")
+    computes_on(job)
+    hold.leave()
+    os.kill(job.pid, signal.SIGCONT)
+    assert job.process.wait(60) == signal.SIGCONT, "it would have noticed one"
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("call_name", ["restore", "unlock"])
 def test_a_stop_in_the_middle_of_a_call(

@@ -5,7 +5,7 @@
  * DEVICE is a character device that criu can't dump; it is open while the process is not checkpointed, and the
  * memory of the "GPU" is not the process's own. Each step multiplies that memory and prints its number and the first
  * word. A thread synchronizes all the time, as libraries do. libcuda crashes in one that does so while the process is
- * checkpointed: so does this.
+ * checkpointed: so does this. With FAKE_JOB_LEAVES_AT_SIGCONT it takes that signal for a preemption.
  */
 #include "cuda_abi.h"
 #include "fake.h"
@@ -31,6 +31,8 @@ int main(int argc, char **argv)
 
 	if (argc != 4)
 		return 2;
+	if (getenv("FAKE_JOB_LEAVES_AT_SIGCONT"))
+		signal(SIGCONT, _exit);
 	self = fake_process_start(argv[1], strtoull(argv[2], NULL, 10) << 10, 300);
 	if (pthread_create(&thread, NULL, synchronize, NULL))
 		abort();

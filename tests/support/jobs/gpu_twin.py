@@ -20,8 +20,7 @@ IDLE_GROUPS = 2
 NCCL_UINT64, NCCL_SUM = 5, 0
 NCCL_GPU_MEMORY_TOTAL = 3
 """Of ncclCommMemStat_t."""
-SIGNALS = ("HUP", "INT", "USR1", "USR2", "PIPE", "ALRM", "TERM", "CHLD", "TSTP", "URG", "XCPU", "WINCH", "IO")
-"""Without SIGCONT, which a take sends to CUDA's processes (docs/reference/what-a-job-notices.md)."""
+SIGNALS = "HUP INT USR1 USR2 PIPE ALRM TERM CHLD CONT TSTP URG XCPU WINCH IO"
 
 
 class UniqueId(ctypes.Structure):
@@ -64,7 +63,7 @@ def signal_masks():
 
 rank = int(sys.argv[1])
 received = set()
-for name in SIGNALS:
+for name in SIGNALS.split():
     signal.signal(signal.Signals[f"SIG{name}"], lambda number, _: received.add(number))
 # Python's own handler writes there, also while the main thread waits in NCCL.
 signal.set_wakeup_fd(
