@@ -107,7 +107,7 @@ def test_network_gpu_memory_and_signals_are_those_of_the_twin(fleet: GpuFleet) -
     signal_and_preempt(site, twin, number)
     site.slurm.run("scancel", number)
     assert twin.networks == {"IB"}
-    assert twin.signals == [[signal.SIGUSR1, signal.SIGCONT, signal.SIGTERM]] * 4
+    assert twin.signals == [[signal.SIGUSR1, signal.SIGTERM, signal.SIGCONT]] * 4
 
     number = ours.submit(fleet)
     ours.assert_sums_over_rdma(fleet)

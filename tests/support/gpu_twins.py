@@ -49,7 +49,8 @@ class GpuTwinFiles:
 
     @property
     def signals(self) -> list[list[signal.Signals]]:
-        return [list(map(signal.Signals, (self.folder / f"signals.{rank}").read_bytes())) for rank in RANKS]
+        """Each rank's signals, sorted: Slurm's SIGCONT and SIGTERM arrive in any order."""
+        return [sorted(map(signal.Signals, (self.folder / f"signals.{rank}").read_bytes())) for rank in RANKS]
 
     def assert_no_worse_than(self, twin: GpuTwinFiles, allowed: Collection[signal.Signals] = ()) -> None:
         """Compare GPU memory and signals. The network's name differs where our plugin carries RDMA.
