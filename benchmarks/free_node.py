@@ -1,14 +1,13 @@
 """How long a preempted job keeps its node, with a slow repository and with a fast one.
 
 A job with random memory runs on a real Slurm whose nodes have caches. The time is from the submission of an
-urgent job until that job runs. The slow repository is an S3 server behind a proxy that holds each pack for as
-long as a link would that needs four grace times for the job. The first slow round waits for that upload, and
-the others lift the limit once the job has resumed.
+urgent job until that job runs. The slow repository is an S3 server behind a link on which the job's upload
+needs four grace times. The first slow round waits for that upload, and the others lift the limit once the job
+has resumed.
 """
 
 from __future__ import annotations
 
-import re
 import sys
 import threading
 import time
@@ -23,9 +22,10 @@ GOAL = 1.2
 
 
 class SlowLink(SlowStore):
-    """Lets the uploads of packs share a link of `rate` bytes a second, while `is_lifted` is not set."""
+    """Lets all uploads share a link of `rate` bytes a second, while `is_lifted` is not set."""
 
     rate = JOB_BYTES / (4 * GRACE_SECONDS)
+    answers_within = 20.0 * GRACE_SECONDS
 
     def __init__(self) -> None:
         super().__init__()
@@ -34,18 +34,12 @@ class SlowLink(SlowStore):
         self._link = threading.Lock()
         self._free_at = 0.0
 
-    def before(self, request: bytes) -> bytes | None:
-        size = re.match(rb"(?is)PUT \S*/packs/.*?content-length: (\d+)", request)
-        if size and not self.is_lifted.is_set():
+    def sending(self, size: int) -> None:
+        if not self.is_lifted.is_set():
             with self._link:
-                self._free_at = max(self._free_at, time.monotonic()) + int(size[1]) / self.rate
+                self._free_at = max(self._free_at, time.monotonic()) + size / self.rate
                 seconds = self._free_at - time.monotonic()
             self.is_lifted.wait(seconds)
-        return None
-
-    def limit(self) -> None:
-        self._free_at = 0.0
-        self.is_lifted.clear()
 
 
 def preempt(cached: CachedSite, link: SlowLink, *, is_slow: bool, awaits_upload: bool) -> tuple[float, float]:
@@ -58,7 +52,7 @@ def preempt(cached: CachedSite, link: SlowLink, *, is_slow: bool, awaits_upload:
     site.wait_counting(job, "train0")
     site.wait_adopted(f"{job}.0")
     if is_slow:
-        link.limit()
+        link.is_lifted.clear()
     began = time.monotonic()
     urgent = site.preempt(site.slurm.facts(job)["NodeList"])
     site.wait("the urgent job runs", lambda: site.slurm.state(urgent) == "RUNNING")

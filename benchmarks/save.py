@@ -22,7 +22,8 @@ from tests.release.installation import TODAY, Installation, build_release, outpu
 RELEASE = "c2abaf65"
 GOAL = 0.6
 JOBS = Path(__file__).parent / "jobs"
-CACHES = {"disk": "/var/tmp", "tmpfs": "/dev/shm"}
+DISK = "/var/tmp"
+"""A save never stays in a cache that is in memory."""
 SMALL_BYTES = 4 << 20
 
 
@@ -35,31 +36,30 @@ def shadow_of_tensors(mib: int) -> Iterator[list[str]]:
         yield job.stdout.readline().split()
 
 
-def save(python: Path, shadow: list[str], size: int, parent: str) -> tuple[float, float]:
+def save(python: Path, shadow: list[str], size: int) -> tuple[float, float]:
     """Return the CPU seconds and the stored bytes."""
-    with tempfile.TemporaryDirectory(dir=parent, prefix="cw-bench-") as folder:
+    with tempfile.TemporaryDirectory(dir=DISK, prefix="cw-bench-") as folder:
         seconds, stored = output_of(
             python, "-I", JOBS / "save_to_cache.py", *shadow, str(size), folder
         ).split()
     return float(seconds), float(stored)
 
 
-def row_of(cache: str, release: Path, shadow: list[str], size: int, rounds: int) -> Row:
+def row_of(release: Path, shadow: list[str], size: int, rounds: int) -> Row:
     seconds_per_gb: dict[Path, list[float]] = {TODAY: [], release: []}
     stored_shares = {}
-    parent = CACHES[cache]
     start = {
-        python: median(save(python, shadow, SMALL_BYTES, parent)[0] for _ in range(3))
+        python: median(save(python, shadow, SMALL_BYTES)[0] for _ in range(3))
         for python in seconds_per_gb
     }
     # Discarded: the first would pay for memory that a virtual machine has never touched.
-    save(release, shadow, size, parent)
+    save(release, shadow, size)
     for _ in range(rounds):
         for python, samples in seconds_per_gb.items():
-            seconds, stored = save(python, shadow, size, parent)
+            seconds, stored = save(python, shadow, size)
             samples.append((seconds - start[python]) / (size - SMALL_BYTES) * 1e9)
             stored_shares[python] = stored / size
-    row = against(f"save_cpu_{cache}", *seconds_per_gb.values(), unit="s/GB", peer=RELEASE, most=GOAL)
+    row = against("save_cpu", *seconds_per_gb.values(), unit="s/GB", peer=RELEASE, most=GOAL)
     return replace(
         row, notes=f"stores {stored_shares[TODAY]:.3f} of the bytes, against {stored_shares[release]:.3f}"
     )
@@ -69,13 +69,12 @@ def main() -> int:
     options = options_of(__doc__ or "").parse_args()
     mib = 1024 if options.quick else 2048
     report = Report("save")
-    with tempfile.TemporaryDirectory(dir="/var/tmp") as name:
+    with tempfile.TemporaryDirectory(dir=DISK) as name:
         folder = Path(name)
         (folder / "source").mkdir()
         release = Installation(folder / "release", build_release(folder / "source", RELEASE)).python
         with shadow_of_tensors(mib) as shadow:
-            for cache in CACHES:
-                report.add(row_of(cache, release, shadow, mib << 20, 2 if options.quick else 5))
+            report.add(row_of(release, shadow, mib << 20, 2 if options.quick else 5))
     return report.finish(options.json)
 
 
