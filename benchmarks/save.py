@@ -49,8 +49,7 @@ def row_of(release: Path, shadow: list[str], size: int, rounds: int) -> Row:
     seconds_per_gb: dict[Path, list[float]] = {TODAY: [], release: []}
     stored_shares = {}
     start = {
-        python: median(save(python, shadow, SMALL_BYTES)[0] for _ in range(3))
-        for python in seconds_per_gb
+        python: median(save(python, shadow, SMALL_BYTES)[0] for _ in range(3)) for python in seconds_per_gb
     }
     # Discarded: the first would pay for memory that a virtual machine has never touched.
     save(release, shadow, size)

@@ -105,16 +105,16 @@ def test_a_resumed_job_that_deletes_a_checkpoint_twice_costs_no_retry(site, labe
 
 @pytest.fixture
 def gpus(site):
-    """Give each node GPUs, and its agent the stand-in driver."""
+    """Give each node GPUs, and its agent the stand-in driver. Yield the file of that driver's faults."""
     cluster = site.cluster
     cluster.offer_gpus()
     folder = site.repository.with_name("gpus")  # the agents mount no other shared folder
-    variables = fake_gpu.Machine(folder, 1).environment
+    variables = fake_gpu.Machine(folder, 1).environment | {"FAKE_CUDA_FAULTS": folder / "faults"}
     set_variables = ("set", "env", "-n", "cw-snapshot", "daemonset/agent")
     cluster.kubectl(*set_variables, *(f"{name}={value}" for name, value in variables.items()))
     try:
         site.wait_until_whole()
-        yield
+        yield folder / "faults"
     finally:
         cluster.kubectl(*set_variables, *(f"{name}-" for name in variables))
         site.wait_until_whole()
@@ -143,16 +143,25 @@ def submit_gpu_job(team, labels) -> GpuTwinFiles:
     return GpuTwinFiles(team.data)
 
 
+needs_checkout = pytest.mark.skipif(
+    bool(images.RELEASED), reason="the pods get Python as the agents get this checkout"
+)
+
+
+def take_command(team) -> tuple[str, str]:
+    team.wait_for_adoption()
+    return "take", f"{team.name}.{team.records()[0]['run']['name']}"
+
+
 @real_nccl.needed
-@pytest.mark.skipif(bool(images.RELEASED), reason="the pods get Python as the agents get this checkout")
+@needs_checkout
 @pytest.mark.usefixtures("gpus")
 def test_a_gpu_jobs_network_gpu_memory_and_signals_are_those_of_its_twin(site, labelled) -> None:
     teams = [labelled("gpus"), labelled("gpus")]
     ours, twin = map(submit_gpu_job, teams, ({}, {"cw-snapshot/protect": "false"}))
     for job in (ours, twin):
         job.wait_for(2)
-    teams[0].wait_for_adoption()
-    on_node(site.cluster, NODES[0], "take", f"{teams[0].name}.{teams[0].records()[0]['run']['name']}")
+    on_node(site.cluster, NODES[0], *take_command(teams[0]))
     ours.wait_for(2)
     for team in teams:
         team.suspend("job", True)
@@ -166,3 +175,24 @@ def test_a_gpu_jobs_network_gpu_memory_and_signals_are_those_of_its_twin(site, l
     assert len(ours.of_steps("start")) == 4, "each rank has started once"
     ours.assert_no_worse_than(twin, allowed=[signal.SIGCHLD])
     assert ours.networks == twin.networks == {"Socket"}
+
+
+@real_nccl.needed
+@needs_checkout
+def test_a_job_that_the_driver_crashes_in_a_take_resumes_in_its_pods(site, labelled, gpus) -> None:
+    team = labelled("gpus")
+    job = submit_gpu_job(team, {})
+    job.wait_for(2)
+    take = take_command(team)
+    on_node(site.cluster, NODES[0], *take)
+    pods = set(map(name_of, team.pods("Running")))
+
+    gpus.write_text("lock -1 segv\n")
+    with pytest.raises(AssertionError, match="gpu-lock-crashed"):
+        on_node(site.cluster, NODES[0], *take, "--json")
+    gpus.unlink()
+    job.wait_for(2)
+    assert len(job.of_steps("start")) == 4, "each rank has started once"
+    assert set(map(name_of, team.all_pods())) == pods, "no pod has failed"
+    assert any("a snapshot has ended this job" in team.kubectl("logs", pod) for pod in pods)
+    assert f"no job of kubernetes:{team.name} is taken" in site.status()
