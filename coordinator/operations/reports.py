@@ -115,6 +115,8 @@ class TakeReport:
     """Whether those caches could keep a save, which would then take about as long."""
     awaits_upload: bool = False
     """Whether the snapshot is a save that only the caches have so far. Their agents will make it durable."""
+    gpu_kinds: list[str] = field(default_factory=list)
+    """The drivers and GPU models that an unchanged job uses."""
     stopped_job: bool = False
     retries: list[dict[str, str]] = field(default_factory=list)
     """The error `code` and `message` of each earlier attempt at this take that failed and was repeated."""
@@ -180,6 +182,8 @@ class TakeReport:
         }
         if self.caches_keep_saves:
             common["caches_keep_saves"] = True
+        if self.gpu_kinds:
+            common["gpu_kinds"] = self.gpu_kinds
         if self.local:
             if self.recoverable_seconds:
                 common["recoverable_seconds"] = self.recoverable_seconds

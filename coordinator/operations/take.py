@@ -94,6 +94,7 @@ def _attempt(
         try:
             _take(request, executor, repository, report, attempt, gate)
             gate.note_pass()
+            report.gpu_kinds = gate.kinds
         except InterruptedBySignalError as error:
             raise TakeAbortedError(cause=error.message, fix="take again.") from error
         except CwError as error:

@@ -253,6 +253,7 @@ class CommandTaskExecutor(TaskExecutor):
         stats.record_take(report["snapshot"], begun, pause, report.get("durable_seconds") or 0.0)
         take = cast("TakeReportJson", report)
         stats.record_caching(take.get("recoverable_seconds") if take.get("caches_keep_saves") else None)
+        stats.gpu_kinds = take.get("gpu_kinds", [])
         stats.refusal = _refusal_in(report)
         costs = (finding["what"] for finding in report.get("findings", []) if finding["code"] == COSTS)
         stats.gpu_costs = max(costs, key=len, default="")

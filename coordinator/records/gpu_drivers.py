@@ -13,7 +13,10 @@ from cw_snapshot.coordinator.records.store.typed import list_as, parse_as
 
 _FOLDER = "outcomes/drivers"
 _IN_USE_SECONDS = 24 * 3600
-LIFTING = "change the driver; or run `cw-snapshot gpu-check` on such a node, and store its verdict"
+LIFTING = (
+    "change the driver; or pass `cw-snapshot gpu-check` on a drained node of that kind, and store its "
+    "verdict with `gpu-check --store`"
+)
 """What lets takes go on."""
 
 
@@ -54,5 +57,5 @@ def warning_of(record: DriverRecord) -> str:
     whose = "no job is" if record.confirmation else f"no job of {', '.join(sorted(record.harms))} is"
     return (
         f"{whose} taken with {record.kind}: a take has ended {harm.job} on {harm.node}. "
-        f"{harm.evidence} Fix: {LIFTING}"
+        f"{harm.evidence} Fix: {LIFTING}. This warning ends a day after the last refused take"
     )

@@ -68,6 +68,7 @@ class TakeReportJson(OperationResultJson, total=False):
     phase_durations: dict[str, float]
     recoverable_seconds: float | None
     caches_keep_saves: bool
+    gpu_kinds: list[str]
     processes: int
     stopped_job: bool
     communicators: str | None

@@ -65,8 +65,9 @@ class GpuCopyLostError(GpuLostError):
 class GpuLockCrashedError(GpuLostError):
     """A process of the job died while the driver was locking it; the job is lost, and no snapshot was made.
 
-    Fix: restore the job from its last snapshot. Users report that driver 610.57 crashes some programs at each
-    lock, so try another driver before you take the job again.
+    Fix: restore the job from its last snapshot; an unchanged job of Slurm or Kubernetes resumes by itself.
+    Users report that driver 610.57 crashes some programs at each lock, so try another driver before you take
+    the job again.
     """
 
     code = "gpu-lock-crashed"

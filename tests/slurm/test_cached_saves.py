@@ -67,6 +67,7 @@ def test_a_job_resumes_at_its_step_on_other_nodes_before_the_upload(cached):
     job = start(site)
     preempt(cached, job, "n1", "n2")
     assert cached.waiting_nodes() == ["n1", "n2"]
+    assert "1 save(s) await their upload; keep n1, n2 running" in site.type("cw-snapshot doctor || true")
     resume(site, job)
     assert site.slurm.facts(job)["NodeList"] == "n[3-4]"
     assert not cached.snapshots(f"{job}.0")

@@ -114,6 +114,8 @@ def test_one_owner_stops_only_their_own_takes_and_a_second_stops_all(fleet):
     assert fleet.take(bystander) == ""
     (stop,) = fleet.stops()
     assert stop.startswith("no job of uid:")
+    reasons = site.reasons()
+    assert reasons[first] == "gpu-takes-stopped" != reasons[second]
 
     assert fleet.take(second) == "gpu-lock-crashed"
     assert fleet.take(bystander) == "gpu-driver-harms"

@@ -20,7 +20,7 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.policy.fleet.reasons import node_fault_warnings
 from cw_snapshot.coordinator.policy.kubernetes.listing import KubernetesFacts, read_kubernetes
 from cw_snapshot.coordinator.policy.kubernetes.view import view_of_pods
-from cw_snapshot.coordinator.records.gpu_drivers import stopped_drivers, warning_of
+from cw_snapshot.coordinator.records.gpu_drivers import warning_of
 from cw_snapshot.coordinator.records.jobs import running_findings
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.records.store.opening import kubernetes_api, open_store
@@ -66,7 +66,7 @@ def ask_slurm(facts: StatusFacts, settings: Settings, limit: timedelta) -> None:
         note_allocations(facts.nodes, facts.slurm.queue)
         facts.warnings += facts.slurm.fleet.warnings
         facts.warnings += node_fault_warnings(facts.slurm.node_faults, facts.nodes)
-        _ask_gpu_drivers(facts, settings, limit)
+        facts.warnings += map(warning_of, facts.slurm.stopped_drivers)
 
 
 def ask_kubernetes(facts: StatusFacts, settings: Settings, limit: timedelta) -> None:
@@ -84,15 +84,7 @@ def ask_kubernetes(facts: StatusFacts, settings: Settings, limit: timedelta) -> 
         facts.pods = view_of_pods(listing, agents, runtime.time())
         facts.warnings += listing.warnings
         facts.warnings += node_fault_warnings(listing.node_faults, facts.nodes)
-        _ask_gpu_drivers(facts, settings, limit)
-
-
-def _ask_gpu_drivers(facts: StatusFacts, settings: Settings, limit: timedelta) -> None:
-    if facts.store_usable:
-        warnings, _ = remote_status.collect_with_timeout(
-            limit, lambda: map(warning_of, stopped_drivers(open_store(settings), runtime.time()))
-        )
-        facts.warnings += [warning for warning in warnings if warning not in facts.warnings]
+        facts.warnings += map(warning_of, listing.stopped_drivers)
 
 
 def ask_repository(facts: StatusFacts, settings: Settings, limit: timedelta) -> None:

@@ -200,7 +200,8 @@ def _unsaved_work(job: JobOverview, now: float, *, runner: bool) -> tuple[float 
     due = _next_snapshot_deadline(job.stats, job.started, saved_until)
     if saved_until is None:
         if job.restored_from:
-            return None, RiskLevel.RISK, "the snapshot that the job was restored from is gone or damaged"
+            problem = "the snapshot that the job was restored from is not uploaded yet, or is gone or damaged"
+            return None, RiskLevel.RISK, problem
         is_on_schedule = due is not None and now <= due
         if runner and is_on_schedule:
             return unsaved_seconds, RiskLevel.WATCH, "waiting for its first snapshot"

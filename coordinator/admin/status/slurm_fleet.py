@@ -6,8 +6,10 @@ from collections.abc import Iterable, Mapping
 
 from cw_snapshot.coordinator.admin.status.outages import NodeOverview
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.policy.slurm.terms import NoticeTermsReader
 from cw_snapshot.coordinator.policy.slurm.view import SlurmFacts
+from cw_snapshot.coordinator.records.gpu_drivers import stopped_drivers
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument
 from cw_snapshot.coordinator.records.store.opening import open_store
@@ -34,7 +36,8 @@ def read_slurm(settings: Settings, *, store_usable: bool) -> SlurmFacts | None:
         return SlurmFacts(queue, FleetDocument())
     records = documents.jobs()
     terms = NoticeTermsReader().read([job for job in queue if job.number in records])
-    return SlurmFacts(queue, fleet, records, terms, read_node_faults(documents.store))
+    drivers = stopped_drivers(documents.store, runtime.time())
+    return SlurmFacts(queue, fleet, records, terms, read_node_faults(documents.store), drivers)
 
 
 def note_allocations(nodes: Mapping[str, NodeOverview], queue: Iterable[SqueueJob]) -> None:

@@ -30,8 +30,9 @@ _REFUSAL_NOTED_EVERY = 3600.0
 class GpuDriverHarmsError(CwError):
     """The job is not taken, because takes with {kind} have ended {whose}.
 
-    Fix: change the driver; or run `cw-snapshot gpu-check` on such a node, and store its verdict. To try it on
-    a job that you can afford to lose, take that with --force. If that goes well, takes go on.
+    Fix: change the driver; or pass `cw-snapshot gpu-check` on a drained node of that kind, and store its
+    verdict. Or take a job with --force that is like the one that was ended, and that you can afford to lose.
+    If that goes well, takes go on, also of the job that was ended.
     """
 
     code = "gpu-driver-harms"
@@ -61,7 +62,7 @@ class DriverGate:
         self._held = held
         self._began = runtime.time()
         self._owner = ""
-        self._kinds: list[str] = []
+        self.kinds: list[str] = []
 
     def admit(self, trees: Iterable[GpuUse], *, force: bool) -> None:
         """Return if the take may go on.
@@ -74,9 +75,9 @@ class DriverGate:
             self._owner = tree["owner"]
             for kind in tree["kinds"]:
                 checked_at[kind] = min(checked_at.get(kind, tree["checked_at"]), tree["checked_at"])
-        self._kinds = sorted(checked_at)
+        self.kinds = sorted(checked_at)
         if not force:
-            for kind in self._kinds:
+            for kind in self.kinds:
                 self._admit(kind, checked_at[kind])
 
     def _admit(self, kind: str, checked_at: float) -> None:
@@ -114,7 +115,7 @@ class DriverGate:
 
     def note_pass(self) -> None:
         """Record that the take has gone well."""
-        for kind in self._kinds:
+        for kind in self.kinds:
             with dropping(CwError):
                 self._change(kind, lambda record: record.after_pass(self._owner, self._began))
 

@@ -108,8 +108,9 @@ class HarmWatch:
             return
 
         line = (
-            f"a snapshot has ended this job, through no fault of its own ({loss.code}). It is started again. "
-            f"Your jobs get no snapshots with {' or '.join(kinds)} until an administrator has checked that"
+            f"a snapshot has ended this job, through no fault of its own ({loss.code}). It resumes from its "
+            f"last snapshot, if it has one. With {' or '.join(kinds)}, your jobs get no more snapshots, also "
+            "not at a preemption, until an administrator has checked the driver"
         )
         with dropping(OSError):
             os.write(self._mark, line.encode())

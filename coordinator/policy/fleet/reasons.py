@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from cw_snapshot.coordinator.protocol.lifecycle.protection import fault_among
+from cw_snapshot.coordinator.records.gpu_drivers import LIFTING
 from cw_snapshot.coordinator.records.unprotected import CANNOT_READ, CANNOT_RESTORE, UnprotectedReason
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import OUT_OF_SERVICE
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.runs import MOST_PODS
@@ -22,6 +23,10 @@ _COMMON_TEXTS = {
     "observed": ("it would be protected, but its policy only observes", "write `unchanged_jobs: protect`"),
     "too-young": ("it has no snapshot yet", "wait for its first take"),
     "takes-fail": ("its takes fail", "`cw-snapshot take --plan` with its id gives the fix"),
+    "gpu-takes-stopped": (
+        "its takes are stopped, because takes with its GPU driver have ended jobs",
+        LIFTING,
+    ),
     "overdue": (
         "its next snapshot is overdue",
         "read the policy runner's log; if takes start late, raise `parallel` in the policy file",

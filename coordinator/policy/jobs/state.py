@@ -79,6 +79,8 @@ class JobStats:
     """Why a restore would refuse the newest snapshot, as its take has found; empty if it would not."""
     gpu_costs: str = ""
     """How the NCCL of an unchanged job runs worse than without us, as its last take has found."""
+    gpu_kinds: list[str] | None = None
+    """The drivers and GPU models of an unchanged job at its last take; None before the first."""
     good: int = 0
     """The number of takes that succeeded."""
     failed: dict[str, int] = field(default_factory=dict)
@@ -183,6 +185,7 @@ class JobStats:
             refusal=self.refusal,
             cost=self.save_cost(),
             gpu_costs=self.gpu_costs,
+            gpu_kinds=self.gpu_kinds,
         )
 
     def record_take(self, snapshot: str, at: float, pause: float | None, durable: float) -> None:

@@ -9,7 +9,10 @@ from functools import cache
 from http import HTTPStatus
 from typing import Any
 
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
+from cw_snapshot.coordinator.protocol.lifecycle.gpu_drivers import DriverRecord
+from cw_snapshot.coordinator.records.gpu_drivers import stopped_drivers
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.records.kubernetes.run_record import PodJobTakes, PodRun, PodRunRecord
 from cw_snapshot.coordinator.records.store.interface import ClusterStore
@@ -47,6 +50,7 @@ class KubernetesFacts:
     takes: list[PodJobTakes]
     warnings: list[str]
     node_faults: Mapping[str, UnprotectedReason] = field(default_factory=dict)
+    stopped_drivers: list[DriverRecord] = field(default_factory=list)
 
 
 def labelled_namespaces(api: KubernetesApi) -> dict[str, str] | None:
@@ -89,7 +93,12 @@ def read_kubernetes(
             )
     warnings += _missing_drivers(api, sorted(filter(None, waiting_nodes)))
     return KubernetesFacts(
-        runs, documents.runs(), documents.takes(), warnings, read_node_faults(cluster_store)
+        runs,
+        documents.runs(),
+        documents.takes(),
+        warnings,
+        read_node_faults(cluster_store),
+        stopped_drivers(cluster_store, runtime.time()),
     )
 
 

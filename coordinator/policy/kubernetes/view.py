@@ -19,6 +19,7 @@ from collections.abc import Iterator, Set
 from cw_snapshot.coordinator.policy.fleet.reasons import KUBERNETES_TEXTS
 from cw_snapshot.coordinator.policy.fleet.view import FleetJob, FleetView
 from cw_snapshot.coordinator.policy.kubernetes.listing import KubernetesFacts, ListedRun
+from cw_snapshot.coordinator.protocol.lifecycle.gpu_drivers import stopped_kinds
 from cw_snapshot.coordinator.protocol.lifecycle.protection import NoticeTerms, ProtectionFacts, TakeStatus
 from cw_snapshot.coordinator.records.kubernetes.run_record import PodJobTakes, PodRunRecord
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
@@ -59,12 +60,19 @@ def judged_runs(facts: KubernetesFacts, agents: Set[str], now: float) -> Iterato
             compress(silent),
             {node: facts.node_faults[node] for node in listed.nodes if node in facts.node_faults},
             NoticeTerms(listed.save_seconds, is_added=True) if record else None,
+            stopped_kinds=_stopped_kinds(facts, listed, record),
         )
         why_anew = record.generation.why_anew if record else ""
         job = FleetJob(
             listed.run.title, namespace, compress(listed.nodes), listed.gpus, started_anew=why_anew
         )
         yield listed, job.judged(protection, KUBERNETES_TEXTS, now)
+
+
+def _stopped_kinds(facts: KubernetesFacts, listed: ListedRun, record: PodRunRecord | None) -> frozenset[str]:
+    is_wrapped_gpu_job = listed.gpus and record
+    owner = f"kubernetes:{listed.run.namespace}"
+    return stopped_kinds(facts.stopped_drivers if is_wrapped_gpu_job else (), owner)
 
 
 def _take_status(takes: PodJobTakes, record: PodRunRecord | None) -> TakeStatus:
@@ -77,6 +85,7 @@ def _take_status(takes: PodJobTakes, record: PodRunRecord | None) -> TakeStatus:
         takes.refusal,
         takes.cost,
         gpu_costs=takes.gpu_costs,
+        gpu_kinds=takes.gpu_kinds,
     )
 
 

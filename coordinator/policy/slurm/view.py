@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 
 from cw_snapshot.coordinator.policy.fleet.reasons import SLURM_TEXTS, STEPS_TALK
 from cw_snapshot.coordinator.policy.fleet.view import FleetJob, FleetView
+from cw_snapshot.coordinator.protocol.lifecycle.gpu_drivers import DriverRecord, stopped_kinds
 from cw_snapshot.coordinator.protocol.lifecycle.protection import NoticeTerms, ProtectionFacts, TakeStatus
 from cw_snapshot.coordinator.records.owners import ROOT, of_uid
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, rule_for
@@ -45,6 +46,7 @@ class SlurmFacts:
     terms: Mapping[int, NoticeTerms] = field(default_factory=dict)
     """By job number, for the jobs that Slurm may preempt."""
     node_faults: Mapping[str, UnprotectedReason] = field(default_factory=dict)
+    stopped_drivers: Sequence[DriverRecord] = ()
 
 
 def view_of(
@@ -99,6 +101,9 @@ def _facts_of(
         compress(silent & nodes),
         {node: slurm.node_faults[node] for node in nodes if node in slurm.node_faults},
         slurm.terms.get(job.number) if record.running else None,
+        stopped_kinds=stopped_kinds(
+            slurm.stopped_drivers if job.gpus and record.running else (), of_uid(job.uid)
+        ),
     )
 
 

@@ -39,8 +39,10 @@ from cw_snapshot.coordinator.policy.slurm.steering import SlurmSteerer
 from cw_snapshot.coordinator.policy.slurm.terms import NoticeTermsReader
 from cw_snapshot.coordinator.policy.slurm.view import JobSnapshotStatus, SlurmFacts, by_slurms_facts, view_of
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor, TaskExecutor
+from cw_snapshot.coordinator.protocol.lifecycle.gpu_drivers import DriverRecord
 from cw_snapshot.coordinator.protocol.lifecycle.protection import NoticeTerms
 from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.gpu_drivers import stopped_drivers
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, rule_for
@@ -103,6 +105,7 @@ class SlurmWatcher:
 
         self._reviewer = StepReviewer(self._documents, self._jobs, log)
         self._terms_reader = NoticeTermsReader()
+        self._stopped_drivers: list[DriverRecord] = []
         self._terms: dict[int, NoticeTerms] = {}
 
         # The saves in progress, by Slurm's job number.
@@ -160,7 +163,9 @@ class SlurmWatcher:
         if self._fleet is None or not self._has_recent_queue():
             return None
         queue = list(self.queue.values())
-        facts = SlurmFacts(queue, self._fleet, self._records, self._terms, self._adopter.node_faults)
+        facts = SlurmFacts(
+            queue, self._fleet, self._records, self._terms, self._adopter.node_faults, self._stopped_drivers
+        )
         return view_of(facts, taken, runtime.time(), silent)
 
     def end_time(self, name: str) -> float | None:
@@ -318,6 +323,8 @@ class SlurmWatcher:
         self._tracker.note_queue(queue.values(), records)
         selected = self._select(fleet, queue, records, steps)
         self._adopter.node_faults = read_node_faults(self._documents.store) if selected else {}
+        has_gpu_jobs = any(entry.rule.gpu for entry in selected)
+        self._stopped_drivers = stopped_drivers(self._documents.store, runtime.time()) if has_gpu_jobs else []
         self._adopter.look(selected, self._cluster(), self._cluster_name)
         holding_nodes = {number for number, job in queue.items() if job.holds_nodes}
         with isolate_job_errors("list of Slurm", self._problems.append):

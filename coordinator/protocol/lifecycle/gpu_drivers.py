@@ -8,6 +8,7 @@ take, and must not turn protection off for all by that.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
@@ -82,3 +83,8 @@ class DriverRecord:
         """
         # After harm, a verdict no longer vouches for the kind. Of many takes at once, all might crash.
         return not self.has_passed and (not checked_at or bool(self.harms))
+
+
+def stopped_kinds(drivers: Iterable[DriverRecord], owner: str) -> frozenset[str]:
+    """Return the kinds with which this owner's jobs are not taken."""
+    return frozenset(record.kind for record in drivers if record.stop_for(owner))

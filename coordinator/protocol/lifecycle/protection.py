@@ -41,6 +41,8 @@ class TakeStatus:
     """Whether it catches its stop signal. That is assumed unless known, since it doubles the needed grace."""
     gpu_costs: str = ""
     """How its NCCL runs worse than without us, as its last take has found."""
+    gpu_kinds: Sequence[str] | None = None
+    """Its drivers and GPU models (`gpu_drivers.py`); None until a take has told."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +68,8 @@ class ProtectionFacts:
     terms: NoticeTerms | None = None
     """None if the scheduler gives this job no notices, or has not told its terms."""
     has_runner: bool = True
+    stopped_kinds: frozenset[str] = frozenset()
+    """The drivers and GPU models with which its owner's takes are stopped. Empty if it has no GPUs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +119,9 @@ def _obstacle(facts: ProtectionFacts) -> UnprotectedReason | None:
     if facts.node_faults:
         return fault_among(facts.node_faults)
     for take in facts.takes:
+        stopped = facts.stopped_kinds if take.gpu_kinds is None else facts.stopped_kinds & set(take.gpu_kinds)
+        if stopped:
+            return UnprotectedReason("gpu-takes-stopped", min(stopped))
         if take.failure:
             return UnprotectedReason("takes-fail", f"{take.job}: {take.failure}")
         if take.refusal:

@@ -22,8 +22,10 @@ from cw_snapshot.coordinator.operations.reports import TakeReport
 from cw_snapshot.coordinator.operations.requests import SaveTarget, TakeRequest
 from cw_snapshot.coordinator.operations.take import plan_take, take
 from cw_snapshot.coordinator.protocol.lifecycle.notice import (
+    BEGINS_WITHIN,
     MOST_FAILURES,
     SaveCost,
+    SaveStage,
     SaveState,
     StopNotice,
     give_up_at,
@@ -105,6 +107,7 @@ class _Save:
         self._cost = order.cost or SaveCost()
         self._deadline = SaveDeadline(order.job, self._give_up_at, open_store(settings), order.work)
         self._waits_until = 0.0
+        self._begins_by = runtime.time() + BEGINS_WITHIN
 
     def run(self) -> SaveResult:
         try:
@@ -115,6 +118,8 @@ class _Save:
                 count_harm(open_store(self._settings), self._order.job, error.message)
             if not self._state.is_saved:
                 cause = self._deadline.cause or OutcomeCause.TAKE_FAILED
+                if self._deadline.cause and self._state.stage is SaveStage.ASKED:
+                    cause = OutcomeCause.NOT_BEGUN
                 evidence = "" if self._deadline.cause else error.message[:_LONGEST_EVIDENCE]
                 self._change(lambda state: state.given_up(cause, evidence))
             return SaveResult(self._state, error=error)
@@ -122,7 +127,9 @@ class _Save:
 
     def _give_up_at(self) -> float:
         latest_notice = self._order.latest_notice
-        return give_up_at(latest_notice() if latest_notice else self._state.notice, self._cost)
+        limit = give_up_at(latest_notice() if latest_notice else self._state.notice, self._cost)
+        # The prediction may hang on the repository. The job has its signal by then, and only waits for us.
+        return min(limit, self._begins_by) if self._state.stage is SaveStage.ASKED else limit
 
     def _change(self, edit: Callable[[SaveState], SaveState]) -> None:
         self._state = edit(self._state)
@@ -133,6 +140,7 @@ class _Save:
         request = TakeRequest(self._order.job, stop=True, has_deadline=True, save_target=self._target())
         request = with_gpus_of_job(request, self._records)
         self._cost = self._order.cost or self._predict(request)
+        self._raise_if_interrupted()
         now = runtime.time()
         self._change(lambda state: state.begun(self._cost, now))
         if not self._state.is_open:
@@ -171,9 +179,13 @@ class _Save:
             seconds = min(seconds, plan.pause_seconds + storing)
         return SaveCost(seconds, plan.pause_seconds)
 
-    def _take(self, request: TakeRequest) -> TakeReport:
-        if self._deadline.cause:  # the signal has come during the last take's cleanup, which ignores it
+    def _raise_if_interrupted(self) -> None:
+        """The cleanup of a take ignores the deadline's signal, and so may a plan."""
+        if self._deadline.cause:
             raise InterruptedBySignalError(name="SIGTERM")
+
+    def _take(self, request: TakeRequest) -> TakeReport:
+        self._raise_if_interrupted()
         executor = executor_for(request, self._records, self._settings)
         try:
             return take(request, executor, open_repository(self._settings), self._deadline)

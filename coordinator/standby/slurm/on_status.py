@@ -18,6 +18,7 @@ from cw_snapshot.coordinator.policy.jobs.documents import cluster_documents
 from cw_snapshot.coordinator.policy.jobs.state import read_stats
 from cw_snapshot.coordinator.policy.slurm.terms import NoticeTermsReader
 from cw_snapshot.coordinator.policy.slurm.view import JobSnapshotStatus, SlurmFacts, view_of
+from cw_snapshot.coordinator.records.gpu_drivers import stopped_drivers
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.leader import current_leader
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
@@ -71,6 +72,8 @@ def view_of_user(settings: Settings, uid: int) -> tuple[FleetView, bool]:
     silent = {node for survey in surveys.values() for node in survey.silent}
 
     terms = NoticeTermsReader().read([job for job in queue if job.number in records])
-    facts = SlurmFacts(queue, documents.fleet() or FleetDocument(), records, terms, read_node_faults(store))
+    fleet = documents.fleet() or FleetDocument()
+    drivers = stopped_drivers(store, runtime.time())
+    facts = SlurmFacts(queue, fleet, records, terms, read_node_faults(store), drivers)
     has_runner = bool(current_leader(store))
     return view_of(facts, statuses, runtime.time(), silent, has_runner=has_runner), has_runner

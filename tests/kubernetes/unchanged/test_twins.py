@@ -196,3 +196,4 @@ def test_a_job_that_the_driver_crashes_in_a_take_resumes_in_its_pods(site, label
     assert set(map(name_of, team.all_pods())) == pods, "no pod has failed"
     assert any("a snapshot has ended this job" in team.kubectl("logs", pod) for pod in pods)
     assert f"no job of kubernetes:{team.name} is taken" in site.status()
+    team.wait_for_codes("gpu-takes-stopped")

@@ -1,6 +1,20 @@
 from __future__ import annotations
 
-from cw_snapshot.coordinator.protocol.lifecycle.gpu_drivers import CONFIRMS_WITHIN, DriverRecord, GpuHarm
+import pytest
+
+from cw_snapshot.coordinator.protocol.lifecycle.gpu_drivers import (
+    CONFIRMS_WITHIN,
+    DriverRecord,
+    GpuHarm,
+    stopped_kinds,
+)
+from cw_snapshot.coordinator.protocol.lifecycle.notice import SaveCost
+from cw_snapshot.coordinator.protocol.lifecycle.protection import (
+    NoticeTerms,
+    ProtectionFacts,
+    TakeStatus,
+    protection_of,
+)
 
 NEW = DriverRecord("driver 610 on H100")
 
@@ -42,3 +56,22 @@ def test_a_take_that_was_under_way_lifts_nothing():
     assert record.after_pass("ada", began=9) == record
     forced = record.after_pass("bob", began=12)
     assert forced.stop_for("ada") and not forced.stop_for("bob")
+
+
+@pytest.mark.parametrize(
+    ("owner", "kinds", "code"),
+    [
+        ("harmed", ["old"], "gpu-takes-stopped"),
+        ("harmed", None, "gpu-takes-stopped"),
+        ("harmed", ["new"], None),
+        ("harmed", [], None),
+        ("other", ["old"], None),
+    ],
+)
+def test_a_job_whose_takes_are_stopped_is_not_called_protected(owner, kinds, code):
+    drivers = [DriverRecord("old").with_harm("harmed", GpuHarm("job", "n1", 1, ""))]
+    takes = [TakeStatus("job", has_snapshot=True, cost=SaveCost(1), gpu_kinds=kinds)]
+    facts = ProtectionFacts(takes, terms=NoticeTerms(120), stopped_kinds=stopped_kinds(drivers, owner))
+    protection = protection_of(facts, now=2)
+    assert (protection.reason and protection.reason.code) == code
+    assert protection.is_saved_at_notice is (code is None)

@@ -175,3 +175,10 @@ def test_a_late_save_makes_way_for_one_that_rescues_more_work(job):
 
     job.upload = upload_slowly
     assert job.save(30).cause == OutcomeCause.STORE_BUSY
+
+
+def test_a_prediction_that_hangs_keeps_the_job_no_longer_than_its_signal(job, monkeypatch):
+    monkeypatch.setattr(unchanged_job, "BEGINS_WITHIN", 0.2)
+    monkeypatch.setattr(unchanged_job, "plan_take", lambda *_: time.sleep(600))
+    assert job.save(3600, cost=None).cause == OutcomeCause.NOT_BEGUN
+    assert job.events == []
