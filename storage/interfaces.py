@@ -25,7 +25,8 @@ class PageSource(Protocol):
     caller unchanged.
 
     A source with the attribute `reads_in_any_order = True` is read by several threads at once. Without it,
-    one thread's copying limits the rate.
+    one thread's copying limits the rate. One with `changes_as_a_whole = True` gets the chunks of a large
+    stream, whatever its size.
     """
 
     def runs(self) -> Sequence[tuple[int, int]]:

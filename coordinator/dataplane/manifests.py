@@ -29,9 +29,6 @@ def open_tree(repository: Repository, ref: ManifestRef) -> TreeReader:
     :raises IntegrityError: the manifest can't be trusted.
     """
     # Imported late: a coordinator reads only metadata, and starts sooner without these and numpy.
-    from cw_snapshot.snapshot.files.container.changes_format import streams_of
-    from cw_snapshot.snapshot.files.container.standby_libraries import stored_builds
-    from cw_snapshot.snapshot.files.libraries.take import copies_of
     from cw_snapshot.snapshot.gpu.arenas import stream_name
     from cw_snapshot.storage.read.reader import TreeReader
 
@@ -41,11 +38,7 @@ def open_tree(repository: Repository, ref: ManifestRef) -> TreeReader:
 
     # Each file whose content the snapshot carries must have its stream.
     file_streams = {name for name, stream in reader.streams.items() if stream.size is not None}
-    records = [*metadata["files"], *closed_files_of(metadata)]
-    carried = {file.get("carried", "") for file in records} - {""}
-    carried |= {build.stream(file) for build in stored_builds(metadata) for file in build.sizes}
-    carried |= set(copies_of(metadata).values())
-    absent = sorted((carried | streams_of(metadata)) - file_streams)
+    absent = sorted(file_streams_of(metadata) - file_streams)
     if absent:
         raise ManifestDamagedError(
             name=name, what=f"the stream {absent[0]}, which holds the content of a file, is missing"
@@ -59,6 +52,18 @@ def open_tree(repository: Repository, ref: ManifestRef) -> TreeReader:
                 name=name, what=f"the stream {arena_name} is missing or has another size"
             )
     return reader
+
+
+def file_streams_of(metadata: TreeMetadata) -> set[str]:
+    """Return the names of the streams in which a tree's snapshot carries the contents of files."""
+    from cw_snapshot.snapshot.files.container.changes_format import streams_of
+    from cw_snapshot.snapshot.files.container.standby_libraries import stored_builds
+    from cw_snapshot.snapshot.files.libraries.take import copies_of
+
+    records = [*metadata["files"], *closed_files_of(metadata)]
+    carried = {file.get("carried", "") for file in records} - {""}
+    carried |= {build.stream(file) for build in stored_builds(metadata) for file in build.sizes}
+    return carried | set(copies_of(metadata).values()) | streams_of(metadata)
 
 
 def metadata_of_tree(repository: Repository, ref: ManifestRef) -> TreeMetadata:

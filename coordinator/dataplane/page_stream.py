@@ -63,7 +63,7 @@ MAX_LANES = 48
 """The bounds of a tree's lanes, of which there is one for each core. A lane carries 1 to 3 GB/s."""
 _OLD_CONNECTIONS = 7
 """The number of connections between two ends of which one has revision 0."""
-_REVISION = 2
+_REVISION = 3
 """This release's revision of the protocol."""
 _PLACE = struct.Struct("<HH")
 """The body of a `JOIN`: the connection's number, and how many there are. Number 0 is for messages."""
@@ -189,6 +189,7 @@ class PageStreamSender(_StreamEnd):
         self._lock = threading.Lock()
         """Guards the joining of connections."""
         self.batch_bytes = BATCH_BYTES
+        self.accepts_files = False
 
     @property
     def wire_bytes(self) -> int:
@@ -217,6 +218,7 @@ class PageStreamSender(_StreamEnd):
                 server.listener.close()
         self._set_lanes(self._lanes)
         control = self._joined[0]
+        self.accepts_files = self._lanes[0].connection.peer_revision >= 3
         self._control_lane.put(control)
         threading.Thread(target=self._watch, args=[control.link], daemon=True).start()
 

@@ -57,8 +57,10 @@ backend has its whole patience again.
 """
 UPLOAD_REPEAT_WAIT = _SECOND
 """The wait before that, for errors on which a backend gives up at once."""
-RENEWED_BY_PROGRESS = (Phase.FETCH, Phase.PAGES, Phase.UPLOAD, Phase.AHEAD)
+RENEWED_BY_PROGRESS = (Phase.PLAN, Phase.OPEN, Phase.FETCH, Phase.PAGES, Phase.UPLOAD, Phase.AHEAD)
 """The phases whose time limit begins anew whenever a node has moved more bytes."""
+PREFLIGHT_HOLDS = _SECOND
+"""A take that has stored files for longer than this before its pause examines the job again."""
 PLAN = 600 * _SECOND
 """The time limit of the phase PLAN, an operation's first checks, which may have to compute digests of the
 job's files, or ask the store for every pack of the previous snapshot.

@@ -8,7 +8,7 @@ import errno
 import os
 import stat
 from bisect import bisect_right
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -70,15 +70,9 @@ class FileContents:
         try:
             parts: list[Part] = []
             buffer_end = _round_down_to_page(len(buffer or b""))
-            range_end = 0
-            while range_end < size:
-                data_start = _next_data(fd, range_end)
-                if data_start is None:
-                    break
-                # Widen the range to whole pages: the blocks of a disk may be smaller.
-                hole_start = os.lseek(fd, data_start, os.SEEK_HOLE)
-                range_end = min(size, _round_up_to_page(hole_start))
-                offset = _round_down_to_page(data_start)
+            for run_start, run_bytes in data_runs(fd, size):
+                range_end = min(size, run_start + run_bytes)
+                offset = run_start
                 while offset < range_end:
                     in_time()
                     # A piece lies wholly in the buffer, or wholly beyond it.
@@ -114,17 +108,14 @@ class FileContents:
         hashed_bytes = 0
         # The empty part at the end makes the loop hash a trailing hole.
         for start, part in [*self._parts, (self.size, b"")]:
-            while hashed_bytes < start:
-                zeros = _ZEROS[: start - hashed_bytes]
-                hasher.update(zeros)
-                hashed_bytes += len(zeros)
+            hash_zeros(hasher, start - hashed_bytes)
             hasher.update(part)
-            hashed_bytes += len(part)
+            hashed_bytes = start + len(part)
         return hasher.hexdigest()
 
     def runs(self) -> Runs:
         """Return the offset and length of each range of data, in whole pages."""
-        return [(start, _round_up_to_page(len(part))) for start, part in self._parts]
+        return [(start, round_up_to_page(len(part))) for start, part in self._parts]
 
     def read_into(self, start: int, buffer: memoryview) -> None:
         """Fill `buffer` with the file's bytes from the offset `start` on."""
@@ -148,8 +139,29 @@ def _round_down_to_page(size: int) -> int:
     return size // STORED_PAGE * STORED_PAGE
 
 
-def _round_up_to_page(size: int) -> int:
+def round_up_to_page(size: int) -> int:
     return (size + STORED_PAGE - 1) // STORED_PAGE * STORED_PAGE
+
+
+def hash_zeros(hasher: blake3, count: int) -> None:
+    """Add a hole of `count` bytes to a hash."""
+    for done in range(0, count, len(_ZEROS)):
+        hasher.update(_ZEROS[: count - done])
+
+
+def data_runs(fd: int, end: int, start: int = 0) -> Iterator[tuple[int, int]]:
+    """Yield the offset and length of each range of a file that is no hole, from the page boundary `start` to
+    `end`. The ranges are widened to whole pages, since the blocks of a disk may be smaller.
+    """
+    while start < end:
+        data_start = _next_data(fd, start)
+        if data_start is None or data_start >= end:
+            return
+        hole_start = os.lseek(fd, data_start, os.SEEK_HOLE)
+        run_start = _round_down_to_page(data_start)
+        # The file may get a hole here between the two calls. A run has at least one page all the same.
+        start = round_up_to_page(min(end, max(hole_start, data_start + 1)))
+        yield run_start, start - run_start
 
 
 def _next_data(fd: int, offset: int) -> int | None:

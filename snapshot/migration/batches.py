@@ -19,8 +19,9 @@ import numpy as np
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel.pagemap import Runs
-from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE
+from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE, STORED_PAGE
 from cw_snapshot.snapshot.kernel.vm_io import Buffer, Piece
+from cw_snapshot.snapshot.memory.shadows.sources import StreamSource
 from cw_snapshot.snapshot.migration.sender import BATCH_BYTES, BatchPacker
 
 VERSION = 1
@@ -28,6 +29,7 @@ _HEAD = struct.Struct("<BB6xQQ")
 """The header of each batch of data that a migration sends: format version, kind, and two numbers. In a batch
 of pages, the numbers are their process's pid and the count of address ranges. A control message, such as the
 skeleton, may span several batches: there they are the message's total size and this batch's offset in it.
+In a piece of a file, they are its offset and the length of the JSON that precedes its bytes.
 """
 _RUN = struct.Struct("<QQ")
 _LENGTH = struct.Struct("<Q")
@@ -62,12 +64,27 @@ class BatchKind(IntEnum):
     lists the address ranges of the pages that each process has in the pause, so that the target can discard
     pre-copied pages that the job has freed since.
     """
+    FILE = 6
+    """No message, but a piece of a container's files at rest. All are sent before the pause."""
 
 
 @dataclass(frozen=True, slots=True)
 class PageBatch:
     ns_pid: int
     pieces: list[Piece]
+
+
+@dataclass(frozen=True, slots=True)
+class FileBatch:
+    """A piece of a stream with files at rest (files/take/at_rest.py)."""
+
+    stream: str
+    path: str
+    """That of the stream's first file."""
+    size: int
+    """That of the whole stream."""
+    offset: int
+    content: memoryview
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +152,27 @@ def finish_page_batch(buffer: memoryview, ns_pid: int, nbytes: int, runs: int) -
     return _HEAD.size + nbytes + runs * _RUN.size
 
 
+def file_batches(
+    stream: str, path: str, source: StreamSource, size: int, batch_bytes: int
+) -> Iterator[BatchPacker]:
+    """Yield the batches of a stream of `size` bytes. One that is all holes gets an empty batch."""
+    label = json.dumps([stream, path, size]).encode()
+    body = _HEAD.size + len(label)
+    room = (batch_bytes - body) // STORED_PAGE * STORED_PAGE
+
+    def pack(offset: int, count: int, buffer: memoryview) -> int:
+        _HEAD.pack_into(buffer, 0, VERSION, BatchKind.FILE, offset, len(label))
+        buffer[_HEAD.size : body] = label
+        source.read_into(offset, buffer[body : body + count])
+        return body + min(count, size - offset)
+
+    if not source.runs():
+        yield partial(pack, 0, 0)
+    for start, length in source.runs():
+        for offset in range(start, start + length, room):
+            yield partial(pack, offset, min(room, start + length - offset))
+
+
 def pack_runs(runs: Runs) -> bytes:
     return np.array(runs, "<u8").tobytes()
 
@@ -159,9 +197,9 @@ class BatchDecoder:
         self._incomplete: dict[BatchKind, tuple[memoryview, int]] = {}
         """For each control message that has partly arrived: its buffer, and how many bytes are missing."""
 
-    def unpack(self, batch: memoryview) -> PageBatch | ControlMessage | None:
-        """Decode one batch of data from a migration's source. Return its pages, which point into `batch`, or
-        the control message whose last missing part it is; None if that message is still incomplete.
+    def unpack(self, batch: memoryview) -> PageBatch | FileBatch | ControlMessage | None:
+        """Decode one batch of data from a migration's source. Return its pages or file piece, which point
+        into `batch`, or the control message whose last missing part it is; None if that is still incomplete.
 
         :raises BatchDamagedError: it is malformed, or of another format version.
         """
@@ -171,6 +209,8 @@ class BatchDecoder:
                 raise ValueError(f"the data's format version is {version}, not {VERSION}")
             if kind == BatchKind.PAGES:
                 return _pages(first, second, batch[_HEAD.size :])
+            if kind == BatchKind.FILE:
+                return _file_piece(first, second, batch[_HEAD.size :])
             return self._message(BatchKind(kind), first, second, batch[_HEAD.size :])
         except (struct.error, ValueError, TypeError, OverflowError, OSError) as error:
             raise BatchDamagedError(why=error) from error
@@ -187,6 +227,14 @@ class BatchDecoder:
         end = _LENGTH.size + _LENGTH.unpack_from(message)[0]
         document, sizes = json.loads(bytes(message[_LENGTH.size : end]))
         return ControlMessage(kind, document, _split(message[end:], sizes))
+
+
+def _file_piece(offset: int, label_bytes: int, body: memoryview) -> FileBatch:
+    stream, path, size = json.loads(bytes(body[:label_bytes]))
+    content = body[label_bytes:]
+    if offset + len(content) > size:
+        raise ValueError("a piece lies beyond the end of its file")
+    return FileBatch(str(stream), str(path), int(size), offset, content)
 
 
 def _pages(ns_pid: int, count: int, body: memoryview) -> PageBatch:

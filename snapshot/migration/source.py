@@ -43,7 +43,7 @@ from cw_snapshot.snapshot.migration.gpu_dump import GpuFinalDump
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree
 from cw_snapshot.snapshot.migration.requirement_types import TreeRequirements
 from cw_snapshot.snapshot.migration.sender import PageSender
-from cw_snapshot.snapshot.migration.transfer import CountingSender, PauseTransfer, SourceStatsJson
+from cw_snapshot.snapshot.migration.transfer import CountingSender, FileSender, PauseTransfer, SourceStatsJson
 from cw_snapshot.snapshot.network import lock
 from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
 from cw_snapshot.snapshot.preflight.job.shadow_budget import ShadowBudget
@@ -236,8 +236,8 @@ class MigrationSource:
         return required
 
     def whole_bytes(self, job: TreeSize) -> int:
-        """Return the bytes of private memory, GPU memory and container's files that are sent without a
-        pre-copy. Call it after :meth:`preflight`.
+        """Return the bytes of private memory, GPU memory and container's files that are sent in the pause
+        without a pre-copy. Call it after :meth:`preflight`, and after :meth:`pre_copy` if that is called.
         """
         changes = self._last.expected_files().get("changes")
         file_bytes = int(changes["bytes"]) if changes else 0
@@ -253,7 +253,7 @@ class MigrationSource:
 
     def pre_copy(self, sender: PageSender, progress: Callable[[int, int], None] = lambda *_: None) -> None:
         """Pause the tree briefly to make shadows, as a take does, then send all its memory while it runs.
-        Without `pre_copies`, only keep other operations off the tree.
+        Without `pre_copies`, only keep other operations off the tree, and send its container's files at rest.
 
         :param progress: called from the sender's threads with the bytes done and their total.
         """
@@ -261,6 +261,10 @@ class MigrationSource:
         first = self._first
         if not self._pre_copies:
             self._last.claim()
+            if self._last.container:
+                self._last.stream_files(
+                    FileSender(sender, self.stats, progress) if sender.accepts_files else None
+                )
             return
 
         first.tree = self._tree_now()

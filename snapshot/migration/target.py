@@ -26,6 +26,8 @@ from pathlib import Path
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL, Criu
+from cw_snapshot.snapshot.files.container.arrived_streams import ArrivedStreams
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 from cw_snapshot.snapshot.kernel.timing import RestoreLimits
 from cw_snapshot.snapshot.memory.staging.page_staging import PageStaging
@@ -34,6 +36,7 @@ from cw_snapshot.snapshot.migration.batches import (
     BatchDecoder,
     BatchKind,
     ControlMessage,
+    FileBatch,
     PageBatch,
     unpack_runs,
 )
@@ -117,6 +120,8 @@ class MigrationTarget:
         self._limits = limits
         self.gpus = TargetGpus(guard_log, container.root if container else ROOT)
         self._files = TargetFiles(str(log), container.root if container else ROOT)
+        if container and isinstance(container.root, ContainerRoot):
+            self._files.arrived = ArrivedStreams(container.root)
         self._decoder = BatchDecoder()
         self._restore: TargetRestore | None = None
         self._condition = threading.Condition()
@@ -166,6 +171,8 @@ class MigrationTarget:
                     if decoded.pieces:
                         assert self._restore is not None
                         self._restore.tuning.write(decoded.ns_pid, staging.write, decoded.pieces)
+            elif isinstance(decoded, FileBatch):
+                self._files.receive(decoded)
             elif decoded is not None:
                 if decoded.kind in (BatchKind.FIRST_SHARES, BatchKind.LAST_SHARES):
                     with self._writing_pages() as staging:
@@ -288,6 +295,8 @@ class MigrationTarget:
         self.fail(TargetStoppedWaitingError(why="the migration is over"))
         with self._condition:
             self._condition.wait_for(lambda: not self._writers, self._limits.go.total_seconds())
+        if self._files.arrived:
+            self._files.arrived.close()
 
     def _raise_if_failed(self) -> None:
         if self._error is not None:

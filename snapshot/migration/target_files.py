@@ -25,6 +25,8 @@ from typing import TYPE_CHECKING
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files import locked_files
+from cw_snapshot.snapshot.files.container.arrived_streams import ArrivedStreams
+from cw_snapshot.snapshot.files.container.changes_restore import ContainerUnfitError
 from cw_snapshot.snapshot.files.contents import FileContents, tmpfs_devices
 from cw_snapshot.snapshot.files.records import FileRecord, group_by_path, primary_record
 from cw_snapshot.snapshot.files.restore.comparison import decide_all, outputs_of, why_wrong_owner
@@ -33,6 +35,7 @@ from cw_snapshot.snapshot.files.sink import write_pieces
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, lstat_path, open_path
+from cw_snapshot.snapshot.migration.batches import BatchDamagedError, FileBatch
 from cw_snapshot.snapshot.reasons import cause_of
 
 if TYPE_CHECKING:
@@ -94,6 +97,17 @@ class TargetFiles:
         """The file contents that the source has sent, which the caller adds. The key is a record's field
         `carried`, which is empty for a file that was not sent.
         """
+        self.arrived: ArrivedStreams | None = None
+        """For a tree in a container, the files at rest that the source has sent. The caller sets it."""
+
+    def receive(self, piece: FileBatch) -> None:
+        """Write a piece of a container's files at rest. Raises :class:`ContainerUnfitError`."""
+        if self.arrived is None:
+            raise BatchDamagedError(why="it has files of a container, and the job runs in none")
+        try:
+            self.arrived.write(piece.stream, piece.path, piece.size, piece.offset, piece.content)
+        except OSError as error:
+            raise ContainerUnfitError(evidence=[f"{piece.path}: {error.strerror}"]) from error
 
     def decide(
         self, records: Sequence[FileRecord], metadata: TreeMetadata, *, running: bool

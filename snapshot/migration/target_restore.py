@@ -96,6 +96,7 @@ class TargetRestore(TreeRestore):
                 planned.add(CreatedPath(path, decision.inode, backup))
 
         self._files.reversible = True
+        self._files.arrived = files.arrived
         try:
             self.prepare(files.write_file, self._name)
         finally:

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from typing import Literal, TypedDict
 
 from cw_snapshot._system.threads import in_daemon_thread
+from cw_snapshot.snapshot.files.contents import FileContents
+from cw_snapshot.snapshot.files.take.file_source import FileSource
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.migration.address_space import AddressSpace, PageSet, interleaved
-from cw_snapshot.snapshot.migration.batches import BatchKind, ControlMessage
+from cw_snapshot.snapshot.migration.batches import BatchKind, ControlMessage, file_batches
 from cw_snapshot.snapshot.migration.dirty_pages import CopyRound, PreCopyBaseline
-from cw_snapshot.snapshot.migration.sender import PageSender
+from cw_snapshot.snapshot.migration.sender import BatchPacker, PageSender
 
 
 class SourceStatsJson(TypedDict):
@@ -60,6 +62,40 @@ class CountingSender:
 
         if total:
             self._sender.send(interleaved(sets, count, self._sender.batch_bytes))
+
+
+class FileSender:
+    """The `FileStore` of a migration: sends a container's files at rest to the target, before the pause.
+
+    :param progress: gets the bytes sent so far, and those of all streams that have begun. It may raise.
+    """
+
+    def __init__(
+        self, sender: PageSender, stats: SourceStatsJson, progress: Callable[[int, int], None]
+    ) -> None:
+        self._sender = sender
+        self._stats = stats
+        self._progress = progress
+
+    def reuse(self, name: str) -> bool:
+        return False
+
+    def previous_digest(self, name: str, offset: int) -> str:
+        return ""
+
+    def add(self, name: str, source: FileSource | FileContents, path: str) -> None:
+        sent_before = self._stats["ahead_bytes"]
+        total = sent_before + sum(size for _, size in source.runs())
+        batch_bytes = self._sender.batch_bytes
+
+        def batches() -> Iterator[BatchPacker]:
+            for number, batch in enumerate(file_batches(name, path, source, source.size, batch_bytes)):
+                self._progress(min(sent_before + number * batch_bytes, total), total)
+                yield batch
+
+        self._sender.send(batches())
+        source.finish()
+        self._stats["ahead_bytes"] = total
 
 
 class PauseTransfer:

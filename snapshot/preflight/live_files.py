@@ -15,6 +15,7 @@ from cw_snapshot.snapshot.files.contents import tmpfs_below
 from cw_snapshot.snapshot.files.records import (
     KERNEL_FS_PREFIXES,
     FileRecord,
+    primary_records,
     with_stat,
     with_tmpdirs,
 )
@@ -66,6 +67,7 @@ def as_taken(
         files, tmpfs_devices, outputs_of(job.stdio), large_files.copy_budget(carry_size)
     )
     files = _mark_copied(files, copy_selection.small_files(files, tmpfs_devices) + large)
+    files = _mark_copied(files, list(filter(temporary.resting.expects, primary_records(files))))
     inputs = OwnInputs(job.uid, job.began, large_files.copy_budget(own_inputs.TAKE_BYTES))
     files = _mark_copied(files, file_capture.copied_after_pause(files, inputs))
     places = temporary.with_places(live.places, files)

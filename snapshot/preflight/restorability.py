@@ -36,6 +36,7 @@ from cw_snapshot.snapshot.files.restore.comparison import inspect_file, outputs_
 from cw_snapshot.snapshot.files.restore.rules import CurrentFile, FileAction, FilePolicy, decide
 from cw_snapshot.snapshot.files.special import ghosts
 from cw_snapshot.snapshot.files.take import own_inputs
+from cw_snapshot.snapshot.files.take.at_rest import FilesAtRest
 from cw_snapshot.snapshot.files.take.own_inputs import OwnInputs
 from cw_snapshot.snapshot.files.take.required_paths import RequiredPath
 from cw_snapshot.snapshot.files.temporary.take import TemporaryFiles
@@ -315,7 +316,7 @@ def predicted_findings(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> lis
     warnings = access_findings.findings(live.files, {place.path: os.X_OK for place in live.places}, root, job)
 
     pids = [member.pid for member in tree.living]
-    temporary = TemporaryFiles(root, pids, job.uid, job.began, job.shared_folders)
+    temporary = TemporaryFiles(root, pids, job.uid, job.began, job.shared_folders, FilesAtRest())
     temporary.survey(pids, {record.path for record in live.files})
     files, places = live_files.as_taken(live, root, job, temporary, carry_size)
     warnings += (

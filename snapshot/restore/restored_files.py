@@ -21,6 +21,7 @@ from cw_snapshot.snapshot.files import locked_files
 from cw_snapshot.snapshot.files.access import access_modes, recreated_files
 from cw_snapshot.snapshot.files.access.opened_files import OpenedFiles
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
+from cw_snapshot.snapshot.files.container.arrived_streams import ArrivedStreams
 from cw_snapshot.snapshot.files.container.changes_format import KEY
 from cw_snapshot.snapshot.files.container.changes_restore import RestoredChanges
 from cw_snapshot.snapshot.files.container.standby_libraries import RestoredStandbyLibraries
@@ -110,6 +111,8 @@ class RestoredFiles:
         # The plan.
         self.reversible = False
         """Whether every file that :meth:`prepare` replaces must be kept, because a migration may abort."""
+        self.arrived: ArrivedStreams | None = None
+        """The files at rest that a container's migration has sent ahead."""
         self.decisions: list[FileDecision] = []
         self.place_decisions: list[FileDecision] = []
         self.findings: list[Finding] = []
@@ -258,7 +261,7 @@ class RestoredFiles:
         if self._standby_libraries:
             library_edits = self._standby_libraries.supply(write_file)
         if self._container_writes:
-            self._container_writes.write(write_file, tag, notes)
+            self._container_writes.write(write_file, tag, notes, self.arrived)
             self.records = [self._container_writes.as_written(record) for record in self.records]
 
         projected_volumes.rename(images, self._moved)

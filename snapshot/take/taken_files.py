@@ -5,7 +5,8 @@ The snapshot has a *record* of each open or mapped file, by which a restore chec
 *carried* if the snapshot has its content too. An *input* is a file that the job only reads. criu's images,
 not preflight, say which files are open or mapped. The steps are (docs/internals/job-files.md):
 
-    before the pause   prepare             read ahead, so that the pause has less to copy
+    before the pause   stream              store the files that are at rest
+                       prepare             read ahead, so that the pause has less to copy
     in the pause       at_stop             make the records, and copy what the job could change afterwards
     right after it     capture             read files through descriptors from the pause, sample those that
                                            the job only extends, and hash those that it writes in place
@@ -50,6 +51,7 @@ from cw_snapshot.snapshot.files.libraries.take import LibrarySource, TakenLibrar
 from cw_snapshot.snapshot.files.restore.comparison import outputs_of
 from cw_snapshot.snapshot.files.special import deleted_links
 from cw_snapshot.snapshot.files.take import file_capture, own_inputs, required_paths, whole_digests
+from cw_snapshot.snapshot.files.take.at_rest import FilesAtRest, FileStore, JobWriters
 from cw_snapshot.snapshot.files.take.large_files import LargeFiles, copy_budget
 from cw_snapshot.snapshot.files.take.own_inputs import OwnInputs
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
@@ -82,12 +84,21 @@ class TakenFiles:
     :param carry_size: how many bytes of large files that the job writes may be copied into the snapshot. None
         for a migration: its job does not run on here, so we need not detect later writes to those files.
     :param has_handler: the tree's root process handles SIGTERM.
+    :param at_rest: the files that have been streamed so far.
     """
 
     def __init__(
-        self, root: Root, *, goes_on: bool, carry_size: int | None = None, has_handler: bool = False
+        self,
+        root: Root,
+        *,
+        goes_on: bool,
+        carry_size: int | None = None,
+        has_handler: bool = False,
+        at_rest: FilesAtRest | None = None,
     ) -> None:
         self._root = root
+        self._at_rest = at_rest or FilesAtRest()
+        self._writers = JobWriters(time.time_ns())
         self._goes_on = goes_on
         self._migrates = carry_size is None
         self._is_save = not goes_on and not self._migrates and is_unchanged_job(root)
@@ -108,7 +119,9 @@ class TakenFiles:
         """Chooses the inputs that are carried; None in a migration."""
         self._temporary: TemporaryFiles | None = None
         self._library_copies = TakenLibraries()
-        self._container_writes = TakenChanges(root) if isinstance(root, ContainerRoot) else None
+        self._container_writes = (
+            TakenChanges(root, self._at_rest) if isinstance(root, ContainerRoot) else None
+        )
         """The files that the job's container has written; None for a job on the host."""
 
         # Found before the pause.
@@ -149,7 +162,8 @@ class TakenFiles:
         """
         self._used_paths = {name for process in processes for name in process.files}
         self._mapped_paths = {mapping.name for process in processes for mapping in process.mappings}
-        return self._container_writes.preflight() if self._container_writes else []
+        self._writers = JobWriters.of(processes, self._root, self._writers.listed_ns)
+        return self._container_writes.preflight(self._writers) if self._container_writes else []
 
     def expected_metadata(self) -> MetadataParts:
         """After :meth:`preflight`, return the summary of the files that the job's container has written."""
@@ -163,7 +177,10 @@ class TakenFiles:
         """Find the running job's temporary files. :meth:`prepare` does so too."""
         pids = [member.pid for member in tree.living]
         if self._temporary is None:
-            self._temporary = TemporaryFiles(self._root, pids, job.uid, job.began, job.shared_folders)
+            at_rest = None if self._migrates else self._at_rest
+            self._temporary = TemporaryFiles(
+                self._root, pids, job.uid, job.began, job.shared_folders, at_rest
+            )
             if self._is_save:
                 self._temporary.add_scratch(pids, self._used_paths)
             for pid in pids[:_MOST_ENVIRONMENTS]:
@@ -178,6 +195,16 @@ class TakenFiles:
     def temporary(self) -> TemporaryFiles:
         assert self._temporary is not None, "survey() comes first"
         return self._temporary
+
+    def stream(self, store: FileStore | None, job: RootProcessInfo, tree: Tree) -> None:
+        """After :meth:`preflight`, stream the files that are at rest into `store`, while the job runs. A
+        migration streams only a container's own files, and none if its target gives it no `store`.
+        """
+        may_flush = self._goes_on and not self._migrates
+        if self._container_writes:
+            self._container_writes.stream(store, may_flush=may_flush)
+        if store and not self._migrates:
+            self.survey(job, tree).stream(store, self._writers, may_flush=may_flush)
 
     def continue_from(self, first: TakenFiles) -> None:
         """Make a migration's final dump go on with what its first dump has found and sent."""
@@ -225,7 +252,7 @@ class TakenFiles:
             ]
             records = [record for record in records if record.path not in container_writes]
         self._captured = file_capture.capture_in_pause(
-            records,
+            self.temporary.resting.with_streams(records, mapped_for_writing),
             self._root,
             mapped_for_writing,
             time_left,

@@ -2,6 +2,7 @@
 
 The order keeps the pause short and the snapshot consistent:
 
+    stream    store the files that are at rest (files/take/at_rest.py)
     open      everything slow that may happen while the job runs
     stop      SIGSTOP, top-down
     skeleton  criu dumps all but the private pages and waits in post-dump
@@ -38,6 +39,7 @@ from cw_snapshot.snapshot.files.descriptors import image_findings, needs
 from cw_snapshot.snapshot.files.libraries.budget import BUDGET
 from cw_snapshot.snapshot.files.libraries.take import LibrarySource
 from cw_snapshot.snapshot.files.special import lost_state
+from cw_snapshot.snapshot.files.take.at_rest import FilesAtRest, FileStore
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.images.edits import repairs
 from cw_snapshot.snapshot.images.metadata import describe
@@ -99,6 +101,7 @@ class TreeTake:
     :param alone: the tree is the whole job.
     :param carry_size: how many bytes of large files that the job writes may be copied into the snapshot.
     :param library_bytes: the budget for copies of mapped libraries.
+    :param at_rest: the files that an earlier examination of the tree has streamed for this take.
     """
 
     _drain_for = "take"
@@ -117,6 +120,7 @@ class TreeTake:
         alone: bool = True,
         carry_size: int | None = None,
         library_bytes: int = BUDGET,
+        at_rest: FilesAtRest | None = None,
     ) -> None:
         self.tree = tree
         self._library_bytes = library_bytes
@@ -145,7 +149,7 @@ class TreeTake:
         goes_on = limits.pause is not None
         has_handler = not goes_on and procfs.catches(tree.root.pid, signal.SIGTERM)
         self._files = TakenFiles(
-            self._root_dir, goes_on=goes_on, carry_size=carry_size, has_handler=has_handler
+            self._root_dir, goes_on=goes_on, carry_size=carry_size, has_handler=has_handler, at_rest=at_rest
         )
         self._tuning = TuningCapture()
 
@@ -220,6 +224,10 @@ class TreeTake:
                 facts, describe.root_process_info(self.tree.root)
             )
         return findings + self._files.preflight(facts)
+
+    def stream_files(self, store: FileStore | None) -> None:
+        """After :meth:`preflight`, stream the job's files that are at rest into `store`. The job runs."""
+        self._files.stream(store, describe.root_process_info(self.tree.root), self.tree)
 
     def claim(self) -> tuple[WorkFolder, Guard]:
         """Register this take on the node, so that other takes of the same processes are refused, and return

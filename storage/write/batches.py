@@ -117,7 +117,7 @@ class StoredStream:
     size: int | None
     """Bytes, for a file; None for memory."""
     extents: Extents
-    """The runs of pages in address order. Their field `chunk` is `ZERO` for zero pages, and otherwise 0."""
+    """The runs of pages in address order. Their field `chunk` only says whether they are `ZERO`."""
     ids: Ids
     """The chunk id of each run that is not `ZERO`, in order."""
 

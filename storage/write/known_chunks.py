@@ -30,9 +30,10 @@ from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError
 from cw_snapshot.storage.format.chunk_ids import Ids, ids_from_list
 from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.format.index import ChunkIndex, IndexedPack
-from cw_snapshot.storage.format.manifest import ManifestRef
+from cw_snapshot.storage.format.manifest import ZERO, Manifest, ManifestRef
 from cw_snapshot.storage.interfaces import ChunkBroker, Claim
 from cw_snapshot.storage.read.reader import load_manifest
+from cw_snapshot.storage.write.batches import StoredStream
 
 _STORED_PER_INDEX_BYTE = 16
 """How many bytes of pages are stored in the time in which one byte of index objects is searched. A take
@@ -113,6 +114,8 @@ class KnownChunks:
         self.hints_prefix = layout.hints_prefix(history.job, history.tree)
         self.old_hints: list[str] = []
         """The names of the hints that earlier takes of this tree left."""
+        self.previous: Manifest | None = None
+        """The tree's manifest in the previous snapshot, if it could be read."""
         self._index = ChunkIndex(self._reusable_packs(history))
 
     def claim(self, ids: Sequence[bytes]) -> Sequence[Claim]:
@@ -125,6 +128,17 @@ class KnownChunks:
             for position, answer in zip(unknown, other_answers, strict=True):
                 answers[position] = answer
         return answers
+
+    def previous_stream(self, name: str) -> StoredStream | None:
+        """Return the previous snapshot's stream of this name, if all its chunks can be reused."""
+        if self.previous is None or name not in self.previous.streams:
+            return None
+        stream = self.previous.streams[name]
+        numbers = stream.extents["chunk"]
+        ids = self.previous.chunks[numbers[numbers != ZERO]]
+        if not self._index.contains(ids).all():
+            return None
+        return StoredStream(name, stream.size, stream.extents, ids)
 
     def packs_with(self, chunks: Ids) -> list[IndexedPack]:
         """Return the packs on which a tree with these chunks relies."""
@@ -180,6 +194,7 @@ class KnownChunks:
     def _packs_of(self, previous: ManifestRef, marked: trash.MarkedPacks) -> dict[str, IndexedPack]:
         """Return by digest the existing, unmarked packs with chunks of the previous snapshot's tree."""
         manifest = load_manifest(self._repository, previous)
+        self.previous = manifest
         search = ChunkSearch(self._repository, manifest, marked)
         search.in_locations(previous)
         if len(search.missing):

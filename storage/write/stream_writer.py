@@ -28,6 +28,7 @@ from operator import is_
 from cw_snapshot.errors import InternalError
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import StoppedError
+from cw_snapshot.storage.format.chunker import LARGE_STREAM
 from cw_snapshot.storage.format.compression import Compression
 from cw_snapshot.storage.format.compressor import Compressor
 from cw_snapshot.storage.format.index import IndexedPack
@@ -287,7 +288,10 @@ class StreamWriter:
         pages = sum(nbytes for _, nbytes in runs) // PAGE_SIZE
         earlier, later = split_runs(runs, int(begin * pages) * PAGE_SIZE)
         unit = self._read_unit
-        chunker = Chunker(self._repository.config.chunker, pages * PAGE_SIZE)
+        wants_large_chunks = getattr(source, "changes_as_a_whole", False)
+        chunker = Chunker(
+            self._repository.config.chunker, LARGE_STREAM if wants_large_chunks else pages * PAGE_SIZE
+        )
         workers_read = pages * PAGE_SIZE > unit and getattr(source, "reads_in_any_order", False)
 
         def queue_batches(part: Sequence[Run]) -> None:

@@ -20,7 +20,7 @@ Until the commit, a prune may mark the tree's packs for deletion and delete them
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import Any
 
@@ -115,6 +115,7 @@ class TreeWriter:
         """The size of each pack in the tree's locations, by name. `finish` fills it."""
         self._other_packs: list[IndexedPack] = []
         self._other_streams: list[StoredStream] = []
+        self._dropped_names: set[str] = set()
         self._streams = StreamWriter(
             monitor,
             repository,
@@ -162,6 +163,27 @@ class TreeWriter:
         """
         self._other_streams.append(stream)
 
+    @property
+    def previous_metadata(self) -> Mapping[str, Any]:
+        """The tree's metadata in the previous snapshot; empty if the broker knows none."""
+        previous = self._known_chunks.previous if self._known_chunks else None
+        return previous.metadata if previous else {}
+
+    def reuse_stream(self, name: str) -> bool:
+        """Add the stream of this name from the tree's previous snapshot, without reading anything. Return
+        False if there is none, or if a prune has deleted or marked a pack of it.
+
+        Its packs enter the tree's locations, and so are checked before the commit like all reused ones.
+        """
+        stream = self._known_chunks.previous_stream(name) if self._known_chunks else None
+        if stream:
+            self._other_streams.append(stream)
+        return stream is not None
+
+    def drop_streams(self, names: Iterable[str]) -> None:
+        """Leave streams that were added out of the manifest. Other trees may still rely on their packs."""
+        self._dropped_names.update(names)
+
     def finish(self, metadata: Mapping[str, Any]) -> ManifestRef:
         """Wait until all packs are durable, then write the index, the locations and the manifest. Call it
         after every `add_stream` has returned.
@@ -173,7 +195,8 @@ class TreeWriter:
             with self._monitor.reporting():
                 packs = [*stored.packs, *self._other_packs]
                 index = self._indexes.finish(packs)
-                streams = join_parts([*stored.streams, *self._other_streams])
+                parts = [*stored.streams, *self._other_streams]
+                streams = join_parts([part for part in parts if part.name not in self._dropped_names])
                 return self._write_manifest(streams, metadata, packs, index)
         finally:
             self.close()

@@ -75,6 +75,21 @@ def test_the_pause_reads_only_what_may_have_changed(podman: Podman, monkeypatch:
     assert sh(new, LISTING) == listing
 
 
+def test_streamed_files_that_change_before_the_pause_come_back_as_they_were_then(podman: Podman) -> None:
+    script = """cd /opt; mkdir d; for f in same edited d/moved gone; do head -c 17M /dev/urandom > $f; done
+        ln same link; truncate -s 20M holes; for f in a b d/c; do echo $f > $f; truncate -s 70000 $f; done"""
+    old = start(podman, script)
+    edits = """cd /opt; touch -r edited time; printf x | dd of=edited conv=notrunc; touch -r time edited
+        rm gone; mv d e; echo 2 > a"""
+    stored = take(old, lambda: sh(old, edits))
+    summary = stored.metadata["changes"]
+    assert sorted(summary["streams"].values())[1:] == [17 << 20, 20 << 20]
+    assert 34 << 20 < summary["bytes"] < 35 << 20, "only the edited and the moved ones are read in the pause"
+    stored.into(new := start(podman)).end(running=True)
+    assert sh(new, LISTING) == sh(old, LISTING)
+    assert stat_path("/opt/holes", root_of(new)).st_blocks == 0
+
+
 def test_changes_deep_in_settled_folders_are_seen(podman: Podman) -> None:
     old = start(
         podman, "touch /etc/apt/x; cd /opt; for d in a b c d e; do mkdir -p $d/s; echo $d > $d/s/f; done"

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.containers.entering import WAITS, counts, into, save, start, taking
 from tests.support.containers.runtimes import Box, Bubblewrap, Podman
-from tests.support.engine import Engine
+from tests.support.engine import COUNTER, Engine
 
 pytestmark = pytest.mark.root
 
@@ -115,3 +115,24 @@ def test_a_container_gets_no_file_of_a_volume_that_it_cannot_open(
     counts(new)
     engine.stop("job")
     engine.ok(*into(start(podman, WAITS, volume, options=[*bare, "--group-add=77"])), "--plan")
+
+
+def test_a_second_take_reads_only_the_changed_file(engine: Engine, podman: Podman) -> None:
+    mib = 1 << 20
+    old = start(podman, ["python3", "-c", COUNTER])
+    old.exec("sh", "-ec", "cd /opt; for f in a b c; do head -c 40M /dev/urandom > $f; done; seq 9 > small")
+
+    def bytes_read() -> int:
+        return int(engine.ok(*taking(old), "--json").json["pages"]["seen_bytes"])
+
+    first = bytes_read()
+    assert first - bytes_read() == pytest.approx(120 * mib, abs=4 * mib)
+    old.exec("sh", "-ec", "cd /opt; touch -r b t; printf x | dd of=b conv=notrunc; touch -r t b; rm t")
+    assert first - bytes_read() == pytest.approx(80 * mib, abs=4 * mib)
+
+    engine.ok("repo", "prune", "--keep-last", "1", "--alone", "--grace", "0")
+    sums = old.exec("sh", "-ec", "cksum /opt/*")
+    old.remove()
+    engine.ok(*into(new := start(podman, WAITS)))
+    counts(new)
+    assert new.exec("sh", "-ec", "cksum /opt/*") == sums

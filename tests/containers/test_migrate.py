@@ -13,6 +13,7 @@ from tests.support.containers.image import JOBS
 from tests.support.containers.moves import MovingPods
 from tests.support.containers.pods import NOTICE
 from tests.support.containers.standbys import counts
+from tests.support.engine import COUNTER
 from tests.support.lab.cluster import EXCHANGE
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
@@ -88,6 +89,27 @@ def test_one_container_moves_with_its_files_and_unfit_ones_are_refused(pods):
     pods.slow.write_text("dial the first address")
     old.await_log("dialled kept True")
     assert old.wait() == 0
+
+
+def test_files_at_rest_are_sent_before_the_pause(pods):
+    def start(node):
+        network, _ = pods.network()
+        return pods.agents[node].run(pods.podman, "one", ["python3", "-c", COUNTER], *NOTICE, network=network)
+
+    listing = "ls -A /; cd /opt; cksum *; stat -c '%n %a %h %Y' *"
+    old = start("n1")
+    assert counts(old), old.logs()
+    files = "head -c 60M /dev/urandom > model; ln model link; truncate -s 20M holes; seq 9 > a; seq 99 > b"
+    old.exec("sh", "-ec", f"cd /opt; {files}")
+    before = old.exec("sh", "-ec", listing)
+    new = pods.waiting("n2", start("n2"), "one")
+    done = pods.move("n1", "--from", "n1", job="one")
+    moved(done, old)
+    assert counts(new), new.logs()
+    assert done.json["ahead_bytes"] >= 60 << 20 > done.json["wire_bytes"] - done.json["ahead_bytes"], (
+        done.json
+    )
+    assert new.exec("sh", "-ec", listing) == before
 
 
 @pytest.mark.slow

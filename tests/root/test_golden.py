@@ -15,10 +15,12 @@ from tests.root.golden.make import (
     GOLDEN,
     JOB,
     LEAST_LINES,
+    MODEL,
     PLACE,
     WRITTEN,
     bare_container,
     key_of,
+    model_content,
     put_program,
 )
 from tests.support.containers.runtimes import Podman
@@ -83,12 +85,16 @@ def assert_it_counts_on(engine: Engine, repository: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_containers_job_counts_on(engine: Engine) -> None:
+@pytest.mark.parametrize("golden", ["container", "at-rest"])
+def test_a_containers_job_counts_on(engine: Engine, golden: str) -> None:
     shutil.rmtree(engine.repository)
-    shutil.copytree(GOLDEN / "container", engine.repository)
+    shutil.copytree(GOLDEN / golden, engine.repository)
     with Podman() as podman:
         box = Agent(engine).run(podman, JOB, [f"/{JOB}"], **bare_container(podman))
         box.await_log("goes on from")
         assert counts(box), box.logs()
         assert numbers(box)[0] > LEAST_LINES
         assert tuple(Path(f"/proc/{box.pid}/root", name).read_text() for name in WRITTEN) == WRITTEN
+        if golden == "at-rest":
+            assert Path(f"/proc/{box.pid}/root", MODEL).read_bytes() == model_content()
+            assert Path(f"/proc/{box.pid}/root", f"{MODEL}.txt").read_text() == MODEL

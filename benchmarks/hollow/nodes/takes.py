@@ -69,7 +69,7 @@ class HollowTake:
     without_shadow = ()
     uses_rdma = False
     communicators = None
-    prepare = hold = open = restore = abort = end = nothing
+    stream_files = prepare = hold = open = restore = abort = end = nothing
     unread_terminals = no_findings
 
     def __init__(self, tree: HollowTree, **_: object) -> None:

@@ -40,7 +40,7 @@ class UploadRepeats:
 
     def __init__(self) -> None:
         self.job_runs = False
-        """Whether the pause is over. Before it a failure is cheap, and a stopped job must not wait (P11)."""
+        """Whether the job runs while its data is stored. A stopped job must not wait (P11)."""
         self.abandoned = False
         """Whether the coordinator has given up the take."""
 

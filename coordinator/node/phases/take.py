@@ -1,8 +1,9 @@
 """The take of one tree, phase by phase (docs/internals/take-and-restore.md).
 
-OPEN runs preflight and starts criu. The pause has four phases: STOP stops the tree, SKELETON dumps all but
-its private memory, SHADOW forks a copy-on-write shadow of each process, and GO resumes it. PAGES then stores
-the shadows' memory. If that went into the node's cache, UPLOAD waits until the repository has it.
+OPEN runs preflight, stores the files that are at rest, and starts criu. The pause has four phases: STOP stops
+the tree, SKELETON dumps all but its private memory, SHADOW forks a copy-on-write shadow of each process, and
+GO resumes it. PAGES then stores the shadows' memory. If that went into the node's cache, UPLOAD waits until
+the repository has it.
 
 In a cluster, an agent's worker runs this, and `context.confer` leads to the coordinator. On a single machine
 that callback is None.
@@ -69,6 +70,7 @@ from cw_snapshot.errors import CwError, ExitCode, InternalError, SystemFailedErr
 from cw_snapshot.snapshot.containers import preflight_checks
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.criu.session import CriuDiedError
+from cw_snapshot.snapshot.files.take.at_rest import FilesAtRest
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel import tree as trees
@@ -116,6 +118,8 @@ class TakeParticipant(Participant):
         self._tree_operation: TreeTake | None = None
         self._storage: TakeStorage | None = None
         self._budget: ShadowBudget | None = None
+        self._at_rest = FilesAtRest()
+        self._store_seconds_before_pause = 0.0
 
         # Set in the pause.
         self._unheld: list[InTransitEnd] = []
@@ -198,6 +202,7 @@ class TakeParticipant(Participant):
             alone=not self._is_in_cluster,
             carry_size=self._settings.carry_size,
             library_bytes=self._settings.library_copies,
+            at_rest=self._at_rest,
         )
         findings = self._filter_findings(tree_take, tree_take.preflight(size))
         # For a trusted owner, the administrator has accepted that the container could trace criu.
@@ -303,11 +308,25 @@ class TakeParticipant(Participant):
                 predicted, self._settings.pause_limit, [*evidence, *self._why_stored_in_pause()]
             )
 
+        if self._store_files(tree_take) > deadlines.PREFLIGHT_HOLDS.total_seconds():
+            # The job has had time to change, and more files may have come to rest.
+            tree_take, predicted = self._examine_and_predict(predictor)
+            self._store_files(tree_take)
+
         assert self._budget is not None
         self._tree_operation = tree_take
         self._storage.begin(tree_take, self._budget.spare_bytes)
         self._context.stage("pause")
         return self._preflight_report(predicted)
+
+    def _store_files(self, tree_take: TreeTake) -> float:
+        """Store the tree's files that are at rest, and return the seconds that took; 0 if it has none."""
+        assert self._storage is not None
+        started_at = runtime.monotonic()
+        self._storage.store_files(tree_take)
+        seconds = runtime.monotonic() - started_at if self._at_rest.tried else 0.0
+        self._store_seconds_before_pause += seconds
+        return seconds
 
     def _preflight_report(self, predicted: Prediction) -> PreflightResult:
         container = self._tree_take.container
@@ -435,7 +454,8 @@ class TakeParticipant(Participant):
         self._note_time()
 
         findings = self._connections.unmatched_findings() + tree_take.notes[reported_note_count:]
-        result = storage.result(manifest, report.extra_memory_bytes, runtime.monotonic() - started_at)
+        seconds = runtime.monotonic() - started_at + self._store_seconds_before_pause
+        result = storage.result(manifest, report.extra_memory_bytes, seconds)
         result["findings"] = [finding.to_json() for finding in findings]
         result["outside_ends"] = outside_ends(findings)
         node_bound = [finding.evidence for finding in report.findings if finding.variant == NEEDS_NODE]
@@ -467,7 +487,8 @@ class TakeParticipant(Participant):
 
     def _note_time(self) -> None:
         now = runtime.monotonic()
-        self.report.store_seconds = now - self._pause_end + self._store_seconds_in_pause
+        earlier_seconds = self._store_seconds_before_pause + self._store_seconds_in_pause
+        self.report.store_seconds = now - self._pause_end + earlier_seconds
         self.report.durable_seconds = now - self._context.begun
 
     def finish(self, *, durable: bool) -> None:

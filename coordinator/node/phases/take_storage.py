@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import asdict
 from typing import cast
 
+from cw_snapshot.coordinator.host.thread_priority import normal_priority
 from cw_snapshot.coordinator.node.phases.participant import OperationContext
+from cw_snapshot.coordinator.node.phases.repository_files import RepositoryFiles
 from cw_snapshot.coordinator.node.phases.upload import (
     TreeUpload,
     tree_writer,
@@ -27,8 +30,8 @@ from cw_snapshot.storage.write.known_chunks import KnownChunks, TreeHistory
 
 
 class TakeStorage:
-    """Call :meth:`begin` after preflight, then :meth:`finish` and :meth:`result` in the phase PAGES, and
-    :meth:`close` in any case.
+    """Call :meth:`store_files` and :meth:`begin` after preflight, then :meth:`finish` and :meth:`result` in
+    the phase PAGES, and :meth:`close` in any case.
     """
 
     def __init__(self, request: NodeTakeRequest, context: OperationContext, owner: str) -> None:
@@ -42,17 +45,42 @@ class TakeStorage:
             repository,
             _broker(request, repository, context.broker),
             context.settings,
-            lambda stats: context.progress(stats.seen_bytes, self._upload.total if self._upload else 0),
+            lambda stats: context.progress(stats.seen_bytes, self._total_bytes),
             owner,
             restorable=False,
             repeats=context.repeats,
         )
+        self._files = RepositoryFiles(self.writer, self._wait_for_group)
+
+    @property
+    def _total_bytes(self) -> int:
+        """The bytes that have been queued for storing so far."""
+        return self._files.read_bytes + (self._upload.total if self._upload else 0)
+
+    def _wait_for_group(self) -> None:
+        if self._context.group:
+            self._context.group.wait_until_connected()
+
+    def store_files(self, tree_take: TreeTake) -> None:
+        """Store the tree's files that are at rest, while it runs."""
+        repeats = self._context.repeats
+        if repeats:
+            repeats.job_runs = not self._request.stop
+        try:
+            # A job that is being saved has a deadline. Any other gets the processors first.
+            with normal_priority() if self._request.stop else nullcontext():
+                tree_take.stream_files(self._files)
+        finally:
+            if repeats:
+                repeats.job_runs = False
 
     def begin(self, tree_take: TreeTake, spare_bytes: int) -> None:
         """Get ready to store a tree. Uploads may use the `spare_bytes` of memory that its shadows leave."""
         self.writer.allow_more(spare_bytes)
         self.writer.is_save = self._request.stop
-        self._upload = TreeUpload(tree_take, self.writer, self._context.settings.threads, self._request.tree)
+        self._upload = TreeUpload(
+            tree_take, self.writer, self._context.settings.threads, self._request.tree, self._files
+        )
 
     @property
     def upload(self) -> TreeUpload:
@@ -63,8 +91,7 @@ class TakeStorage:
         """Store all that was not stored in the pause, and then the manifest."""
         if self._context.repeats:
             self._context.repeats.job_runs = not self._request.stop
-        if self._context.group:
-            self._context.group.wait_until_connected()
+        self._wait_for_group()
         return self.upload.finish()
 
     def findings(self) -> list[Finding]:

@@ -18,6 +18,7 @@ from cw_snapshot.coordinator.dataplane.page_workers.parallel_writer import Paral
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import log_dropped
 from cw_snapshot.coordinator.host.thread_priority import background_session, normal_priority, yield_to_job
+from cw_snapshot.coordinator.node.phases.repository_files import RepositoryFiles
 from cw_snapshot.coordinator.node.phases.take_errors import ShadowsDoNotFitError
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.owners import ROOT
@@ -150,9 +151,18 @@ class TreeUpload:
     """Stores all data of one tree's take. The caller must call :meth:`close`, also after success.
 
     :param tree: number of the tree among those of the job.
+    :param files: what was stored before the pause.
     """
 
-    def __init__(self, tree_take: TreeTake, writer: ParallelWriter, threads: int, tree: int) -> None:
+    def __init__(
+        self,
+        tree_take: TreeTake,
+        writer: ParallelWriter,
+        threads: int,
+        tree: int,
+        files: RepositoryFiles | None = None,
+    ) -> None:
+        self._files = files
         self._tree_take = tree_take
         self._writer = writer
         self._tree = tree
@@ -205,6 +215,8 @@ class TreeUpload:
             if problem:  # now, while the job runs, and not at its restore
                 raise RuntimeError(f"a restore would refuse this snapshot: {problem}")
             self.metadata = metadata
+            if self._files:
+                self._files.drop_unused(metadata)
             return self._writer.finish(metadata)
 
     def close(self) -> None:

@@ -6,7 +6,7 @@ import json
 import os
 import stat
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated, Final, NotRequired, TypedDict
 
@@ -23,6 +23,8 @@ KEY: Final = "changes"
 LIST = "changes/list"
 DATA = "changes/data"
 _VERSION = 1
+_STREAMS_VERSION = 2
+"""The version of a summary that has `streams`. Older releases refuse it, and can read all others."""
 _MOST_NANOSECONDS = (1 << 63) * 10**9
 """The seconds of a time must fit a signed 64-bit time_t."""
 _MAX_ID = (1 << 32) - 2
@@ -85,6 +87,8 @@ class _ChangeEntryJson(TypedDict):
     size: NotRequired[Count]
     target: NotRequired[Annotated[str, _is_file_name]]
     extents: NotRequired[list[list[Count]]]
+    stream: NotRequired[str]
+    offset: NotRequired[Count]
 
 
 class ChangesSummaryJson(TypedDict):
@@ -93,6 +97,7 @@ class ChangesSummaryJson(TypedDict):
     entries: int
     bytes: int
     origin: str
+    streams: NotRequired[dict[str, Count]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +120,9 @@ class ChangeEntry:
     """Where the snapshot has a file's bytes, holes left out. Each extent is an offset in the file, an offset
     in :data:`DATA` (the contents of all the container's files, concatenated), and a length.
     """
+    stream: str = ""
+    """For a file that was at rest, in place of `extents`: the stream that has its bytes, from `offset` on."""
+    offset: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +144,20 @@ class ChangesSummary:
     """The inode number and creation time of the container's root folder; empty if unknown. It shows whether a
     restore goes into the same container that was taken.
     """
-    version: int = _VERSION
+    streams: Mapping[str, int] = field(default_factory=dict)
+    """The size in bytes of each stream with files that were at rest, by its name."""
+
+    def to_json(self) -> dict[str, object]:
+        document = {
+            "areas": self.areas,
+            "held": self.held,
+            "entries": self.entries,
+            "bytes": self.bytes,
+            "origin": self.origin,
+        }
+        if self.streams:
+            return {**document, "version": _STREAMS_VERSION, "streams": dict(self.streams)}
+        return {**document, "version": _VERSION}
 
     @classmethod
     def of(cls, metadata: MetadataParts) -> ChangesSummary:
@@ -145,13 +166,21 @@ class ChangesSummary:
         """
         document = metadata[KEY]
         version = document.get("version", _VERSION) if isinstance(document, dict) else _VERSION
-        if version != _VERSION:
-            raise ChangesUnreadableError(why=f"the list has version {str(version)[:20]}, not {_VERSION}")
+        if version not in (_VERSION, _STREAMS_VERSION):
+            why = f"the list has version {str(version)[:20]}, not {_VERSION} or {_STREAMS_VERSION}"
+            raise ChangesUnreadableError(why=why)
         try:
             summary = checked(document, ChangesSummaryJson)
         except DocumentError as error:
             raise ChangesUnreadableError(why="its summary is malformed") from error
-        return cls(summary["areas"], summary["held"], summary["entries"], summary["bytes"], summary["origin"])
+        return cls(
+            summary["areas"],
+            summary["held"],
+            summary["entries"],
+            summary["bytes"],
+            summary["origin"],
+            summary.get("streams", {}),
+        )
 
 
 def streams_of(metadata: MetadataParts) -> set[str]:
@@ -161,7 +190,8 @@ def streams_of(metadata: MetadataParts) -> set[str]:
     if KEY not in metadata:
         return set()
     summary = ChangesSummary.of(metadata)
-    return {name for name, amount in ((LIST, summary.entries), (DATA, summary.bytes)) if amount}
+    names = {name for name, amount in ((LIST, summary.entries), (DATA, summary.bytes)) if amount}
+    return names.union(summary.streams)
 
 
 def encode(changes: Iterable[tuple[ChangeEntry, FileContents | None]]) -> dict[str, FileContents]:
@@ -175,7 +205,7 @@ def encode(changes: Iterable[tuple[ChangeEntry, FileContents | None]]) -> dict[s
     lines = []
     parts = []
     end = 0
-    names = [field.name for field in fields(ChangeEntry)]
+    names = [attribute.name for attribute in fields(ChangeEntry)]
     for entry, content in changes:
         extents = []
         for offset, part in content.parts if content else ():
@@ -193,10 +223,13 @@ def encode(changes: Iterable[tuple[ChangeEntry, FileContents | None]]) -> dict[s
     return {name: stream for name, stream in streams.items() if stream.size}
 
 
-def decode(text: bytes, areas: Collection[str], data_bytes: int) -> dict[str, ChangeEntry]:
+def decode(
+    text: bytes, areas: Collection[str], data_bytes: int, streams: Mapping[str, int] | None = None
+) -> dict[str, ChangeEntry]:
     """Parse and validate a snapshot's list of the paths that a container has created, changed or deleted.
     Returns them by path, folders before their contents.
 
+    :param streams: as in :class:`ChangesSummary`.
     :raises ChangesUnreadableError: it is not what :func:`encode` writes.
     """
     entries: dict[str, ChangeEntry] = {}
@@ -207,7 +240,9 @@ def decode(text: bytes, areas: Collection[str], data_bytes: int) -> dict[str, Ch
             entry = ChangeEntry(**document)
             extents = tuple((offset, data_offset, length) for offset, data_offset, length in entry.extents)
             entry = replace(entry, type=ChangeType(entry.type), extents=extents)
-            is_valid = _is_valid(entry, data_bytes) and _fits_earlier_entries(entry, entries, areas)
+            is_valid = _is_valid(entry, data_bytes, streams or {}) and _fits_earlier_entries(
+                entry, entries, areas
+            )
         except (ValueError, TypeError, RecursionError):
             is_valid = False
         if not is_valid:
@@ -216,7 +251,7 @@ def decode(text: bytes, areas: Collection[str], data_bytes: int) -> dict[str, Ch
     return entries
 
 
-def _is_valid(entry: ChangeEntry, data_bytes: int) -> bool:
+def _is_valid(entry: ChangeEntry, data_bytes: int, streams: Mapping[str, int]) -> bool:
     """Return whether an entry's fields agree with each other, and with the size of the stored contents."""
     is_link = entry.type in (ChangeType.SYMLINK, ChangeType.HARDLINK)
     if bool(entry.target) != is_link:
@@ -225,6 +260,10 @@ def _is_valid(entry: ChangeEntry, data_bytes: int) -> bool:
     highest_mode = 0o7777 if entry.type in FOLDERS else 0o1777
     if entry.mode > highest_mode:
         return False
+    if entry.stream:
+        is_plain_file = entry.type is ChangeType.FILE and not entry.extents
+        fits = entry.offset + entry.size <= streams.get(entry.stream, -1)
+        return is_plain_file and fits and entry.offset % STORED_PAGE == 0
     return all(
         file_offset + length <= entry.size and data_offset + length <= data_bytes
         for file_offset, data_offset, length in entry.extents

@@ -12,16 +12,17 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Mapping
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, BinaryIO
+from typing import TYPE_CHECKING
 
 from cw_snapshot._text import first_lines
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.container.areas import WritableAreas, innermost, of_container
+from cw_snapshot.snapshot.files.container.arrived_streams import ArrivedStreams
+from cw_snapshot.snapshot.files.container.changes_contents import ChangedContents, fetch_stream
 from cw_snapshot.snapshot.files.container.changes_format import (
-    DATA,
     FOLDERS,
     LIST,
     ChangeEntry,
@@ -115,19 +116,20 @@ class RestoredChanges:
             Finding("container-used", Severity.WARNING, what, f"pid {self._root.pid}", "use a new container")
         ]
 
-    def write(self, write_stored: WriteStoredFile, tag: str, notes: list[str]) -> None:
+    def write(
+        self, write_stored: WriteStoredFile, tag: str, notes: list[str], arrived: ArrivedStreams | None = None
+    ) -> None:
         """Create, overwrite and delete files in this container as the snapshot's container had.
 
         :param write_stored: fetches stored bytes from the snapshot into a descriptor.
         :param tag: goes into the names of backups.
         :param notes: receives lines for the user.
+        :param arrived: the streams that a migration has sent ahead.
         """
         summary = self._summary
-        with (
-            _fetched(write_stored, LIST, summary.entries) as list_file,
-            _fetched(write_stored, DATA, summary.bytes) as contents_file,
-        ):
-            entries = decode(list_file.read(), summary.areas, os.fstat(contents_file.fileno()).st_size)
+        listing = _fetch_list(write_stored) if summary.entries else b""
+        with closing(ChangedContents(summary, write_stored, self._root, arrived)) as contents:
+            entries = decode(listing, summary.areas, summary.bytes, summary.streams)
             if len(entries) != summary.entries or not self.held <= entries.keys():
                 raise ChangesUnreadableError(
                     why="the list does not match its summary in the snapshot's metadata"
@@ -146,7 +148,7 @@ class RestoredChanges:
                     parent = path.rpartition("/")[0]
                     existing[f"{parent}/{backup}"] = existing[path]
                     notes.append(f"rewrote {path}, its former content is beside it in {backup}")
-                as_its_user(self._root, lambda: writer.write(entries, contents_file.fileno(), existing))
+                as_its_user(self._root, lambda: writer.write(entries, contents, existing))
             except OSError as error:
                 raise ContainerUnfitError(evidence=[f"{error.filename}: {error.strerror}"]) from error
 
@@ -313,13 +315,7 @@ def _refuse(lines: list[str]) -> None:
         raise ContainerUnfitError(evidence=first_lines(sorted(lines), _MAX_LISTED))
 
 
-@contextmanager
-def _fetched(write_stored: WriteStoredFile, stream: str, amount: int) -> Iterator[BinaryIO]:
-    """Fetch the list or the contents of the container's files from the snapshot into a memfd, and yield that;
-    it stays empty if `amount` is 0.
-    """
+def _fetch_list(write_stored: WriteStoredFile) -> bytes:
     with os.fdopen(os.memfd_create("cw-changes"), "rb") as file:
-        if amount:
-            record = FileRecord(id=0, path="/", flags=os.O_RDONLY, pos=0, size=0, mode=0, carried=stream)
-            write_stored(record, file.fileno())
-        yield file
+        fetch_stream(write_stored, LIST, file.fileno())
+        return file.read()

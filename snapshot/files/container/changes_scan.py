@@ -5,18 +5,19 @@ from __future__ import annotations
 import os
 import stat
 import threading
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from pathlib import Path
+from typing import NoReturn
 
 from cw_snapshot.snapshot.files.container.areas import WritableAreas
 from cw_snapshot.snapshot.files.container.changes_format import FOLDERS, SET_ID, ChangeEntry, ChangeType
 from cw_snapshot.snapshot.files.container.changes_walk import VANISHED, WalkedEntry, opened_beneath, walk
 from cw_snapshot.snapshot.files.contents import FileContents
+from cw_snapshot.snapshot.files.take.at_rest import FilesAtRest, JobWriters, RestingFile
 from cw_snapshot.snapshot.files.take.file_capture import PauseSpentError
-from cw_snapshot.snapshot.files.take.mtimes import is_past
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, open_beneath
 
@@ -34,7 +35,7 @@ class ReadScope(Enum):
 
     NOTHING = auto()
     RELIABLE = auto()
-    """Those whose ctime would show a later change."""
+    """Those at rest, whose ctime would show a later change. No scan reads a file that has been streamed."""
     ALL = auto()
 
 
@@ -47,7 +48,7 @@ class _EntryCopy:
     content: FileContents | None = None
     """None if it is no regular file, or if the scan has not read it."""
     cost: int = 0
-    """How many bytes this file counts toward the limit on the total size of a container's stored files."""
+    """How many bytes this file counts toward the limit on the copies in our memory."""
     loss: str = ""
     """Describes what a restore won't bring back of this file; empty if nothing is lost."""
 
@@ -75,13 +76,12 @@ class ChangeScan:
     reads: ReadScope
     most_names: int
     most_bytes: int
-    begun_ns: int
-    """When the take began, in nanoseconds since 1970, before it listed the job's mappings. A file with a
-    later ctime may have been mapped since, and can then change without a new ctime.
-    """
+    """The limit on all files."""
+    most_copied_bytes: int
+    """The limit on the files that are not streamed."""
+    writers: JobWriters
+    at_rest: FilesAtRest
     cancelled: threading.Event
-    mapped: Collection[int] = ()
-    """The inodes of the files that the job has mapped shared and writable."""
     earlier: Mapping[str, _EntryCopy] = field(default_factory=dict)
     """The copies that the scan before the pause made, by path."""
     earlier_folders: Mapping[str, _PrefetchedFolder] = field(default_factory=dict)
@@ -100,7 +100,11 @@ class ChangeScan:
     These are the files that could change without a new ctime, so an earlier copy can't be trusted.
     """
     spent: int = 0
-    """The bytes counted so far toward `most_bytes`."""
+    """The bytes counted so far toward `most_copied_bytes`."""
+    resting: list[RestingFile] = field(default_factory=list)
+    """The files that have been streamed or, in a scan that reads nothing, can be."""
+    resting_bytes: int = 0
+    """Their size without holes."""
     names: int = 0
     """The number of paths counted so far toward `most_names`."""
     current_path: str = "/"
@@ -139,7 +143,7 @@ class ChangeScan:
         """Return the scanned folders that the scan in the pause can check by ctimes alone: any change in them
         will show in a ctime, and none of their files has a second hard link.
         """
-        reliable = {path for path, copy in self.copies.items() if self._ctime_is_reliable(copy.stat)}
+        reliable = {path for path, copy in self.copies.items() if self.writers.leave_at_rest(copy.stat)}
         folders = {
             path: _PrefetchedFolder(self.copies[path])
             for path in reliable
@@ -196,16 +200,24 @@ class ChangeScan:
         self.spent += count
         if self.cancelled.is_set():
             raise PauseSpentError(path=self.current_path)
-        if self.spent > self.most_bytes:
-            costs = {path: copy.cost for path, copy in self.copies.items()}
-            largest = largest_folder(costs | {self.current_path: self.spent - sum(costs.values())})
-            raise ScanFailedError(f"more than {self.most_bytes >> 20} MiB, most in {largest}")
+        if self.spent + self.resting_bytes > self.most_bytes:
+            self._fail(f"more than {self.most_bytes >> 20} MiB", self.resting)
+        if self.spent > self.most_copied_bytes:
+            self._fail(f"more than {self.most_copied_bytes >> 20} MiB can't be streamed", [])
+
+    def _fail(self, what: str, resting: list[RestingFile]) -> NoReturn:
+        costs = {path: copy.cost for path, copy in self.copies.items()}
+        costs[self.current_path] = self.spent - sum(costs.values())
+        costs |= {file.path: stored_bytes(file.stat) for file in resting}
+        raise ScanFailedError(f"{what}, most in {largest_folder(costs)}")
 
     def _reuse_file(self, walked: WalkedEntry) -> _EntryCopy | None:
         """If a file's copy from before the pause is still valid, count it toward the limit and return it."""
         copy = self.earlier.get(walked.path)
         file_stat = walked.stat
-        if copy is None or copy.content is None:
+        if copy is None:
+            return None
+        if copy.content is None and not copy.entry.stream:
             return None
         if _version(copy.stat) != _version(file_stat):
             return None
@@ -245,7 +257,7 @@ class ChangeScan:
         file_stat = os.fstat(fd)
         match stat.S_IFMT(file_stat.st_mode):
             case stat.S_IFREG:
-                reliable = not in_memory and self._ctime_is_reliable(file_stat)
+                reliable = not in_memory and self.writers.leave_at_rest(file_stat)
                 return self._copy_file(path, fd, file_stat, reliable=reliable)
             case stat.S_IFLNK:
                 self._charge(file_stat.st_size)
@@ -257,31 +269,26 @@ class ChangeScan:
                 self.devices.append(path)
         return None  # criu binds the job's sockets itself
 
-    def _ctime_is_reliable(self, file_stat: os.stat_result) -> bool:
-        """Return whether any later change to a file on a disk will show in its ctime, so that a copy made
-        before the pause can be trusted while the ctime stays the same.
-
-        Through a mapping, only the first store to a page sets the ctime (mm/filemap.c, filemap_page_mkwrite).
-        So the file must not be among the job's known mappings, and its ctime must be older than the take,
-        which rules out stores through a newer mapping. This does not hold on a tmpfs, where even the first
-        store need not set the ctime.
-        """
-        return is_past(file_stat.st_ctime_ns, self.begun_ns) and file_stat.st_ino not in self.mapped
-
     def _copy_file(self, path: str, fd: int, file_stat: os.stat_result, *, reliable: bool) -> _EntryCopy:
         file = Path(f"/proc/self/fd/{fd}")
         spent_before = self.spent
         copy = _EntryCopy(_entry(path, ChangeType.FILE, file_stat), file_stat, loss=_loss(file, file_stat))
         should_read = self.reads is ReadScope.ALL or (reliable and self.reads is ReadScope.RELIABLE)
-        if should_read:
+        place = self.at_rest.place_of(path, file_stat)
+        if place:
+            copy.entry = replace(copy.entry, stream=place.stream, offset=place.offset)
+        if place or (reliable and not should_read):
+            self.resting.append(RestingFile(path, file_stat))
+            self.resting_bytes += stored_bytes(file_stat)
+            self._charge(0)
+        elif should_read:
             copy.content = FileContents.read(file, file_stat.st_size, spend=self._charge)
             if _version(os.fstat(fd)) != _version(file_stat):
                 copy.loss = "a process outside the job changed the file while the take copied it"
         else:
-            allocated_bytes = 512 * file_stat.st_blocks  # holes are not stored
-            self._charge(min(file_stat.st_size, allocated_bytes))
+            self._charge(stored_bytes(file_stat))
         copy.cost = self.spent - spent_before
-        if not reliable:
+        if not reliable and not place:
             self.read_in_pause[path] = copy.cost
         if file_stat.st_nlink > 1:
             self.linked[file_stat.st_dev, file_stat.st_ino] = copy
@@ -296,6 +303,11 @@ class ChangeScan:
             Finding("container-file-inexact", Severity.WARNING, what, line, fix)
             for line in sorted(lines)[:_MAX_LISTED]
         ]
+
+
+def stored_bytes(file_stat: os.stat_result) -> int:
+    """Return a file's size without its holes, which are not stored."""
+    return min(file_stat.st_size, 512 * file_stat.st_blocks)
 
 
 def _version(file_stat: os.stat_result) -> tuple[int, int, int]:

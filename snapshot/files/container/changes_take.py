@@ -3,8 +3,9 @@
 The files lie in "areas": the writable mounts that vanish with the container, such as its overlay and its
 /dev/shm (:mod:`.areas`). :class:`TakenChanges` scans them three times (:mod:`.changes_scan`):
 
-1. The survey, in preflight, lists the files and reads none.
-2. The early scan, while the job runs, reads the files whose ctime would show a later change.
+1. The survey, in preflight, lists the files and reads none. Those at rest are then streamed
+   (:mod:`..take.at_rest`). No scan reads a file whose present version has been streamed.
+2. The early scan, while the job runs, reads the remaining files whose ctime would show a later change.
 3. The scan in the pause runs in a thread while criu dumps. It reuses each early copy whose file still has the
    same ctime, and reads all other files. The snapshot stores the result of this scan.
 """
@@ -16,9 +17,9 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING
 
 from cw_snapshot.errors import CwError, ExitCode
@@ -30,25 +31,36 @@ from cw_snapshot.snapshot.files.container.changes_scan import (
     ReadScope,
     ScanFailedError,
     largest_folder,
+    stored_bytes,
 )
 from cw_snapshot.snapshot.files.container.changes_walk import root_identity
 from cw_snapshot.snapshot.files.container.hook_changes import written_by_hooks
 from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.records import FileRecord, with_stat
+from cw_snapshot.snapshot.files.take.at_rest import (
+    LEAST_BYTES,
+    FilesAtRest,
+    FileStore,
+    FileStreamer,
+    JobWriters,
+    identities,
+)
 from cw_snapshot.snapshot.files.take.file_capture import PauseSpentError
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, as_its_user
-from cw_snapshot.snapshot.kernel.access.trusted_paths import stat_path
 
 if TYPE_CHECKING:
     from cw_snapshot.snapshot.tree_metadata import MetadataParts
 
 MAX_ENTRIES = 100_000
-MAX_BYTES = 4 << 30
+MAX_BYTES = 4 << 40
+"""Twice the size of a model with a trillion parameters of 16 bits. Its manifest has 200 MB."""
+MAX_COPIED_BYTES = 4 << 30
+"""The limit on the files that are not streamed, which a take and a restore hold in memory."""
 _MEMORY_DIVISOR = 4
-"""The divisor that limits the copy of a container's written files, which a take holds in memory: 4 allows it
-a quarter of the memory that is available to this process.
+"""The divisor that limits the copy of a container's unstreamed files, which a take holds in memory: 4 allows
+it a quarter of the memory that is available to this process.
 """
 _SLOW_BYTES = 64 << 20
 """Preflight warns if more than this many bytes of a container's files must be read in the pause. Reading this
@@ -70,14 +82,18 @@ class ChangesNotCarriedError(CwError):
 class TakenChanges:
     """Copies a container's changed files during one take. Create it before the job's mappings are listed, and
     call the methods in the order they are defined.
+
+    :param at_rest: the files that have been streamed so far.
     """
 
-    def __init__(self, root: ContainerRoot) -> None:
+    def __init__(self, root: ContainerRoot, at_rest: FilesAtRest | None = None) -> None:
         self._root = root
-        self._start_ns = time.time_ns()
+        self._at_rest = at_rest or FilesAtRest()
+        self._writers = JobWriters(time.time_ns())
+        self._has_streamed = False
         self._areas = of_container(root)
         available_bytes = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
-        self._max_bytes = min(MAX_BYTES, available_bytes // _MEMORY_DIVISOR)
+        self._max_copied_bytes = min(MAX_COPIED_BYTES, available_bytes // _MEMORY_DIVISOR)
         self._cancelled = threading.Event()
         self._pause_scan = self._new_scan(ReadScope.ALL)
         self._thread = ThreadPoolExecutor(1, "changes")
@@ -86,8 +102,16 @@ class TakenChanges:
         self._data_bytes = 0
         self._survey = self._new_scan(ReadScope.NOTHING)
 
-    def _new_scan(self, reads: ReadScope, mapped: Collection[int] = ()) -> ChangeScan:
-        return ChangeScan(reads, MAX_ENTRIES, self._max_bytes, self._start_ns, self._cancelled, mapped)
+    def _new_scan(self, reads: ReadScope) -> ChangeScan:
+        return ChangeScan(
+            reads,
+            MAX_ENTRIES,
+            MAX_BYTES,
+            self._max_copied_bytes,
+            self._writers,
+            self._at_rest,
+            self._cancelled,
+        )
 
     def _run(self, scan: ChangeScan) -> None:
         try:
@@ -95,9 +119,11 @@ class TakenChanges:
         except ScanFailedError as error:
             raise ChangesNotCarriedError(why=str(error)) from error
 
-    def preflight(self) -> list[Finding]:
+    def preflight(self, writers: JobWriters | None = None) -> list[Finding]:
         """Return findings about files that the container has written and that a snapshot can't store, or that
         would lengthen the pause. The files are listed, but not read.
+
+        :param writers: the files that the job has open or mapped for writing.
         """
         what = (
             "closed files in an emptyDir, or in a root folder that is not a container runtime's overlay, "
@@ -108,6 +134,8 @@ class TakenChanges:
             Finding("container-files-left", Severity.WARNING, what, point, fix)
             for point in self._areas.left_out
         ]
+        self._writers = writers or self._writers
+        self._survey = self._new_scan(ReadScope.NOTHING)
         scan = self._survey
         try:
             self._run(scan)
@@ -127,7 +155,22 @@ class TakenChanges:
 
     def expected_metadata(self) -> MetadataParts:
         """Return what :meth:`metadata` would say of the files that :meth:`preflight` has listed."""
-        return self._summary(self._survey.copies, held=(), size=self._survey.spent)
+        resting = self._survey.resting
+        unstreamed = [file for file in resting if not self._at_rest.place_of(file.path, file.stat)]
+        will_be_streamed = (
+            not self._has_streamed and sum(file.stat.st_size for file in resting) >= LEAST_BYTES
+        )
+        resting_bytes = 0 if will_be_streamed else sum(stored_bytes(file.stat) for file in unstreamed)
+        return self._summary(
+            self._survey.copies, held=(), size=self._survey.spent + resting_bytes, streams={}
+        )
+
+    def stream(self, store: FileStore | None, *, may_flush: bool) -> None:
+        """Stream the files that :meth:`preflight` has found at rest; without a `store`, none."""
+        self._has_streamed = True
+        if store:
+            as_owner = partial(as_its_user, self._root)
+            FileStreamer(self._at_rest, store, self._root, as_owner, may_flush).stream(self._survey.resting)
 
     def prefetch(self, mapped: Iterable[str]) -> None:
         """Copy, while the job still runs, those of the container's written files whose ctime would show a
@@ -136,11 +179,8 @@ class TakenChanges:
 
         :param mapped: the paths of the files that the job has mapped, and so can change without a new ctime.
         """
-        inodes = set()
-        for path in mapped:
-            with suppress(OSError):
-                inodes.add(stat_path(path, self._root).st_ino)
-        early_scan = self._new_scan(ReadScope.RELIABLE, inodes)
+        self._writers = replace(self._writers, mapped=self._writers.mapped | identities(mapped, self._root))
+        early_scan = self._new_scan(ReadScope.RELIABLE)
         self._run(early_scan)
         self._pause_scan.reuse_copies_of(early_scan)
 
@@ -205,12 +245,18 @@ class TakenChanges:
 
         :param held: the changed files that the job has open or mapped.
         """
-        return self._summary(self._pause_scan.copies, held, self._data_bytes)
+        copies = self._pause_scan.copies
+        names = sorted({copy.entry.stream for copy in copies.values()} - {""})
+        return self._summary(
+            copies, held, self._data_bytes, {name: self._at_rest.sizes[name] for name in names}
+        )
 
-    def _summary(self, paths: Collection[str], held: Iterable[str], size: int) -> MetadataParts:
+    def _summary(
+        self, paths: Collection[str], held: Iterable[str], size: int, streams: dict[str, int]
+    ) -> MetadataParts:
         areas = sorted({innermost(path, self._areas.points) for path in paths})
         origin = root_identity(self._root)
-        return {KEY: asdict(ChangesSummary(areas, sorted(set(held)), len(paths), size, origin))}
+        return {KEY: ChangesSummary(areas, sorted(set(held)), len(paths), size, origin, streams).to_json()}
 
     def close(self) -> None:
         """Cancel the thread that scans the container's files, without waiting for it."""

@@ -24,6 +24,10 @@ VANISHED = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EXDEV)
 """The errno values which mean that a container's file was deleted, or has become a symbolic link or a mount
 point, between our listing its folder and opening it. Such a file is skipped.
 """
+ARRIVING = ".cw-arriving-"
+"""The beginning of the names under which a migration keeps files at the top of an area. They are no changes
+of the container.
+"""
 FolderShortcut = Callable[[str, int, str], list[tuple[str, bool]] | None]
 """A callback that lets :func:`walk` skip listing a folder. It gets the folder's path, a descriptor of its
 mount point, and its path relative to that. It returns None to have the folder listed, or else the paths of
@@ -122,6 +126,8 @@ def _list(parent: str, folder_fd: int, listing_fd: int, areas: WritableAreas) ->
             name = entry.name
             path = f"{parent}/{name}"
             if path in areas.points:  # not even stat: a volume may hang
+                continue
+            if name.startswith(ARRIVING) and (parent or "/") in areas.points:
                 continue
             try:
                 yield WalkedEntry(path, os.lstat(name, dir_fd=folder_fd), folder_fd, name)

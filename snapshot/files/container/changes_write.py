@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from cw_snapshot.snapshot.files.container.areas import WritableAreas, innermost
+from cw_snapshot.snapshot.files.container.changes_contents import ChangedContents
 from cw_snapshot.snapshot.files.container.changes_format import FOLDERS, ChangeEntry, ChangeType
 from cw_snapshot.snapshot.files.container.changes_walk import opened_beneath
 from cw_snapshot.snapshot.files.records import is_within
@@ -59,18 +60,23 @@ class ChangeWriter:
         with self._parent(path) as (parent_fd, name):
             os.rename(name, new_name, src_dir_fd=parent_fd, dst_dir_fd=parent_fd)
 
-    def write(self, entries: Mapping[str, ChangeEntry], contents_fd: int, own: Collection[str]) -> None:
+    def write(
+        self, entries: Mapping[str, ChangeEntry], contents: ChangedContents, own: Collection[str]
+    ) -> None:
         """Create, replace or delete each path of `entries` in the container, as the snapshot has recorded it.
 
-        :param contents_fd: a descriptor from which the files' contents are read.
         :param own: the paths that this container has written itself; they stay even in a folder that the
             restore otherwise empties.
         """
-        for path, entry in entries.items():
+        # Streamed files follow their folders and each other, and hard links follow their files.
+        for entry in sorted(
+            entries.values(), key=lambda entry: (entry.type is ChangeType.HARDLINK, entry.stream)
+        ):
+            path = entry.path
             with self._parent(path) as (parent_fd, name):
                 can_stay = self._make_room(entry, parent_fd, name)
                 if not can_stay:
-                    self._make(entry, parent_fd, name, contents_fd)
+                    self._make(entry, parent_fd, name, contents)
                 elif entry.type is ChangeType.OPAQUE:
                     for child in self._children(path):
                         if child not in entries and child not in own:
@@ -107,14 +113,13 @@ class ChangeWriter:
         self.remove(entry.path)
         return False
 
-    def _make(self, entry: ChangeEntry, parent_fd: int, name: str, contents_fd: int) -> None:
+    def _make(self, entry: ChangeEntry, parent_fd: int, name: str, contents: ChangedContents) -> None:
         match entry.type:
             case ChangeType.FOLDER | ChangeType.OPAQUE:
                 os.mkdir(name, 0o700, dir_fd=parent_fd)
             case ChangeType.FILE:
-                fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=parent_fd)
+                fd = contents.create(entry, parent_fd, name)
                 try:
-                    _fill(fd, entry, contents_fd)
                     _set_attributes(fd, entry)
                     self.inodes[entry.path] = os.fstat(fd).st_ino
                 finally:
@@ -164,15 +169,6 @@ class ChangeWriter:
 def _require_same_file(is_same: bool) -> None:
     if not is_same:
         raise OSError(errno.ESTALE, "the file was replaced while it was being created")
-
-
-def _fill(fd: int, entry: ChangeEntry, contents_fd: int) -> None:
-    os.ftruncate(fd, entry.size)
-    for offset, stored_offset, length in entry.extents:
-        os.lseek(fd, offset, os.SEEK_SET)
-        copied = 0
-        while copied < length:  # `decode` has checked that the contents are long enough
-            copied += os.sendfile(fd, contents_fd, stored_offset + copied, length - copied)
 
 
 def _finish_special(entry: ChangeEntry, parent_fd: int, name: str, kind: int) -> None:

@@ -30,6 +30,7 @@ from cw_snapshot.snapshot.files.records import FileRecord, group_by_path, primar
 from cw_snapshot.snapshot.files.restore.rules import CurrentFile, FileAction, FileDecision, FilePolicy, decide
 from cw_snapshot.snapshot.files.restore.suggestions import with_suggestions
 from cw_snapshot.snapshot.files.take import whole_digests
+from cw_snapshot.snapshot.files.take.at_rest import has_own_stream
 from cw_snapshot.snapshot.files.take.file_capture import current_name, digest
 from cw_snapshot.snapshot.files.take.required_paths import birth_time
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
@@ -146,7 +147,9 @@ def same_prefix(record: FileRecord, file: PathHandle) -> bool | None:
     digest_is_weak = record.sampled or digest_may_be_late(record, file_stat)
     same_mtime_and_size = file_stat.st_mtime_ns == record.mtime_ns and file_stat.st_size == record.size
     proven_by_mtime = record.mtime_is_reliable and same_mtime_and_size
-    if digest_is_weak and proven_by_mtime:
+    # A streamed file may be too large to hash at every check.
+    is_costly = has_own_stream(record.carried, record.size)
+    if proven_by_mtime and (digest_is_weak or is_costly):
         return True
     if digest(file.path, record.size, sampled=record.sampled) != record.digest:
         return False

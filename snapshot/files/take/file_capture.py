@@ -404,6 +404,8 @@ def add_digests(captured: CapturedFiles, root: Root) -> list[FileRecord]:
         file_digest = ""
         sampled = not record.carried and record.size > _FULL_DIGEST_BYTES
         lacks_full_hash = not record.build_id and (record.sampled or not record.digest)
+        if record.carried and record.carried not in captured.carried:  # it was hashed while it was streamed
+            continue
         if record.carried:
             file_digest = captured.carried[record.carried].digest()
         elif lacks_full_hash and record.mtime_is_reliable:

@@ -56,6 +56,11 @@ def is_past(file_time_ns: int, now_ns: int) -> bool:
     return file_time_ns + margin_ns < now_ns
 
 
+def is_written_back(file_time_ns: int, now_ns: int) -> bool:
+    """Return whether a file's last change is so long ago that it is complete, and its pages are clean."""
+    return now_ns - file_time_ns >= _WRITTEN_BACK
+
+
 def write_protect(mapped: Iterable[str], root: Root, devices: Collection[int]) -> set[FileVersion]:
     """Call fdatasync on mapped files, which write-protects their pages, so that the next store updates their
     mtime. Returns each protected file's device, inode and mtime. A file that still has these in the pause
@@ -71,7 +76,7 @@ def write_protect(mapped: Iterable[str], root: Root, devices: Collection[int]) -
             now_ns = time.time_ns()
             if file_stat.st_dev not in devices or not stat.S_ISREG(file_stat.st_mode):
                 continue
-            dirty_bytes = file_stat.st_size if now_ns - file_stat.st_mtime_ns < _WRITTEN_BACK else 0
+            dirty_bytes = 0 if is_written_back(file_stat.st_mtime_ns, now_ns) else file_stat.st_size
             if dirty_bytes <= budget and is_past(file_stat.st_mtime_ns, now_ns):
                 budget -= dirty_bytes
                 fd = os.open(file.path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)

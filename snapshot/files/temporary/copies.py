@@ -13,6 +13,7 @@ from posixpath import basename, dirname
 from cw_snapshot.snapshot.files.contents import FileContents, Part
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.take import copy_selection, mtimes
+from cw_snapshot.snapshot.files.take.file_source import version_of
 from cw_snapshot.snapshot.files.temporary.listing import ListedEntry
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
@@ -29,10 +30,6 @@ class _TemporaryCopy:
     """The file's record, once :meth:`TemporaryCopies.pack` has put the copy into a stream."""
 
 
-def _version(file_stat: os.stat_result) -> tuple[int, ...]:
-    return file_stat.st_dev, file_stat.st_ino, file_stat.st_size, file_stat.st_mtime_ns, file_stat.st_ctime_ns
-
-
 class TemporaryCopies:
     """The copies of one tree's temporary files. The copy of a symbolic link holds the link's target."""
 
@@ -43,7 +40,7 @@ class TemporaryCopies:
 
     def has(self, entry: ListedEntry) -> bool:
         copy = self._copies.get(entry.path)
-        return copy is not None and copy.version == _version(entry.stat)
+        return copy is not None and copy.version == version_of(entry.stat)
 
     def drop_outdated(self, entries: Iterable[ListedEntry]) -> None:
         """Keep only the copies that are known to have the present contents of these entries."""
@@ -58,7 +55,7 @@ class TemporaryCopies:
         """Copy a file, unless it has changed since it was listed, and return whether that worked. Call it
         with its user's credentials.
         """
-        version = _version(entry.stat)
+        version = version_of(entry.stat)
         is_settled = mtimes.is_past(entry.stat.st_ctime_ns, time.time_ns())
         with suppress(OSError):  # the take warns about each file that has no copy
             if stat.S_ISLNK(entry.stat.st_mode):
@@ -67,10 +64,10 @@ class TemporaryCopies:
                 self._copies[entry.path] = _TemporaryCopy(version, FileContents([(0, text)], len(text)), True)
                 return True
             with open_path(entry.path, self._root) as file:
-                if _version(file.stat) != version:
+                if version_of(file.stat) != version:
                     return False
                 contents = FileContents.read(file.path, entry.stat.st_size)
-                if _version(os.fstat(file.fd)) == version:
+                if version_of(os.fstat(file.fd)) == version:
                     if not self._is_packed(entry, contents):  # or a migration would send it again
                         self._copies[entry.path] = _TemporaryCopy(version, contents, is_settled)
                     return True
@@ -96,10 +93,12 @@ class TemporaryCopies:
             copy = self._copies[entry.path]
             contents = copy.contents
             if copy.record is None and contents.size > copy_selection.SMALL_BYTES:
-                copy.record = _record(entry, contents, self._new_stream(), 0)
+                copy.record = stored_record(entry, contents.size, contents.digest(), self._new_stream(), 0)
                 streams[copy.record.carried] = contents
             elif copy.record is None:
-                copy.record = _record(entry, contents, shared_stream if contents.size else "", end)
+                copy.record = stored_record(
+                    entry, contents.size, contents.digest(), shared_stream if contents.size else "", end
+                )
                 parts += [(end + offset, part) for offset, part in contents.parts]
                 pages = (contents.size + STORED_PAGE - 1) // STORED_PAGE
                 end += pages * STORED_PAGE
@@ -113,20 +112,21 @@ class TemporaryCopies:
         return f"file/temporary-{self._stream_count}"
 
 
-def _record(entry: ListedEntry, contents: FileContents, stream: str, offset: int) -> FileRecord:
+def stored_record(entry: ListedEntry, size: int, digest: str, stream: str, offset: int) -> FileRecord:
+    """Return the record of a closed file whose bytes are at `offset` in a stream."""
     file_stat = entry.stat
     return FileRecord(
         id=0,
         path=entry.path,
         flags=os.O_RDONLY,
         pos=offset,
-        size=contents.size,
+        size=size,
         mode=file_stat.st_mode,
         uid=file_stat.st_uid,
         gid=file_stat.st_gid,
         mtime_ns=file_stat.st_mtime_ns,
         dev=file_stat.st_dev,
         ino=file_stat.st_ino,
-        digest=contents.digest(),
+        digest=digest,
         carried=stream,
     )

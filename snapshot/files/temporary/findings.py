@@ -24,8 +24,8 @@ _LACKING = Finding(
     LEFT_BEHIND,
     Severity.WARNING,
     "temporary files of the job are left behind, and another node won't have them",
-    fix=f"the limit for each node is {listing.MOST_ENTRIES} files and {MOST_BYTES >> 20} MiB. If the job "
-    "needs more, keep them outside TMPDIR, on a shared file system",
+    fix=f"the limit for each node is {listing.MOST_ENTRIES} files, and {MOST_BYTES >> 20} MiB for those that "
+    "can't be streamed. If the job needs more, keep them outside TMPDIR, on a shared file system",
 )
 _MAYBE_LACKING = replace(
     _LACKING,

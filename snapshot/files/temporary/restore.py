@@ -19,10 +19,11 @@ from typing import TYPE_CHECKING
 
 from cw_snapshot._text import first_names
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
-from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.records import FileRecord, is_volatile, is_within
 from cw_snapshot.snapshot.files.restore.file_changes import WriteStoredFile, create
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
+from cw_snapshot.snapshot.files.take import at_rest
+from cw_snapshot.snapshot.files.take.file_capture import digest
 from cw_snapshot.snapshot.files.take.required_paths import (
     TEMPORARY_KEY,
     PathKind,
@@ -192,7 +193,7 @@ class RestoredTemporaryFiles:
             )
             if may_be_equal and file_stat.st_mtime_ns == record.mtime_ns:
                 return
-            if may_be_equal and FileContents.read(file.path, record.size).digest() == record.digest:
+            if may_be_equal and digest(file.path, record.size, sampled=False) == record.digest:
                 return
         self.findings.append(replace(_NAME_TAKEN, evidence=record.path))
 
@@ -205,20 +206,34 @@ class RestoredTemporaryFiles:
         # A decision has an inode number only if it replaces an older version that the job has left here.
         outdated = {decision.record.path for decision in self.decisions if decision.inode}
 
+        def fetch(record: FileRecord, fd: int) -> None:
+            with as_ourselves():
+                write_stored(record, fd)
+
         def create_all() -> None:
             with ExitStack() as current_stream:
                 stream_name = ""
                 stream_fd = -1
                 for record in records:
+                    overwrite = record.path in outdated
+                    if at_rest.has_own_stream(record.carried, record.size):  # too large for our memory
+                        with suppress(FileExistsError):
+                            create(
+                                self._root,
+                                Path(record.path),
+                                record,
+                                partial(fetch, record),
+                                overwrite=overwrite,
+                            )
+                        continue
                     if record.carried != stream_name:
                         current_stream.close()
                         stream_name = record.carried
                         stream_fd = os.memfd_create("temporary-files")
                         current_stream.callback(os.close, stream_fd)
-                        with as_ourselves():
-                            write_stored(record, stream_fd)
+                        fetch(record, stream_fd)
                     with suppress(FileExistsError):  # another tree, or another program, has made it meanwhile
-                        self._create(record, stream_fd, overwrite=record.path in outdated)
+                        self._create(record, stream_fd, overwrite=overwrite)
 
         if records:
             self._access.call(create_all)

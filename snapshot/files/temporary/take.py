@@ -5,7 +5,7 @@ files that are "held": open or mapped. This module stores the closed ones. Other
 folders too, so a new entry is only a "candidate" until its name is found in the job's memory. Then it is the
 job's "own" (:mod:`.ownership`).
 
-1. While the job runs, `survey` finds its files, and `prefetch` copies them.
+1. While the job runs, `survey` finds its files. `stream` stores those at rest, and `prefetch` copies others.
 2. In the pause, `start_listing` lists the folders again, beside criu's dump. `at_stop` then copies what has
    changed, what is on a tmpfs, and the new candidates.
 3. After the pause, `capture` searches the shadows, pipes and sockets for the names of those candidates. It
@@ -34,6 +34,7 @@ from cw_snapshot.snapshot.files.container import areas
 from cw_snapshot.snapshot.files.container.changes_format import SET_ID
 from cw_snapshot.snapshot.files.contents import FileContents, tmpfs_below
 from cw_snapshot.snapshot.files.records import FileRecord, is_volatile, is_within
+from cw_snapshot.snapshot.files.take.at_rest import FilesAtRest, FileStore, JobWriters
 from cw_snapshot.snapshot.files.take.file_capture import PauseSpentError
 from cw_snapshot.snapshot.files.take.large_files import copy_budget
 from cw_snapshot.snapshot.files.take.required_paths import (
@@ -49,6 +50,7 @@ from cw_snapshot.snapshot.files.temporary.listing import ListedEntry, TemporaryL
 from cw_snapshot.snapshot.files.temporary.locations import environment_of, locations_of
 from cw_snapshot.snapshot.files.temporary.ownership import COMPILE_CACHE, TemporaryFileOwnership
 from cw_snapshot.snapshot.files.temporary.places import find_places
+from cw_snapshot.snapshot.files.temporary.resting import RestingTemporaryFiles
 from cw_snapshot.snapshot.files.temporary.scratch import ScratchSearch
 from cw_snapshot.snapshot.files.temporary.selection import (
     MOST_BYTES,
@@ -80,12 +82,20 @@ class TemporaryFiles:
 
     :param began: when the job started, in seconds since 1970.
     :param shared: folders that are known not to be the job's.
+    :param at_rest: the files that have been streamed so far; None if none will be, as in a migration.
     """
 
     def __init__(
-        self, root: Root, pids: Iterable[int], uid: int, began: float, shared: Collection[str]
+        self,
+        root: Root,
+        pids: Iterable[int],
+        uid: int,
+        began: float,
+        shared: Collection[str],
+        at_rest: FilesAtRest | None = None,
     ) -> None:
         self._root = root
+        self.resting = RestingTemporaryFiles(root, uid, at_rest)
         self._uid = uid
         self._began = began
         self._began_ms = max(0, round(began * 1000))
@@ -157,9 +167,18 @@ class TemporaryFiles:
         self.access.call(find_candidates)
         self._ownership.search(pids, memory_search.BUDGET_BYTES, is_stopped=False)
         self.access.call(self._update_listing)
-        self._record_outcome(self._choose_files())
+        self._record_outcome([*self._streamed_files(), *self._choose_files()])
+
+    def stream(self, store: FileStore, writers: JobWriters, *, may_flush: bool) -> None:
+        """After :meth:`survey`, stream the files at rest that the job has closed or only reads."""
+        closed = [entry for entry in self._own_closed_files() if not is_dispensable(entry.path)]
+        held = [
+            path for path in self._held if is_volatile(path, self.tmpdirs) and not self._is_containers(path)
+        ]
+        self.resting.stream(closed, held, store, writers, self.access, may_flush=may_flush)
 
     def prefetch(self) -> None:
+        self.resting.end_prediction()
         self._copies.drop_outdated(self._listing.entries.values())
         self._copy_missing(self._choose_files())
 
@@ -233,10 +252,13 @@ class TemporaryFiles:
         self._copies.drop(unproven)
         self._copy_missing(entry for entry in chosen if in_pause or is_stopped or entry.path not in unproven)
         copied = list(filter(self._copies.has, chosen))
-        self._record_outcome(copied)
+        streamed = self._streamed_files()
+        stored = [*streamed, *copied]
+        self._record_outcome(stored)
         self._records, streams = self._copies.pack(copied)
-        if copied:
-            left_files.remember(self._uid, self._began_ms, (entry.stat for entry in copied))
+        self._records += self.resting.closed_records(streamed)
+        if stored:
+            left_files.remember(self._uid, self._began_ms, (entry.stat for entry in stored))
         return streams
 
     def with_places(self, needed: Sequence[RequiredPath], files: Sequence[FileRecord]) -> list[RequiredPath]:
@@ -299,12 +321,21 @@ class TemporaryFiles:
         )
         return sorted(files, key=lambda entry: entry.stat.st_size)
 
-    def _choose_files(self) -> list[ListedEntry]:
-        """Return the job's closed files that fit the budget. Files with a set-id bit are never stored."""
-        job_files = [
+    def _own_closed_files(self) -> list[ListedEntry]:
+        """Return the job's closed files, except those with a set-id bit, which are never stored."""
+        return [
             entry
             for entry in self._closed_files()
             if self._ownership.is_own(entry.top) and not entry.stat.st_mode & SET_ID
+        ]
+
+    def _streamed_files(self) -> list[ListedEntry]:
+        return [entry for entry in self._own_closed_files() if self.resting.has(entry.path, entry.stat)]
+
+    def _choose_files(self) -> list[ListedEntry]:
+        """Return those of the job's closed files that are not streamed, and fit the budget."""
+        job_files = [
+            entry for entry in self._own_closed_files() if not self.resting.has(entry.path, entry.stat)
         ]
         job_files.sort(key=lambda entry: is_dispensable(entry.path))
         return within_budget(job_files, self._budget) if job_files else []

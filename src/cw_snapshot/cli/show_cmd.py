@@ -62,7 +62,8 @@ def _print_tree(node: str, tree: ShownTree, *, environment: bool) -> None:
 
     changes = tree.get("changes")
     if changes:
-        click.echo(f"the container's own files: {changes['entries']} names, {size_text(changes['bytes'])}")
+        size = changes["bytes"] + sum(changes.get("streams", {}).values())
+        click.echo(f"the container's own files: {changes['entries']} names, {size_text(size)}")
     stored_paths = changes["held"] if changes else ()
     written = [file for file in tree["files"] if file["flags"] & (os.O_WRONLY | os.O_RDWR)]
     click.echo(f"files: {len(tree['files'])} open or mapped, {len(written)} for writing")

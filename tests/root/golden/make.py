@@ -1,6 +1,6 @@
 """Takes a golden snapshot in today's format, as root, from the project's folder:
 
-python -m tests.root.golden.make NAME [--encrypt | --large | --upgrade] [--container] [--history]
+python -m tests.root.golden.make NAME [--encrypt | --large | --upgrade] [--container [--at-rest]] [--history]
 
 NAME may be an absolute path. The key of an encrypted one is put beside it.
 --upgrade makes the repository large before the last take, so with --history it has snapshots of both kinds.
@@ -33,6 +33,13 @@ LEAST_LINES = 50
 """The job had counted so far, at least, when it was taken."""
 WRITTEN = ("note", "dev/shm/note")
 """Files that its container had written. Each holds its own name."""
+MODEL = "model"
+"""With --at-rest, its container had also written this file, which has a stream of its own."""
+
+
+def model_content() -> bytes:
+    """Zeros cost the repository nothing."""
+    return b"first" + bytes(17 << 20) + b"last"
 
 
 def put_program(folder: Path = PLACE) -> None:
@@ -48,11 +55,14 @@ def bare_container(podman: Podman) -> dict[str, Any]:
     return {"image": f"{root}:O", "options": ["--cap-drop=all", "--hostname=golden", "--rootfs"]}
 
 
-def _start_contained(podman: Podman) -> list[str]:
+def _start_contained(podman: Podman, *, at_rest: bool) -> list[str]:
     """Returns the options that name it for a take."""
     box = podman.run([f"/{JOB}"], **bare_container(podman))
     for name in WRITTEN:
         Path(f"/proc/{box.pid}/root", name).write_text(name)
+    if at_rest:
+        Path(f"/proc/{box.pid}/root", MODEL).write_bytes(model_content())
+        Path(f"/proc/{box.pid}/root", f"{MODEL}.txt").write_text(MODEL)
     box.await_log(f"{LEAST_LINES}\n")
     return ["--container", box.name]
 
@@ -75,7 +85,16 @@ def _make_history(engine: Engine) -> None:
     mark_bad(repository, repository.find(f"latest:{JOB}"))
 
 
-def main(name: str, *, encrypt: bool, contained: bool, history: bool, large: bool, upgrade: bool) -> int:
+def main(
+    name: str,
+    *,
+    encrypt: bool,
+    contained: bool,
+    history: bool,
+    large: bool,
+    upgrade: bool,
+    at_rest: bool = False,
+) -> int:
     put_program()
     engine, runtimes, where = Engine(PLACE), ExitStack(), []
     if encrypt:
@@ -85,7 +104,7 @@ def main(name: str, *, encrypt: bool, contained: bool, history: bool, large: boo
         engine.ok("repo", "init", "--large")
     try:
         if contained:
-            where = _start_contained(runtimes.enter_context(Podman()))
+            where = _start_contained(runtimes.enter_context(Podman()), at_rest=at_rest)
         else:
             # No environment, and no limit that another kernel may find too high.
             engine.job(JOB, ["prlimit", "--nofile=1024", "env", "-i", PLACE / JOB])
@@ -113,4 +132,8 @@ def main(name: str, *, encrypt: bool, contained: bool, history: bool, large: boo
 
 if __name__ == "__main__":
     flags = {name: f"--{name}" in sys.argv[2:] for name in ("encrypt", "history", "large", "upgrade")}
-    sys.exit(main(sys.argv[1], contained="--container" in sys.argv[2:], **flags))
+    sys.exit(
+        main(
+            sys.argv[1], contained="--container" in sys.argv[2:], at_rest="--at-rest" in sys.argv[2:], **flags
+        )
+    )

@@ -17,6 +17,7 @@ from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 from cw_snapshot.snapshot.runtimes import lookup
 from tests.support.containers.runtimes import Box, Runtime
+from tests.support.streams_in_memory import StreamsInMemory
 
 
 def start(runtime: Runtime, script: str = "", **options: object) -> Box:
@@ -53,9 +54,12 @@ class Stored:
 def take(box: Box, meanwhile: Callable[[], object] = str, mapped: tuple[str, ...] = ()) -> Stored:
     time.sleep(0.05)  # younger files are never read ahead
     changes = TakenChanges(root_of(box))
+    store = StreamsInMemory()
+    changes.preflight()
+    changes.stream(store, may_flush=True)
     changes.prefetch(mapped)
     meanwhile()
     changes.wait(lambda: timedelta.max)
     changes.close()
-    streams = changes.streams()
+    streams = changes.streams() | store.streams
     return Stored(json.loads(json.dumps(changes.metadata([]))), streams)

@@ -87,6 +87,9 @@ class _Pauser:
     def preflight(self, _: TreeSize) -> list[Finding]:
         return []
 
+    def stream_files(self, _: object) -> None:
+        pass
+
     def open(self) -> None:
         _work("open", self._simulated)
         _when_the_worker_dies(self.abort)

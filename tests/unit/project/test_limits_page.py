@@ -45,7 +45,7 @@ from cw_snapshot.storage.maintenance.free_at_once import OTHER_MANIFEST_BYTES, O
 from cw_snapshot.tensors.exchange import importing, nesting, pretrained
 
 PROJECT = Path(__file__).parents[3]
-UNITS = {"": 1, "s": 1, "min": 60, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
+UNITS = {"": 1, "s": 1, "min": 60, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40}
 
 
 def in_c(file: str, name: str) -> int:
@@ -154,7 +154,8 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "pause": [defaults.pause_limit.total_seconds()],
         "large written files that are copied in the pause": [defaults.carry_size],
         "inputs that the job has made, and checkpoints that it reads": [own_inputs.TAKE_BYTES],
-        "temporary files and folders of a tree": [listing.MOST_ENTRIES, temporary.MOST_BYTES],
+        "temporary files and folders of a tree": [listing.MOST_ENTRIES, changes_take.MAX_BYTES],
+        "of those, closed and not streamed": [temporary.MOST_BYTES],
         "of those, copied in the pause": [temporary.IN_PAUSE_FILES, temporary.IN_PAUSE_BYTES],
         "a saved job's closed scratch files and folders": [scratch.MOST_ENTRIES, scratch.MOST_BYTES],
         "names that a take lists in each of /tmp, /dev/shm and `TMPDIR`": [
@@ -169,6 +170,7 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "checkpoints that a restore sets aside": [moves.MOST_MOVES],
         "copies of libraries": [defaults.library_copies],
         "files that a container has changed": [changes_take.MAX_ENTRIES, changes_take.MAX_BYTES],
+        "of those, not streamed": [changes_take.MAX_COPIED_BYTES],
     }
     rows = re.findall(
         r"(?m)^\| (.+?) \| (.+?) \| (?:`(\w+)` )?\|", (PROJECT / "docs/reference/limits.md").read_text()
@@ -176,7 +178,7 @@ def test_the_page_has_the_values_of_the_code() -> None:
     stated = {
         name: [int(number.replace(",", "")) * UNITS[unit] for number, unit in found]
         for name, value, _ in rows
-        if (found := re.findall(r"(\d+(?:,\d{3})*) ?(s|min|[KMG]iB|)", value))
+        if (found := re.findall(r"(\d+(?:,\d{3})*) ?(s|min|[KMGT]iB|)", value))
     }
     del stated["a take's other memory"]  # measured, not set in the code
     del stated["former addresses in a job's record"]  # follows from the size of a document

@@ -136,13 +136,13 @@ class SourceParticipant(MigrationParticipant):
         private_bytes = self._size.private_bytes
         gpus = self._tree.gpus
         if gpus or self._record.standby:
-            # With GPUs or in a container, all private memory counts as changing.
-            changing_bytes = private_bytes = self._tree.whole_bytes(self._size)
             if not self._request.plan_only:
                 self._guarded_tree = self._tree
-                self._tree.pre_copy(self._stream)
-                if gpus:
-                    gpus.prepare()
+                self._tree.pre_copy(self._stream, self._context.progress)
+            # With GPUs or in a container, all private memory counts as changing.
+            changing_bytes = private_bytes = self._tree.whole_bytes(self._size)
+            if gpus and not self._request.plan_only:
+                gpus.prepare()
         elif self._request.plan_only:
             changing_bytes = self._tree.sample_changes(_SAMPLE_TIME)
         else:

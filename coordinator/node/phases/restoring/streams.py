@@ -19,6 +19,7 @@ from cw_snapshot.coordinator.protocol.messages.restore import (
 )
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.sink import FileSink
+from cw_snapshot.snapshot.files.take import at_rest
 from cw_snapshot.snapshot.kernel import cgroups
 from cw_snapshot.snapshot.memory.staging.family_staging import is_worth_staging
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
@@ -59,7 +60,8 @@ class RestoreStreams:
         self._context = context
         self._settings = context.settings
         headroom = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
-        pages = sum(int(stream.extents["pages"].sum()) for stream in reader.streams.values())
+        in_memory = (stream for name, stream in reader.streams.items() if not name.startswith(at_rest.PREFIX))
+        pages = sum(int(stream.extents["pages"].sum()) for stream in in_memory)
         self._memory = restore_memory(self._settings, headroom, pages * PAGE_SIZE)
         self._parallel = ParallelRestore(
             repository, reader, manifest, self._settings, self._memory.downloads, context.open_caches

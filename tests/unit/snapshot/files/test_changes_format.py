@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from cw_snapshot.snapshot.files.container.areas import WritableAreas
 from cw_snapshot.snapshot.files.container.changes_format import (
     ChangeEntry,
+    ChangesSummary,
     ChangesUnreadableError,
     ChangeType,
     decode,
@@ -46,8 +47,29 @@ def test_the_golden_list() -> None:
     assert data == b"end".ljust(4096, b"\0") + b"hi".ljust(4096, b"\0")
     assert [replace(e, extents=()) for e in decode(GOLDEN, AREAS, 8192).values()] == [e for e, _ in FOUND]
     assert streams_of({"changes": SUMMARY}) == set(streams)
-    with pytest.raises(ChangesUnreadableError, match="version 2"):
-        streams_of({"changes": {"version": 2}})
+    with pytest.raises(ChangesUnreadableError, match="version 3"):
+        streams_of({"changes": {"version": 3}})
+
+
+def test_the_golden_list_with_files_at_rest() -> None:
+    golden = Path(__file__).with_name("changes-2.jsonl").read_bytes()
+    sizes = {"rest/model": 5 << 30, "rest/small": 4099}
+    entries = [
+        ChangeEntry("/a", ChangeType.FILE, 0o644, size=2, stream="rest/small"),
+        ChangeEntry("/b", ChangeType.FILE, 0o644, size=3, stream="rest/small", offset=4096),
+        ChangeEntry("/model", ChangeType.FILE, 0o600, size=5 << 30, stream="rest/model"),
+    ]
+    assert encode((entry, None) for entry in entries)["changes/list"].parts == [(0, golden)]
+    assert list(decode(golden, AREAS, 0, sizes).values()) == entries
+    with pytest.raises(ChangesUnreadableError, match="line 2"):
+        decode(golden, AREAS, 0, sizes | {"rest/small": 4098})
+
+    # Releases that know only version 1 must refuse exactly the summaries with streams.
+    summary = ChangesSummary(AREAS, ["/out/b"], 8, 8192, "")
+    assert summary.to_json() == SUMMARY
+    document = replace(summary, streams=sizes).to_json()
+    assert document == SUMMARY | {"version": 2, "streams": sizes}
+    assert streams_of({"changes": document}) == {"changes/list", "changes/data", *sizes}
 
 
 @pytest.mark.parametrize(
@@ -63,6 +85,7 @@ def test_the_golden_list() -> None:
         {"type": "hardlink", "target": "/etc/shadow"},
         {"extents": [[0, 8190, 3]]},
         {"extents": [[8, 0, 3]]},
+        {"stream": "pages/1"},
     ],
 )
 def test_bad_entries_are_refused(change: dict) -> None:

@@ -11,8 +11,11 @@ import pytest
 from cw_snapshot.storage.catalog import trash
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import PrunedMeanwhileError, StoreFullError
+from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.write import known_chunks
-from cw_snapshot.storage.write.known_chunks import previous_commit
+from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.known_chunks import KnownChunks, TreeHistory, previous_commit
+from cw_snapshot.storage.write.safe_commit import NodeChecks
 from tests.support.storage.doubles import (
     DAY,
     HOUR,
@@ -21,12 +24,15 @@ from tests.support.storage.doubles import (
     Clock,
     FaultyBackend,
     MemoryBackend,
+    PieceSource,
     over,
+    pour,
     random_pages,
     run_prune,
     take,
+    writer,
 )
-from tests.support.storage.job_takes import holds, reads_index, store_job, watched
+from tests.support.storage.job_takes import StoredJob, holds, reads_index, store_job, watched
 
 DATA, OTHER = random_pages(300, 1), random_pages(300, 2)
 
@@ -121,6 +127,35 @@ def test_what_can_t_be_relied_on_is_stored_again(
     assert stored.new_bytes == pack.entries["raw"].sum()
     backend.delete(name)
     assert holds(repository, stored.commit(), DATA) and holds(repository, first, DATA)
+
+
+@pytest.mark.parametrize("harm", ["", "lost", "marked", "lost later"])
+def test_a_stream_is_reused_unread_only_while_its_packs_are_safe(
+    repository: Repository, backend: MemoryBackend, harm: str
+) -> None:
+    first = store_job(repository, DATA).commit()
+    name = backend.names("packs/")[0]
+    if harm == "marked":
+        trash.mark_for_deletion(backend, repository.cipher, timedelta(days=1), [name.rpartition("/")[2]], [])
+    elif harm == "lost":
+        backend.delete(name)
+    checks = NodeChecks()
+    broker = KnownChunks(repository, TreeHistory("job", 0, first.nodes[0].ref), LocalBroker(ChunkIndex(())))
+    with writer(repository, broker=broker) as second:
+        assert not second.reuse_stream("other")
+        assert second.reuse_stream("mem") == (harm in ("", "lost later"))
+        second.add_stream("outdated", PieceSource([(0, OTHER)]), lane="files")
+        second.drop_streams(["outdated"])
+        stored = StoredJob(repository, "job", checks, [second], [second.finish({})], [[0]])
+    assert "outdated" not in pour(repository, stored.refs[0])
+    if harm == "lost later":
+        backend.delete(name)
+        stored.check_packs()
+        with pytest.raises(PrunedMeanwhileError):
+            stored.commit()
+    elif not harm:
+        stored.check_packs()
+        assert holds(repository, stored.commit(), DATA)
 
 
 def test_an_unreadable_mark_may_name_any_pack(repository: Repository, backend: MemoryBackend) -> None:
