@@ -15,6 +15,7 @@ A file that the job writes, and that at the target
 
 from __future__ import annotations
 
+import logging
 import os
 import stat
 from collections.abc import Sequence
@@ -40,6 +41,8 @@ from cw_snapshot.snapshot.reasons import cause_of
 
 if TYPE_CHECKING:
     from cw_snapshot.snapshot.tree_metadata import TreeMetadata
+
+_log = logging.getLogger(__name__)
 
 
 class FilesNotThereError(CwError):
@@ -107,6 +110,8 @@ class TargetFiles:
         try:
             self.arrived.write(piece.stream, piece.path, piece.size, piece.offset, piece.content)
         except OSError as error:
+            # The source learns only that the link has closed.
+            _log.error("%s can't be written into the new container: %s", piece.path, error.strerror)
             raise ContainerUnfitError(evidence=[f"{piece.path}: {error.strerror}"]) from error
 
     def decide(

@@ -67,7 +67,7 @@ def as_taken(
         files, tmpfs_devices, outputs_of(job.stdio), large_files.copy_budget(carry_size)
     )
     files = _mark_copied(files, copy_selection.small_files(files, tmpfs_devices) + large)
-    files = _mark_copied(files, list(filter(temporary.resting.expects, primary_records(files))))
+    files = _mark_copied(files, list(filter(temporary.will_stream, primary_records(files))))
     inputs = OwnInputs(job.uid, job.began, large_files.copy_budget(own_inputs.TAKE_BYTES))
     files = _mark_copied(files, file_capture.copied_after_pause(files, inputs))
     places = temporary.with_places(live.places, files)

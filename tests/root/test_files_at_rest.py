@@ -67,6 +67,16 @@ def test_staged_and_closed_files_come_back_and_are_read_once(engine: Engine, las
     engine.wait_lines("job", 3)
 
 
+def test_one_open_file_of_an_older_folder_is_not_streamed(engine: Engine, lasting: Path) -> None:
+    shard = lasting / "tmp/data-set/shard"
+    shard.parent.mkdir(parents=True)
+    shard.touch()
+    os.truncate(shard, 70 * MIB)
+    engine.environment["TMPDIR"] = str(lasting / "tmp")
+    start(engine, f"import sys; shard = open(sys.argv[1])\n{COUNTER}", shard, cwd=lasting)
+    assert about(engine.take("job"), shard) == {"volatile-files"}
+
+
 def test_a_file_that_its_owner_cannot_read_is_not_streamed(lasting: Path) -> None:
     lasting.chmod(0o755)
     files = []

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import sqlite3
 import sys
@@ -169,7 +168,6 @@ def test_what_is_too_large_to_carry_is_reported(engine: Engine, lasting: Path) -
     for path in (data, table):
         with path.open("wb") as file:
             file.truncate(65 << 20)
-    os.chown(data, 1, 1)  # the job's own would be streamed
     maps = "import mmap, sys; d = open(sys.argv[1]); t = open('table', 'r+b'); m = mmap.mmap(t.fileno(), 0)"
     start(engine, f"{maps}; m[0] = 1\n{COUNTER}", data, cwd=lasting)
     for report in (engine.plan("job"), engine.take("job")):

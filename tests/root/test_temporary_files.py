@@ -130,9 +130,9 @@ def test_another_jobs_files_are_not_overwritten(engine, lasting, tmpdir):
 
 
 def test_a_plan_and_a_take_name_what_is_past_the_budget(engine, lasting, tmpdir):
-    start(engine, tmpdir, FILLS + "with open(cache + '/huge', 'w') as file: file.truncate(1 << 30)", CHECKS)
+    start(engine, tmpdir, FILLS + "with open(cache + '/huge', 'w') as file: file.truncate(2 << 30)", CHECKS)
     for report in (engine.plan("job"), engine.take("job", "--stop")):
-        assert left_behind(report, lasting) == [f"{tmpdir}/spill: 1 file(s) with {1 << 30} bytes"]
+        assert left_behind(report, lasting) == [f"{tmpdir}/spill: 1 file(s) with {2 << 30} bytes"]
     shutil.rmtree(tmpdir)
     engine.restore("latest:job")
     assert result(engine, lasting) == WHOLE

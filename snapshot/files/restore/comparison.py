@@ -29,9 +29,8 @@ from cw_snapshot.snapshot.files.library_builds import STORED_LIBRARIES
 from cw_snapshot.snapshot.files.records import FileRecord, group_by_path, primary_record
 from cw_snapshot.snapshot.files.restore.rules import CurrentFile, FileAction, FileDecision, FilePolicy, decide
 from cw_snapshot.snapshot.files.restore.suggestions import with_suggestions
-from cw_snapshot.snapshot.files.take import whole_digests
-from cw_snapshot.snapshot.files.take.at_rest import has_own_stream
-from cw_snapshot.snapshot.files.take.file_capture import current_name, digest
+from cw_snapshot.snapshot.files.take import at_rest, whole_digests
+from cw_snapshot.snapshot.files.take.file_capture import FULL_DIGEST_BYTES, current_name, digest
 from cw_snapshot.snapshot.files.take.required_paths import birth_time
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, PathHandle, open_path, stat_path
@@ -148,7 +147,7 @@ def same_prefix(record: FileRecord, file: PathHandle) -> bool | None:
     same_mtime_and_size = file_stat.st_mtime_ns == record.mtime_ns and file_stat.st_size == record.size
     proven_by_mtime = record.mtime_is_reliable and same_mtime_and_size
     # A streamed file may be too large to hash at every check.
-    is_costly = has_own_stream(record.carried, record.size)
+    is_costly = record.carried.startswith(at_rest.PREFIX) and record.size > FULL_DIGEST_BYTES
     if proven_by_mtime and (digest_is_weak or is_costly):
         return True
     if digest(file.path, record.size, sampled=record.sampled) != record.digest:

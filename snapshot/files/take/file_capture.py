@@ -48,7 +48,7 @@ from cw_snapshot.snapshot.files.take.own_inputs import OwnInputs
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path, stat_path
 
-_FULL_DIGEST_BYTES = 64 << 20
+FULL_DIGEST_BYTES = 64 << 20
 """The size up to which a take hashes all of a job's file. Of a larger file it hashes only samples."""
 _SAMPLES = 64
 _SAMPLE_BYTES = 64 << 10
@@ -402,7 +402,7 @@ def add_digests(captured: CapturedFiles, root: Root) -> list[FileRecord]:
     files = FileTable(captured.records)
     for record in files.primaries():
         file_digest = ""
-        sampled = not record.carried and record.size > _FULL_DIGEST_BYTES
+        sampled = not record.carried and record.size > FULL_DIGEST_BYTES
         lacks_full_hash = not record.build_id and (record.sampled or not record.digest)
         if record.carried and record.carried not in captured.carried:  # it was hashed while it was streamed
             continue

@@ -31,6 +31,9 @@ from cw_snapshot.snapshot.files.temporary.listing import ListedEntry
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import stat_path
 
+MOST_HOLE_BYTES = 1 << 30
+"""A file with more in holes is not streamed, since its hash covers them. A database may reserve terabytes."""
+
 
 class RestingTemporaryFiles:
     """One tree's temporary files at rest. Until :meth:`stream` is called, it predicts which those will be.
@@ -59,6 +62,8 @@ class RestingTemporaryFiles:
         return 0 < size <= MAX_BYTES and device in self._disks
 
     def _can_stream_file(self, file_stat: os.stat_result) -> bool:
+        if file_stat.st_size - 512 * file_stat.st_blocks > MOST_HOLE_BYTES:
+            return False
         return self._can_stream(file_stat.st_dev, file_stat.st_uid, file_stat.st_mode, file_stat.st_size)
 
     def has(self, path: str, file_stat: os.stat_result) -> bool:
@@ -71,7 +76,7 @@ class RestingTemporaryFiles:
         """Return whether a file that the running job has open or mapped is expected to be streamed."""
         if record.writable or record.size <= copy_selection.SMALL_BYTES:
             return False
-        return record.volatile and self._can_stream(record.dev, record.uid, record.mode, record.size)
+        return self._can_stream(record.dev, record.uid, record.mode, record.size)
 
     def stream(
         self,

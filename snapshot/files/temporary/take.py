@@ -33,7 +33,7 @@ from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 from cw_snapshot.snapshot.files.container import areas
 from cw_snapshot.snapshot.files.container.changes_format import SET_ID
 from cw_snapshot.snapshot.files.contents import FileContents, tmpfs_below
-from cw_snapshot.snapshot.files.records import FileRecord, is_volatile, is_within
+from cw_snapshot.snapshot.files.records import VOLATILE, FileRecord, is_volatile, is_within
 from cw_snapshot.snapshot.files.take.at_rest import FilesAtRest, FileStore, JobWriters
 from cw_snapshot.snapshot.files.take.file_capture import PauseSpentError
 from cw_snapshot.snapshot.files.take.large_files import copy_budget
@@ -172,10 +172,12 @@ class TemporaryFiles:
     def stream(self, store: FileStore, writers: JobWriters, *, may_flush: bool) -> None:
         """After :meth:`survey`, stream the files at rest that the job has closed or only reads."""
         closed = [entry for entry in self._own_closed_files() if not is_dispensable(entry.path)]
-        held = [
-            path for path in self._held if is_volatile(path, self.tmpdirs) and not self._is_containers(path)
-        ]
+        held = list(filter(self._may_stream_held, self._held))
         self.resting.stream(closed, held, store, writers, self.access, may_flush=may_flush)
+
+    def will_stream(self, record: FileRecord) -> bool:
+        """After :meth:`survey`, predict whether a file that the job has open or mapped will be streamed."""
+        return self._may_stream_held(record.path) and self.resting.expects(record)
 
     def prefetch(self) -> None:
         self.resting.end_prediction()
@@ -303,6 +305,13 @@ class TemporaryFiles:
 
     def _is_containers(self, path: str) -> bool:
         return self._areas is not None and self._areas.is_stored(path)
+
+    def _may_stream_held(self, path: str) -> bool:
+        if not is_volatile(path, self.tmpdirs) or self._is_containers(path):
+            return False
+        # A folder that is not the job's, such as an installed environment, has closed files that are left
+        # behind. The job could not do with only the open ones.
+        return self._ownership.is_own(path) or dirname(path) in (*VOLATILE, *self.tmpdirs)
 
     def _update_listing(self) -> None:
         """List the job's own entries and the candidates, with all below them, into `_listing`."""

@@ -228,7 +228,7 @@ def test_a_file_that_can_t_be_rewritten_stays_as_it_is(shared_memory: Path) -> N
 def test_samples_prove_a_difference_and_never_sameness(tmp_path: Path) -> None:
     path = tmp_path / "dataset"
     with path.open("wb") as file:
-        file.truncate(file_evidence._FULL_DIGEST_BYTES + 1)
+        file.truncate(file_evidence.FULL_DIGEST_BYTES + 1)
     seen = evidence(path, flags=0)
     assert seen.sampled
     assert decide_all([seen], FilePolicy.REFUSE)[0].act is FileAction.USE
