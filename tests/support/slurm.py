@@ -12,7 +12,6 @@ import re
 import shutil
 import socket
 import subprocess
-import sys
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -22,8 +21,8 @@ from cw_snapshot.lab.topology import LabTopology
 from tests.support import slurm_cgroups
 from tests.support.containers.yard import Yard
 from tests.support.engine import eventually
+from tests.support.slurm_releases import SlurmRelease
 
-UNPACKED = Path(sys.prefix) / "lib/cw-snapshot/slurm"
 _FOREIGN = ("SLURM_", "SBATCH_", "SALLOC_", "SRUN_", "SQUEUE_", "SINFO_", "SCANCEL_", "SCONTROL_")
 """Variables of our caller that are meant for an installed Slurm."""
 
@@ -44,19 +43,40 @@ SlurmdPidFile={folder}/slurmd-%n.pid
 SlurmctldLogFile={folder}/slurmctld.log
 SlurmdLogFile={folder}/slurmd-%n.log
 ProctrackType=proctrack/{proctrack}
-TaskPlugin=task/none
-MpiDefault=none
-SwitchType=switch/none
+TaskPlugin=task/{tasks}
+MpiDefault={mpi}
 ReturnToService=2
 SelectType=select/cons_tres
-SelectTypeParameters=CR_CPU
+SelectTypeParameters={consumed}
 SlurmdParameters=config_overrides
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
-SlurmctldParameters=preempt_send_user_signal
-KillWait=5
+SlurmctldParameters=preempt_send_user_signal{step_manager}
+KillWait={kill_wait}
 SchedulerParameters=sched_min_interval=0,batch_sched_delay=0,sched_interval=1,permit_job_expansion
 """
+_DATABASE = """\
+AuthType=auth/munge
+AuthInfo=socket={sockets}/munge
+DbdHost=localhost
+DbdPort={port}
+SlurmUser=root
+PluginDir={plugins}
+PidFile={folder}/slurmdbd.pid
+LogFile={folder}/slurmdbd.log
+StorageType=accounting_storage/mysql
+StorageHost=127.0.0.1
+StoragePort={storage_port}
+StorageUser=root
+"""
+_ACCOUNTING_STORAGE = """\
+AccountingStorageType=accounting_storage/slurmdbd
+AccountingStorageHost=localhost
+AccountingStoragePort={port}
+AccountingStoragePass={sockets}/munge
+"""
+GPU = "/dev/full"
+"""The device that stands for each node's GPU."""
 
 
 def login_variables(folder: Path, path: str) -> dict[str, str]:
@@ -75,11 +95,15 @@ class Slurm:
     :param grace_seconds: that a job has when its node is taken away.
     :param lab: its nodes are those of the cluster; None for one node, which is this machine.
     :param spares: nodes on which `main` preempts the jobs of a third partition, `filler`.
-    :param gpus: each node has one, which is /dev/null.
+    :param gpus: each node has one, which is `GPU`.
     :param private_tmp: each job gets a /tmp of its own. Needs `cgroup`, and a folder outside /tmp.
     :param enter: for each node of the lab, the words that run its slurmd; by default in the node's network.
     :param accounting: `sacct --completion` works, and output files outlast a requeue. `sstat` works too, if
         `slurm_cgroups.can_measure`.
+    :param release: a newer one than the distribution's also has a step manager, and PMIx if it can.
+    :param limits: jobs get 2,000 MB for each CPU by default, and only their own GPUs. Needs `cgroup`.
+    :param database: slurmdbd runs, so `sacct` works. Needs the newest release.
+    :param hosts: the controller's /etc/hosts. Slurm 26.05 looks up srun's host by its name.
     """
 
     def __init__(
@@ -93,17 +117,20 @@ class Slurm:
         private_tmp: bool = False,
         enter: Mapping[str, list[str]] | None = None,
         accounting: bool = False,
+        release: SlurmRelease = SlurmRelease.DISTRIBUTION,
+        limits: bool = False,
+        database: bool = False,
+        hosts: Path | None = None,
     ) -> None:
-        assert UNPACKED.is_dir(), f"there is no Slurm in {UNPACKED}: run scripts/setup-slurm"
         self.folder = folder
         self._yard = Yard()
         self._sockets = self._yard.folder
         """Names of sockets have 108 bytes at most (unix(7)), and those of slurmstepd are long."""
-        # A copy, since ordinary users submit jobs too, and may not reach the checkout.
-        programs = shutil.copytree(UNPACKED, self._yard.folder / "usr", symlinks=True)
+        programs = release.copy_to(self._yard.folder / "usr")
         self.bin, plugins = programs / "bin", programs / "lib/slurm-wlm"
         self.environment = {k: v for k, v in os.environ.items() if not k.startswith(_FOREIGN)}
         self._daemons: list[subprocess.Popen[bytes]] = []
+        self._slurmds: dict[str, subprocess.Popen[bytes]] = {}
         self._enter: dict[str, list[str]] = {f"cw{os.getpid()}": []}
         """The nodes, each with the words that run a command there."""
         addresses, ours = ["127.0.0.1"], "127.0.0.1"
@@ -111,17 +138,44 @@ class Slurm:
             self._enter = {node.name: namespaces.command_prefix(node.namespace) for node in lab.members}
             addresses, ours = [node.address for node in lab.members], str(lab.host_address.ip)
         self._enter |= enter or {}
+        with_hosts = ["unshare", "--mount", "sh", "-ec", 'mount -n --bind "$0" /etc/hosts; exec "$@"']
+        self._controller_enter = [*with_hosts, str(hosts)] if hosts else []
         folder.mkdir()
         (folder / "state").mkdir()
         (folder / "usr").symlink_to(programs)
         host = socket.gethostname().partition(".")[0]
-        port, *ports = _free_ports(1 + len(addresses))
+        port, database_port, storage_port, *ports = _free_ports(3 + len(addresses))
+        self._storage_port = storage_port if database else 0
         places = {"folder": folder, "sockets": self._sockets, "host": host, "address": ours, "port": port}
-        lines = [_CONFIGURATION.format(**places, plugins=plugins, proctrack=proctrack)]
+        has_step_manager = release is not SlurmRelease.DISTRIBUTION
+        choices = {
+            "proctrack": proctrack,
+            # A preempted job's private /tmp is deleted so long after its notice. 30 is Slurm's default.
+            "kill_wait": 30 if private_tmp and limits else 5,
+            "tasks": "cgroup" if limits else "none",
+            "consumed": "CR_CPU_Memory" if limits else "CR_CPU",
+            "mpi": "pmix" if release is SlurmRelease.CURRENT else "none",
+            "step_manager": ",enable_stepmgr" if has_step_manager else "",
+        }
+        lines = [_CONFIGURATION.format(**places, **choices, plugins=plugins)]
+        if private_tmp or has_step_manager:
+            lines.append("PrologFlags=Contain\n")
+        if limits:
+            lines.append("DefMemPerCPU=2000\nNodeName=DEFAULT RealMemory=16000\n")
+        if database:
+            places |= {"port": database_port, "storage_port": storage_port, "plugins": plugins}
+            lines.append(_ACCOUNTING_STORAGE.format(**places))
+            (folder / "slurmdbd.conf").write_text(_DATABASE.format(**places))
+            (folder / "slurmdbd.conf").chmod(0o600)
         if private_tmp:
-            lines.append("JobContainerType=job_container/tmpfs\nPrologFlags=Contain\n")
-            (folder / "job_container.conf").write_text(f"AutoBasePath=true\nBasePath={folder}/private\n")
-            # What slurmd mounts then goes away with it.
+            lines.append("JobContainerType=job_container/tmpfs\n")
+            (folder / "job_container.conf").write_text(
+                "".join(
+                    f"NodeName={node} AutoBasePath=true BasePath={folder}/private-{node}\n"
+                    for node in self._enter
+                )
+            )
+        if private_tmp and not enter:  # what slurmd mounts then goes away with it
             self._enter = {node: [*words, "unshare", "--mount"] for node, words in self._enter.items()}
         if accounting:
             if slurm_cgroups.can_measure():
@@ -131,7 +185,7 @@ class Slurm:
             lines.append(f"JobCompType=jobcomp/filetxt\nJobCompLoc={folder}/completed\n")
         if gpus:
             lines.append("GresTypes=gpu\nNodeName=DEFAULT Gres=gpu:1\n")
-            (folder / "gres.conf").write_text("Name=gpu File=/dev/null\n")
+            (folder / "gres.conf").write_text(f"Name=gpu File={GPU}\n")
         lines += [
             f"NodeName={node} NodeHostname={host} NodeAddr={address} Port={port} CPUs=4 State=UNKNOWN\n"
             for node, address, port in zip(self._enter, addresses, ports, strict=True)
@@ -147,7 +201,8 @@ class Slurm:
         with ExitStack() as undo:
             undo.callback(self.end)
             # Whatever `proctrack` is: on cgroup v2 slurmd always makes groups.
-            (folder / "cgroup.conf").write_text(slurm_cgroups.confine(self._yard, plugins, self._enter))
+            groups = slurm_cgroups.confine(self._yard, plugins, self._enter)
+            (folder / "cgroup.conf").write_text(groups + slurm_cgroups.LIMITS * limits)
             self._start()
             undo.pop_all()
 
@@ -160,9 +215,27 @@ class Slurm:
         # By force: other users can write to /tmp, in which the folder lies.
         self._daemon("munged", "--foreground", "--force", *places)
         eventually("munged answers", (self._sockets / "munge").exists)
-        self._daemon("slurmctld", "-D", "-f", str(self.folder / "slurm.conf"))
+        if self._storage_port:
+            self._start_database()
+        self._controller = self._start_controller()
         self._slurmds = {node: self._start_slurmd(node) for node in self._enter}
         eventually("the nodes are idle", self._is_up)
+
+    def _start_controller(self, *options: str) -> subprocess.Popen[bytes]:
+        configuration = str(self.folder / "slurm.conf")
+        self._daemon("slurmctld", "-D", *options, "-f", configuration, enter=self._controller_enter)
+        return self._daemons[-1]
+
+    def _start_database(self) -> None:
+        (self.folder / "database").mkdir()
+        places = (f"--datadir={self.folder}/database", f"--socket={self._sockets}/database")
+        address = ("--bind-address=127.0.0.1", f"--port={self._storage_port}")
+        # Without accounts it needs no system tables, and so starts in an empty folder.
+        rest = ("--user=root", "--skip-grant-tables", "--innodb-flush-log-at-trx-commit=0")
+        self._daemon("mariadbd", "--no-defaults", *places, *address, *rest)
+        eventually("the database answers", (self._sockets / "database").exists)
+        self._daemon("slurmdbd", "-D")
+        eventually("slurmdbd answers", lambda: self.run("sacctmgr", "list", "cluster", check=False))
 
     def _is_up(self) -> bool:
         if any(daemon.poll() is not None for daemon in self._daemons):
@@ -188,12 +261,12 @@ class Slurm:
 
     def lose_state(self) -> None:
         """Start the controller again without its jobs. It then gives out their numbers again."""
-        self._daemons[1].terminate()
-        self._daemons[1].wait(60)
+        self._controller.terminate()
+        self._controller.wait(60)
+        self._daemons.remove(self._controller)
         for path in self.folder.glob("**/job_state*"):  # even with -c, it reads the last number from these
             path.unlink()
-        self._daemon("slurmctld", "-D", "-c", "-f", str(self.folder / "slurm.conf"))
-        self._daemons[1] = self._daemons.pop()
+        self._controller = self._start_controller("-c")
         eventually("the nodes are idle", lambda: self.node_states() == {"idle"})
 
     def _daemon(self, *words: str, enter: Sequence[str] = ()) -> None:
@@ -287,7 +360,7 @@ class Slurm:
 
     def end(self) -> None:
         """End every job, then the daemons."""
-        if len(self._daemons) > 1 and self._daemons[1].poll() is None:
+        if self._slurmds and self._controller.poll() is None:
             self.run("scancel", "--user=root", "--full", "--signal=KILL", check=False)
             self.run("scancel", "--user=root", check=False)
             with suppress(AssertionError):

@@ -12,6 +12,8 @@ from pathlib import Path
 from tests.support.containers.yard import CGROUPS, UNIFIED, Yard
 
 _SLICE = b"system.slice"
+LIMITS = "ConstrainRAMSpace=yes\nConstrainDevices=yes\n"
+"""Lines for cgroup.conf."""
 
 
 def confine(yard: Yard, plugins: Path, nodes: Iterable[str]) -> str:
@@ -34,7 +36,7 @@ def _confine_v1(yard: Yard) -> str:
     """
     links = yard.folder / "cgroup"
     links.mkdir()
-    for controller in ("freezer", "cpuacct", "memory"):
+    for controller in ("freezer", "cpuacct", "memory", "devices"):
         if (CGROUPS / controller).is_dir():
             (CGROUPS / controller / yard.name).mkdir(exist_ok=True)
             (links / controller).symlink_to(CGROUPS / controller / yard.name)

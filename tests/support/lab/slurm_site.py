@@ -1,5 +1,9 @@
 """A site with a real Slurm, etcd and our plugin, whose users know nothing of cw-snapshot.
 
+Given a `release`, its Slurm is configured as cluster kits do: a private /tmp for each job, limits on memory
+and devices, and as far as the release has them, PMIx by default, the step manager and slurmdbd. Each node
+then has its own /tmp and /dev/shm. Without one, it is the distribution's Slurm with none of this.
+
 The tests in tests/slurm run on it, and so does `scripts/demo --slurm`.
 """
 
@@ -11,6 +15,7 @@ import pwd
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -22,11 +27,13 @@ from unittest import mock
 
 from cw_snapshot.lab import agents, certificates, host_names, labs, namespaces
 from cw_snapshot.snapshot.native import native_dir
+from tests.support import slurm_cgroups
 from tests.support.containers.yard import Yard
 from tests.support.engine import COMMAND, eventually
 from tests.support.lab.site import PROJECT, Site
 from tests.support.lab.slurm import start_now
 from tests.support.slurm import Slurm, login_variables
+from tests.support.slurm_releases import SlurmRelease
 
 USER = "nobody"
 OTHER_USER = "daemon"
@@ -72,6 +79,7 @@ class SlurmSite:
         *,
         is_encrypted=False,
         grace=120,
+        release: SlurmRelease | None = None,
     ) -> None:
         self.folder = folder
         self.repository = ""
@@ -94,14 +102,30 @@ class SlurmSite:
             **variables,
         }
         environment |= login_variables(folder / "slurm", environment["PATH"])
-        hosts = host_names.hosts_file(workers, "127.0.0.1 localhost")
+        controller = f"{plan.host_address.ip} {socket.gethostname().partition('.')[0]}"
+        hosts = host_names.hosts_file(workers, f"127.0.0.1 localhost\n{controller}")
         self.site = Site(
             folder / "machines", dict(zip((*self.nodes, ADMIN), networks, strict=True)), hosts, environment
         )
         stack.callback(self.site.end)
-        enter = {node: self.site.enter(node) for node in self.nodes}
+        for node in self.nodes:
+            if release:
+                self._separate_temporary_folders(node)
+            # No name server can be reached, and Slurm would wait for one.
+            self.type("sed -i 's/^hosts:.*/hosts: files/' /etc/nsswitch.conf", node)
         self.slurm = Slurm(
-            folder / "slurm", "cgroup", grace, workers, gpus=True, enter=enter, accounting=True
+            folder / "slurm",
+            "cgroup",
+            grace,
+            workers,
+            gpus=True,
+            private_tmp=bool(release),
+            enter={node: self.site.enter(node) for node in self.nodes},
+            accounting=True,
+            release=release or SlurmRelease.DISTRIBUTION,
+            limits=bool(release) and slurm_cgroups.can_measure(),
+            database=release is SlurmRelease.NEWEST,
+            hosts=self.site.folder / "hosts" if release else None,
         )
         stack.callback(self.slurm.end)
         stack.callback(self.end_jobs)
@@ -128,6 +152,17 @@ class SlurmSite:
         self._wait_for_rules("main * * 90\n")
         self.new_home()
 
+    def _separate_temporary_folders(self, node: str) -> None:
+        """Give a node its own /tmp and /dev/shm. It keeps those folders of /tmp from which we run."""
+        own = self.site.folder / node / "tmp"
+        own.mkdir()
+        own.chmod(0o1777)
+        needed = (Path(path).resolve() for path in (PROJECT, sys.prefix, sys.base_prefix, Path.home()))
+        for name in {path.parts[2] for path in needed if Path("/tmp") in path.parents}:
+            (own / name).mkdir()
+            self.type(f"mount --no-mtab --rbind /tmp/{name} {own / name}", node)
+        self.type(f"mount --no-mtab --rbind {own} /tmp; mount --no-mtab -t tmpfs none /dev/shm", node)
+
     def type(self, text: str, machine: str = ADMIN) -> str:
         """Run shell commands as root, and return their output."""
         done = subprocess.run(
@@ -140,11 +175,11 @@ class SlurmSite:
         assert done.returncode == 0, f"{text}\n{done.stdout}\n{done.stderr}"
         return done.stdout
 
-    def share(self, source: Path) -> Path:
+    def share(self, source: Path, *, is_writable=False) -> Path:
         """Mount a folder where the users of all nodes can reach it."""
         shared = Path(mkdtemp(prefix="shared-", dir=self.folder))
         for node in self.nodes:
-            self.type(f"mount --no-mtab --bind -o ro {source} {shared}", node)
+            self.type(f"mount --no-mtab --bind -o {'rw' if is_writable else 'ro'} {source} {shared}", node)
         return shared
 
     def plug(self, on: bool) -> None:
@@ -299,6 +334,9 @@ class SlurmSite:
                 ][-30:],
                 sep="\n",
             )
+        for log in sorted(self.slurm.folder.glob("slurm*.log")):
+            errors = [line for line in log.read_text(errors="replace").splitlines() if "error" in line]
+            print("==", log, *errors[-10:], sep="\n")
         for log in sorted(self.site.folder.glob("*/cw-snapshot-*.log")):
             print(
                 "==",
@@ -317,10 +355,14 @@ def _remove_abandoned_labs() -> None:
 
 
 @contextmanager
-def slurm_site(nodes: int, *, is_encrypted=False, grace=120, **variables: str) -> Iterator[SlurmSite]:
+def slurm_site(
+    nodes: int, *, is_encrypted=False, grace=120, release: SlurmRelease | None = None, **variables: str
+) -> Iterator[SlurmSite]:
     """:param variables: for all our commands and daemons."""
     _remove_abandoned_labs()
     with ExitStack() as stack:
         yard = Yard()
         stack.callback(yard.close)
-        yield SlurmSite(yard.folder, nodes, stack, variables, is_encrypted=is_encrypted, grace=grace)
+        yield SlurmSite(
+            yard.folder, nodes, stack, variables, is_encrypted=is_encrypted, grace=grace, release=release
+        )
